@@ -1,26 +1,26 @@
 """Drives a session with real threads, a real clock and a real backend.
 
-One thread runs the session and makes every short call. One blocks in ``wait_state``, and one in ``roster`` while the
-node leads. Opening and connecting rank 0's store get a short-lived thread each. All put their news into one queue,
-which is reentrant, so that a signal handler may use it too.
+One thread at a time runs the session. A watcher or a side task that has news runs it itself, so that no other thread
+must be woken first. The session's own thread runs it when a time has come, for users, and for news that found it busy.
+A user's thread never does: a signal handler may raise an exception in any of its lines.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
 import traceback
-from collections.abc import Callable, Generator
+from collections import deque
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from queue import Empty, SimpleQueue
-from random import SystemRandom
-from typing import Any
 
 from rdzv_core.api import Placed, PlacementHook
-from rdzv_core.backend import CoordinationBackend, Roster
+from rdzv_core.backend import CoordinationBackend
 from rdzv_core.engine.orders import (
     Call,
     Connect,
@@ -30,15 +30,12 @@ from rdzv_core.engine.orders import (
     Hosted,
     Locate,
     Message,
-    Nudge,
     Order,
     PeerDied,
     PeerHeard,
     PeerSilent,
     Place,
-    RosterSeen,
     Sleep,
-    StateSeen,
     WatchRoster,
 )
 from rdzv_core.engine.session import Session
@@ -49,20 +46,15 @@ from rdzv_core.runtime.clock import Clock
 from rdzv_core.runtime.history import History
 from rdzv_core.runtime.lockfiles import LockFiles
 from rdzv_core.runtime.peers import Peers
+from rdzv_core.runtime.threads import SideTasks, start_thread
+from rdzv_core.runtime.watchers import Watchers
 
 logger = logging.getLogger(__name__)
 
-WATCH_SECONDS = 60.0
-"""Seconds that a watcher blocks before it blocks again; nothing is lost in between."""
-
-QUICK_SECONDS = 0.1
-"""Seconds; a wait that ends without news within this time is not begun again before it has passed."""
+LONGEST_SLEEP = 3600.0
 
 FAULT_PAUSE = 1.0
 """Seconds before a session that broke is begun anew."""
-
-RETRY_SECONDS = 1.0
-"""Seconds that a watcher pauses after an error, about; the session has its own, quicker retries."""
 
 
 class Runner:
@@ -72,6 +64,7 @@ class Runner:
 
     Attributes:
         started: The threads have been started.
+        ended: The session is over; nothing that is posted is heard any more.
     """
 
     def __init__(
@@ -99,13 +92,22 @@ class Runner:
         self.stores = stores
         self._clock = clock
         self._place: PlacementHook | None = None
-        self._mail: SimpleQueue[Message] = SimpleQueue()
+        self._watchers = Watchers(backend, self._deliver)
+        self._side_tasks = SideTasks()
+        self._mail: deque[Message] = deque()
+        self._bell: SimpleQueue[None] = SimpleQueue()
+        """Wakes the session's thread. Unlike an event, a signal handler may use it."""
         self._start_lock = threading.Lock()
         self.started = False
-        self._ended = threading.Event()
+        self.ended = False
         self._gone = threading.Event()
-        self._leads = threading.Event()
-        self._watches_roster = False
+        self._running = threading.Lock()  # guards the session, and what follows
+        self._steps = session.run()
+        self._due_at = math.inf
+        """When the session wants to run next, without a message."""
+        self._alarm_at = math.inf
+        """When the session's thread wakes next, without the bell."""
+        self._logged_faults: set[str] = set()
 
     def ask_for_ranks(self, place: PlacementHook) -> None:
         """Let a hook order the members of a new round. Call it before :meth:`start`."""
@@ -117,11 +119,6 @@ class Runner:
         return not self.started or os.getpid() == self._pid
 
     @property
-    def ended(self) -> bool:
-        """The session is over; nothing that is posted is heard any more."""
-        return self._ended.is_set()
-
-    @property
     def hears(self) -> bool:
         """The session has begun in this process, and is not over."""
         return self.started and self.here and not self.ended
@@ -131,8 +128,9 @@ class Runner:
 
         A promise in it is always kept: by the session, or, if that is over, by an error that says so.
         """
-        self._mail.put(message)
-        if self._ended.is_set():
+        self._mail.append(message)
+        self._bell.put(None)
+        if self.ended:
             self._return_mail()
 
     def export_key(self, seat: Seat) -> None:
@@ -146,162 +144,124 @@ class Runner:
             if self.started:
                 return
             self._pid = os.getpid()
-            self._thread("session", self._run)
+            start_thread("session", self._run)
             self.started = True
-        self._thread("register", self._watch, "register", self._watch_state)
+        self._watchers.watch_register()
 
     def join(self, timeout: float) -> bool:
         """Wait until the session is over, and its backend has let go of its threads; returns whether that is so."""
         return not self.started or self._gone.wait(timeout)
 
-    def _thread(self, what: str, target: Callable[..., None], *args: Any) -> None:
-        threading.Thread(target=target, args=args, name=f"rdzv-{what}", daemon=True).start()
-
     # --- the session -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        told: set[str] = set()
         try:
             while True:
-                try:
-                    self._drive(self.session.run())
-                    break
-                except Exception as error:
-                    package = _package_at_fault(error)
-                    if repr(error) not in told:
-                        told.add(repr(error))
-                        logger.exception("A fault in the code of %s interrupted the rendezvous; it goes on", package)
-                        logger.warning("The last messages of this node, oldest first:\n%s", self.session.trace)
-                    self.session.bear_fault(error, package)
-                    time.sleep(FAULT_PAUSE)
+                with self._running:
+                    self._advance()
+                    self._alarm_at = self._due_at
+                if self.ended:
+                    return
+                with suppress(Empty):
+                    self._bell.get(timeout=min(max(0.0, self._alarm_at - self._clock.monotonic()), LONGEST_SLEEP))
         finally:
-            self._ended.set()
-            self._return_mail()
-            self._leads.set()
-            if self._peers is not None:
-                self._peers.close(left=self.session.took_leave)
-            if self._lock_files is not None:
-                self._lock_files.close(left=self.session.took_leave)
-            if self._history is not None:
-                self._history.close()
-            try:
-                self.backend.close()
-            finally:
-                self._gone.set()
+            self._close()
 
-    def _return_mail(self) -> None:
-        """Let the session refuse what it can no longer do."""
-        inbox = self.session.inbox
-        with suppress(Empty):
-            while True:
-                inbox.append(self._mail.get_nowait())
-        self.session.refuse_mail()
+    def _deliver(self, message: Message) -> None:
+        """Like :meth:`post`, but the calling thread runs the session, unless another does."""
+        if self.ended or not self._running.acquire(blocking=False):
+            self.post(message)
+            return
+        try:
+            self._mail.append(message)
+            self._advance()
+            if self.ended or self._due_at < self._alarm_at:
+                self._bell.put(None)
+        finally:
+            self._running.release()
 
-    def _drive(self, steps: Generator[Order, Any, None]) -> None:
-        answer: Any = None
-        error: RendezvousError | None = None
-        while True:
-            try:
-                order = steps.throw(error) if error is not None else steps.send(answer)
-            except StopIteration:
-                return
-            answer, error = None, None
-            try:
-                answer = self._obey(order)
-            except RendezvousError as failure:
-                error = failure
+    def _advance(self) -> None:
+        """Run the session, if it has something to do, until it sleeps or is over."""
+        if self.ended or not (self._mail or self._clock.monotonic() >= self._due_at):
+            return
+        self._hand_mail_over()
+        try:
+            order = next(self._steps)
+            while not isinstance(order, Sleep):
+                order = self._step(order)
+            self._due_at = math.inf if order.until is None else order.until
+        except StopIteration:
+            self.ended = True
+        except Exception as error:
+            self._bear_fault(error)
 
-    def _obey(self, order: Order) -> Any:
+    def _step(self, order: Order) -> Order:
+        """Obey an order, and return the next."""
+        try:
+            answer = self._obey(order)
+        except RendezvousError as failure:
+            error = failure
+        except StopIteration as fault:  # of a backend: the session is not over
+            raise RuntimeError("a call raised StopIteration") from fault
+        else:
+            return self._steps.send(answer)
+        return self._steps.throw(error)
+
+    def _obey(self, order: Order) -> object:
         match order:
             case Call():
                 return getattr(self.backend, order.name)(*order.args, **order.kwargs)
-            case Sleep():
-                self._sleep(order.until)
             case WatchRoster():
-                self._watch_roster(order)
+                self._watchers.watch_roster(order)
             case Locate():
                 return self.stores.locate()
             case FindDead():
                 return self._lock_files.find_dead() if self._lock_files is not None else frozenset()
             case Host():
-                self._thread("host", self._host, order)
+                self._side_tasks.run(partial(self._host, order))
             case Connect():
-                self._thread("connect", self._connect, order)
+                self._side_tasks.run(partial(self._connect, order))
             case Place():
                 return self._place(order.members, order.previous) if self._place is not None else Placed()
         return None
 
-    def _sleep(self, until: float | None) -> None:
-        inbox = self.session.inbox
-        timeout = None if until is None else max(0.0, until - self._clock.monotonic())
-        with suppress(Empty):
-            inbox.append(self._mail.get(timeout=timeout))
-            while True:
-                inbox.append(self._mail.get_nowait())
+    def _hand_mail_over(self) -> None:
+        with suppress(IndexError):  # after the end, several threads may do this at once
+            while self._mail:
+                self.session.inbox.append(self._mail.popleft())
 
-    # --- watchers and side tasks -------------------------------------------------------------------------
+    def _bear_fault(self, error: Exception) -> None:
+        package = _package_at_fault(error)
+        if repr(error) not in self._logged_faults:
+            self._logged_faults.add(repr(error))
+            logger.exception("A fault in the code of %s interrupted the rendezvous; it goes on", package)
+            logger.warning("The last messages of this node, oldest first:\n%s", self.session.trace)
+        self.session.bear_fault(error, package)
+        time.sleep(FAULT_PAUSE)
+        self._steps, self._due_at = self.session.run(), -math.inf
 
-    def _watch(self, what: str, watcher: Callable[..., None], *args: Any) -> None:
+    def _return_mail(self) -> None:
+        """Let the session refuse what it can no longer do."""
+        self._hand_mail_over()
+        self.session.refuse_mail()
+
+    def _close(self) -> None:
+        self.ended = True
+        self._return_mail()
+        self._watchers.close()
+        self._side_tasks.close()
+        if self._peers is not None:
+            self._peers.close(left=self.session.took_leave)
+        if self._lock_files is not None:
+            self._lock_files.close(left=self.session.took_leave)
+        if self._history is not None:
+            self._history.close()
         try:
-            watcher(*args)
-        except Exception:
-            logger.exception(
-                "The watcher of the %s ended by a fault of its own. From now on this node sees changes only at its "
-                "keep-alives. Please report it.",
-                what,
-            )
+            self.backend.close()
+        finally:
+            self._gone.set()
 
-    def _watch_state(self) -> None:
-        token: Any = None
-        nudged_at = 0.0
-        owed = False
-        while not self._ended.is_set():
-            asked_at = self._clock.monotonic()
-            timeout = max(0.0, nudged_at + RETRY_SECONDS - asked_at) if owed else WATCH_SECONDS
-            try:
-                seen = self.backend.wait_state(token, timeout)
-            except RendezvousError:
-                self._ended.wait(SystemRandom().uniform(0.1, RETRY_SECONDS))
-                continue
-            now = self._clock.monotonic()
-            if seen is not None:
-                token = seen[1]
-                self.post(StateSeen(*seen))
-            else:
-                owed = owed or now - asked_at < timeout
-            if owed and now - nudged_at >= RETRY_SECONDS:
-                owed, nudged_at = False, now
-                self.post(Nudge())
-            elif owed and seen is None and now - asked_at < QUICK_SECONDS:
-                self._ended.wait(QUICK_SECONDS)  # some backends say at each call that the register is lost
-
-    def _watch_roster(self, order: WatchRoster) -> None:
-        if not order.on:
-            self._leads.clear()
-            return
-        self._leads.set()
-        if not self._watches_roster:
-            self._watches_roster = True
-            self._thread("roster", self._watch, "roster", self._follow_roster, order.roster)
-
-    def _follow_roster(self, roster: Roster | None) -> None:
-        while not self._ended.is_set():
-            if not self._leads.wait(WATCH_SECONDS):
-                continue
-            try:
-                change = self.backend.roster(roster.version if roster is not None else None, WATCH_SECONDS)
-            except RendezvousError:
-                roster = None
-                self._ended.wait(SystemRandom().uniform(0.1, RETRY_SECONDS))
-                continue
-            if change is None:
-                continue
-            seen_at = self._clock.monotonic()
-            roster = change.onto(roster)
-            if self._leads.is_set():
-                self.post(RosterSeen(roster, seen_at))
-            # In a storm of joins, let at least as much time pass as this took: the next read brings more at once.
-            self._ended.wait(self._clock.monotonic() - seen_at)
+    # --- side tasks --------------------------------------------------------------------------------------
 
     def _host(self, order: Host) -> None:
         try:
@@ -310,9 +270,9 @@ class Runner:
             if self._peers is not None:
                 address = replace(address, peer_port=self._peers.listen(address.addr, order.seat.world))
         except Exception as error:
-            self.post(Hosted(order.seat.round_id, None, error))
+            self._deliver(Hosted(order.seat.round_id, None, error))
         else:
-            self.post(Hosted(order.seat.round_id, address))
+            self._deliver(Hosted(order.seat.round_id, address))
 
     def _connect(self, order: Connect) -> None:
         try:
@@ -321,9 +281,9 @@ class Runner:
                 self._peers.connect(order.seat, order.address)
             address = None if shares_agent_store() else self.stores.address_for_workers(order.seat, store)
         except Exception as error:
-            self.post(Connected(order.seat.round_id, None, error))
+            self._deliver(Connected(order.seat.round_id, None, error))
         else:
-            self.post(Connected(order.seat.round_id, store, address=address))
+            self._deliver(Connected(order.seat.round_id, store, address=address))
 
 
 def _package_at_fault(error: Exception) -> str:
