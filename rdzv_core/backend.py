@@ -29,6 +29,7 @@ from rdzv_core.options import Option
 
 __all__ = [
     "HISTORY_LENGTH",
+    "Audience",
     "CoordinationBackend",
     "Finding",
     "KeepAliveAnswer",
@@ -141,6 +142,18 @@ class Roster:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Audience:
+    """Which nodes need what of a new round."""
+
+    first: str
+    """The id of rank 0. The others can do nothing until it has written the register once more."""
+    group: str
+    """The round's pages, which are stored already."""
+    readers: Sequence[Sequence[str]]
+    """For each page, the ids of the nodes that will read it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
     """The result of one check of ``rdzv doctor``."""
 
@@ -219,6 +232,19 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         Return None after ``timeout`` seconds. Return None early when the register is lost or a leader gives up its
         lease: the caller then sends a keep-alive.
         """
+
+    def set_state_for(
+        self,
+        state: bytes,
+        token: Token | None,
+        audience: Audience,  # noqa: ARG002 - for those that override it
+    ) -> tuple[bytes, Token, bool] | None:
+        """Like :meth:`set_state`, but only the client that announced ``audience.first`` must be woken.
+
+        Override it if the store can send a message to one client. The next write wakes all, and may bring each reader
+        its page, so that :meth:`page` needs no call.
+        """
+        return self.set_state(state, token)
 
     @abstractmethod
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:

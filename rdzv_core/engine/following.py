@@ -326,7 +326,7 @@ class Follower:
             return False
         rank = found.ranks.get(self._node_id) if found.round_id == register.round_id else None
         self.has_rank(rank)
-        if rank is not None and register.bootstrap is not None:
+        if rank is not None and register.bootstrap is not None and self._clock.monotonic() - now > GRACE:
             # The store may have moved on while the page was read. Without a bootstrap a newer one comes by itself.
             yield from self._replica.read()
         return True
@@ -383,6 +383,7 @@ class Follower:
     def _connect(self, answer: Completed) -> Steps[None]:
         if self.stage.address is None:
             self._take_seat(answer, answer.bootstrap)
+            self.workers.begin(self._replica.changed_at)
             yield Connect(answer.seat, answer.bootstrap)
 
     def connected(self, message: Connected) -> None:
@@ -399,7 +400,6 @@ class Follower:
                 self._fatal = _as_rendezvous_error(message.error)
             return
         self.stage = self.stage.enters()
-        self.workers.begin(self._page.since)
         self._loss_untold = seat.round_id
         waited = self._clock.monotonic() - joining.since
         self._reporter.tell(

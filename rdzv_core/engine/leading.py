@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from random import Random
 
-from rdzv_core.backend import CoordinationBackend, Roster
+from rdzv_core.backend import Audience, CoordinationBackend, Roster
 from rdzv_core.engine.bulletin import Bulletin
 from rdzv_core.engine.clock import Clock
 from rdzv_core.engine.journal import Reporter
@@ -217,15 +217,16 @@ class Tenure:
     def _write(self, decision: Decision, view: View, replica: Replica) -> Steps[tuple[str, ...]]:
         register = decision.register
         assert register is not None
-        seats, members = decision.seats, self.held
+        seats, members, audience = decision.seats, self.held, None
         if seats:
             seats = yield from self._placed(seats, view)
             members = Page(round_id=register.round_id, ranks={node_id: rank for rank, node_id in enumerate(seats)})
-            yield from publish(members, self._settings.keep)
+            pages = yield from publish(members, self._settings.keep)
+            audience = Audience(first=seats[0], group=members.round_id, readers=[[*page.ranks] for page in pages])
         if self.roster_age > STALE:
             self.wake_at = self._clock.monotonic()
             return ()
-        if not (yield from replica.write(register)):
+        if not (yield from replica.write(register, audience)):
             return ()
         self._reporter.note(f"as leader wrote revision {register.revision}: {decision.why}")
         self.held = members

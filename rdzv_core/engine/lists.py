@@ -17,11 +17,11 @@ from rdzv_core.machine.standing import View
 from rdzv_core.wire import decode_page, decode_record, encode_page
 
 
-def publish(members: Page, keep: float) -> Steps[None]:
-    """Store the pages of a round."""
-    yield from ask(
-        CoordinationBackend.publish, members.round_id, [encode_page(page) for page in paginate(members)], keep
-    )
+def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
+    """Store the pages of a round, and return them."""
+    pages = paginate(members)
+    yield from ask(CoordinationBackend.publish, members.round_id, [encode_page(page) for page in pages], keep)
+    return pages
 
 
 def read_page(register: Register, node_id: str) -> Steps[Page | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rdzv_core.backend import CoordinationBackend, Token
+from rdzv_core.backend import Audience, CoordinationBackend, Token
 from rdzv_core.engine.clock import Clock
 from rdzv_core.engine.orders import StateSeen, Steps, ask
 from rdzv_core.machine.register import Register
@@ -30,6 +30,8 @@ class Replica:
         """When to read it; None if a push will do."""
         self.changes = 0
         """Grows whenever ``stored`` changes."""
+        self.changed_at = 0.0
+        """When ``stored`` came."""
         self.lost_at = -math.inf
         """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
 
@@ -49,9 +51,13 @@ class Replica:
         self.read_at = None
         self.adopt(*found if found is not None else (None, None))
 
-    def write(self, register: Register) -> Steps[bool]:
+    def write(self, register: Register, audience: Audience | None = None) -> Steps[bool]:
         """Write the register if the store still holds ``stored``; returns whether it did."""
-        written = yield from ask(CoordinationBackend.set_state, encode_register(register), self.token)
+        state = encode_register(register)
+        if audience is None:
+            written = yield from ask(CoordinationBackend.set_state, state, self.token)
+        else:
+            written = yield from ask(CoordinationBackend.set_state_for, state, self.token, audience)
         data, token, did = written if written is not None else (None, None, False)
         self.adopt(data, token)
         return did
@@ -72,6 +78,7 @@ class Replica:
         if any(old is not None and _replaced(old, register) for old in (self.known, self.stored)):
             self.lost_at = self._clock.monotonic()
         self.stored, self.token, self.is_read, self.read_at = register, token, True, None
+        self.changed_at = self._clock.monotonic()
         self.changes += 1
 
     def saw(self, seen: StateSeen) -> None:

@@ -42,9 +42,9 @@ class Workers:
         """This node's own notice is over."""
         return self.own_notice is not None and self._clock.monotonic() >= self.own_notice.deadline
 
-    def begin(self, formed: float) -> None:
-        """This node has entered a round. Times count from when it ``formed``: all members read that at once."""
-        self._began = formed
+    def begin(self, at: float) -> None:
+        """This node enters a round. Times count from when rank 0's address came: all members read that at once."""
+        self._began = at
 
     def end(self, stage: Stage) -> Stage:
         """This node goes to the barrier. Returns ``stage`` with the final report."""

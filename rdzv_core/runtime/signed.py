@@ -7,7 +7,16 @@ import logging
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import replace
 
-from rdzv_core.backend import CoordinationBackend, Finding, KeepAliveAnswer, Roster, RosterEntry, Token, Unpicklable
+from rdzv_core.backend import (
+    Audience,
+    CoordinationBackend,
+    Finding,
+    KeepAliveAnswer,
+    Roster,
+    RosterEntry,
+    Token,
+    Unpicklable,
+)
 from rdzv_core.errors import RendezvousStateError, visible
 from rdzv_core.machine.attendance import count_nodes
 from rdzv_core.wire import SIGNATURE_LENGTH
@@ -74,6 +83,11 @@ class SignedBackend(Unpicklable, CoordinationBackend):
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register."""
         answer = self._backend.set_state(self._sign("the register", state), token)
+        return None if answer is None else (*self._read_register(answer[:2]), answer[2])
+
+    def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
+        """Write the register of a new round."""
+        answer = self._backend.set_state_for(self._sign("the register", state), token, audience)
         return None if answer is None else (*self._read_register(answer[:2]), answer[2])
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:

@@ -70,17 +70,26 @@ def in_a_round(hall: Hall, *names: str, low: int = 1, **settings: Any) -> list[P
 # --- what a round costs -----------------------------------------------------------------------------------------
 
 
-def test_the_first_round_costs_a_follower_an_announcement_a_page_and_a_look(hall: Hall):
+def test_the_first_round_costs_a_follower_an_announcement_and_a_page(hall: Hall):
     nodes = [hall.node(f"n{i:02}", 1, 20) for i in range(20)]
     joins = [node.join() for node in nodes]
     hall.settle()
     assert all(promise.done() for promise in joins)
     for node in nodes[1:]:
-        assert node.count() == {"announce": 1, "page": 1, "get_state": 1}
+        assert node.count() == {"announce": 1, "page": 1}
     leader = nodes[0].count()
     assert leader["publish"] == 1
-    assert leader["set_state"] == 2, "the round, and its store"
+    assert leader["set_state_for"] == leader["set_state"] == 1, "the round, and its store"
     assert leader.total() <= 6 + 1
+
+
+def test_a_follower_whose_page_was_slow_reads_the_register_again(hall: Hall):
+    leader, follower = hall.node("a", 2, 2), hall.node("b", 2, 2)
+    follower.before = lambda call: setattr(hall, "now", hall.now + (call.name == "page"))
+    leader.join()
+    follower.join()
+    hall.settle()
+    assert [call.name for call in follower.calls] == ["announce", "page", "get_state"]
 
 
 def test_a_later_round_costs_no_more_than_six_commands(hall: Hall):

@@ -139,7 +139,7 @@ class Laws:
     def applied(self, node: Node, call: Call, asked: Any, before: Register | None, answer: Any) -> None:
         """The store did what a node asked for."""
         match call.name:
-            case "set_state" if answer is not None and answer[2]:
+            case "set_state" | "set_state_for" if answer is not None and answer[2]:
                 self._wrote(node, decode_register(call.args[0]), before, asked)
             case "announce" if answer.known:
                 record = decode_record(call.args[2])

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Network"]
 
-WRITES = frozenset({"announce", "keep_alive", "withdraw", "set_state", "publish"})
+WRITES = frozenset({"announce", "keep_alive", "withdraw", "set_state", "set_state_for", "publish"})
 """Calls that a bad network may apply late, or twice."""
 
 
@@ -125,7 +125,7 @@ class Network:
         world = self.world
         if world.transcript is not None:
             world.transcript.called(node, call)
-        context = world.laws.asked(node, call) if call.name == "set_state" else None
+        context = world.laws.asked(node, call) if call.name.startswith("set_state") else None
         way = self.latency(node)
         if self._partitions or self._weather:
             for partition in self._partitions.get(node.place, ()):

@@ -110,7 +110,7 @@ def tell(register: Register | None) -> str:
 
 
 def _given(call: Call) -> str:
-    if call.name == "set_state":
+    if call.name.startswith("set_state"):
         return f": {tell(decode_register(call.args[0]))}"
     if call.name == "announce":
         record = decode_record(call.args[2])

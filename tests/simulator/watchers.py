@@ -104,7 +104,8 @@ class StateWatcher(_Watcher):
 
     def _news(self) -> Any:
         state, token = self.node.world.register_now
-        if state is not None and token != self._token:
+        is_woken = self.node.world.only_for.get(token) in (None, self.node.node_id)
+        if state is not None and token != self._token and is_woken:
             return state, token
         if self.nudge:
             self.nudge = False

@@ -110,6 +110,8 @@ class World:
         self._caught: list[Exception] = []
         self.register: Register | None = None
         self.register_now: tuple[bytes | None, Any] = (None, None)
+        self.only_for: dict[Any, str] = {}
+        """By token: the one node that a write wakes. The stores of plans with an even seed wake all."""
         self.led_by = ""
         """Who held the lease just before the last call."""
         self._changes: set[Change] = set()
@@ -235,10 +237,14 @@ class World:
     def apply(self, node: Node, call: Call, context: Any) -> Any:
         """Do a call at the store."""
         before = self.register
-        snapshot = self.store.snapshot() if self.forget_round is not None and call.name == "set_state" else None
+        snapshot = (
+            self.store.snapshot() if self.forget_round is not None and call.name.startswith("set_state") else None
+        )
         run = self.store._runs.get(self.run_id)
         self.led_by = run.lease.owner if run is not None and run.lease is not None else ""
         answer = getattr(self.backend, call.name)(*call.args, **call.kwargs)
+        if call.name == "set_state_for" and self.plan.seed % 2 and answer is not None and answer[2]:
+            self.only_for[answer[1]] = call.args[2].first
         self.laws.applied(node, call, context, before, answer)
         if snapshot is not None or self.forget_pages:
             self._forget(call, before, snapshot)
@@ -248,7 +254,7 @@ class World:
         """Lose a round that has just been written, or its pages."""
         held = self.backend.get_state()
         after = decode_register(held[0]) if held is not None else None
-        if call.name != "set_state" or after is None or after == before:
+        if not call.name.startswith("set_state") or after is None or after == before:
             return
         if before is None or before.round_id != after.round_id:
             self._before_round = snapshot

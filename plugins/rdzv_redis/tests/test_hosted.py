@@ -128,7 +128,7 @@ def test_the_functions_of_the_last_release_serve_until_new_ones_are_installed(co
     with Single() as hosted:
         admin, ours = hosted.admin(hosted.servers[0]), lua.library()
         admin.function_flush()
-        admin.function_load(ours.source.replace(ours.name, lua._RELEASED_LIBRARY))
+        admin.function_load(ours.source.replace(ours.name, lua._RELEASED_LIBRARIES[0]))
         backend = connect(hosted.url())
         assert backend.announce("n1", 1, b"record", LONG).leads
         assert [found.level for found in backend.examine(2) if found.check == "functions"] == ["warning"]

@@ -15,6 +15,7 @@ from typing import Any
 
 from rdzv_core.backend import (
     HISTORY_LENGTH,
+    Audience,
     CoordinationBackend,
     Finding,
     KeepAliveAnswer,
@@ -28,7 +29,7 @@ from rdzv_core.errors import RendezvousConnectionError
 
 from .answers import data_in, data_or_none, names_in
 from .connection import Target, target_of
-from .keys import RunKeys
+from .keys import RunKeys, as_word
 from .link import Link
 from .options import REDIS_OPTIONS
 from .register import RegisterReader, is_token
@@ -99,14 +100,25 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         Raises:
             RendezvousConnectionError: With ``maybe_applied`` if the answer was lost and the outcome is unknown.
         """
+        return self._write("set_state", state, token)
+
+    def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
+        """Write the register, and wake only rank 0; with ``wait_replicas``, all nodes."""
+        if self._link.target.wait_replicas:
+            return self.set_state(state, token)
+        readers = "".join(" ".join(map(as_word, ids)) + "," for ids in audience.readers)
+        return self._write("set_state_for", state, token, as_word(audience.first), audience.group, readers)
+
+    def _write(self, script: str, state: bytes, token: Token | None, *more: str) -> tuple[bytes, Token, bool] | None:
         if token is None:
             expected = ""
         elif is_token(token):
             expected = token
         else:
             expected = _NO_TOKEN
-        arguments = (bytes(state), expected, secrets.token_urlsafe(9))
-        write = partial(self._link.run, "write the register", "set_state", (self._keys.register,), writes=True)
+        arguments = (bytes(state), expected, secrets.token_urlsafe(9), *more)
+        keys = (self._keys.register, self._keys.pages)
+        write = partial(self._link.run, "write the register", script, keys, writes=True)
         replicas = self._link.target.wait_replicas
         reply, attempt = write((*arguments, "quiet"), replicas=replicas) if replicas else write(arguments)
 
@@ -146,7 +158,11 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         k = self._keys
         keys = (k.live, k.nodes, k.tombstones, k.log, k.register)
         arguments = (node_id, seq, bytes(record), _ms(ttl), int(lead))
-        return self._register.subscribe_before(lambda: self._keep_alive("announce a node", "announce", keys, arguments))
+
+        def announce(with_state: bool) -> tuple[KeepAliveAnswer, bytes | None]:
+            return self._keep_alive("announce a node", "announce", keys, (*arguments, 1) if with_state else arguments)
+
+        return self._register.subscribe_before(node_id, announce)
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
@@ -158,14 +174,16 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         if lead and keep > 0:
             keys += (k.pages, k.groups)
             arguments += (_ms(keep), group)
-        return self._keep_alive("send a keep-alive", "keep_alive", keys, arguments)
+        return self._keep_alive("send a keep-alive", "keep_alive", keys, arguments)[0]
 
-    def _keep_alive(self, what: str, name: str, keys: Sequence[str], arguments: Sequence[Any]) -> KeepAliveAnswer:
+    def _keep_alive(
+        self, what: str, name: str, keys: Sequence[str], arguments: Sequence[Any]
+    ) -> tuple[KeepAliveAnswer, bytes | None]:
         reply, attempt = self._link.run(what, name, keys, arguments, writes=True)
-        answer, unsent = attempt.understand(_keep_alive_answer, reply)
+        answer, unsent, state = attempt.understand(_keep_alive_answer, reply)
         if unsent:
             self._channels.note_unsent(Refusal(unsent))
-        return answer
+        return answer, state
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Remove the node's record and leave a tombstone. One command."""
@@ -222,10 +240,11 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         )
 
     def page(self, group: str, index: int) -> bytes | None:
-        """Read one page. One command."""
-        page: bytes | None = self._link.command(
-            "read a page", "HGET", self._keys.pages, f"{index} {group}", read=data_or_none
-        )
+        """Read one page. One command, unless it came with the register."""
+        name = f"{index} {group}"
+        page = self._register.take_page(name)
+        if page is None:
+            page = self._link.command("read a page", "HGET", self._keys.pages, name, read=data_or_none)
         return page
 
     def remember(self, entry: bytes, keep: float) -> None:
@@ -280,16 +299,16 @@ def _ms(seconds: float) -> int:
 # What the answers of the server mean. Any exception in these functions says that an answer has another form.
 
 
-def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str]:
-    """The answer, and why the script could not send a message."""
-    known, leads, left, token, *unsent = reply
+def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
+    """The answer, why the script could not send a message, and the register's bytes if they were asked for."""
+    known, leads, left, token, unsent, state, *_ = *reply, None, None
     answer = KeepAliveAnswer(
         known=bool(known),
         leads=bool(leads),
         lease_remaining=int(left) / 1000,
         token=None if token is None else data_in(token).decode("ascii", "replace"),
     )
-    return answer, "".join(names_in(unsent))
+    return answer, (data_or_none(unsent) or b"").decode(), data_or_none(state)
 
 
 def _roster_in(seen: str, reply: Any) -> tuple[Roster | None, float | None]:

@@ -2,7 +2,7 @@
 
 The braces contain the run id, percent-encoded. They put all keys of a run into one slot of a Redis Cluster, so that one
 script can use them together. Two keys also name a channel: ``register`` (every write, with its bytes) and ``live`` (a
-node or a record has changed).
+node or a record has changed). Each node also has the channel ``register:ID``, for what only it needs.
 """
 
 from __future__ import annotations
@@ -11,9 +11,14 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
-__all__ = ["RunKeys"]
+__all__ = ["RunKeys", "as_word"]
 
 _PREFIX = re.compile(r"[A-Za-z0-9_.:/-]+")
+
+
+def as_word(name: str) -> str:
+    """Encode blanks, commas, braces and wildcards."""
+    return name if name.isascii() and name.isalnum() else quote(name, safe="")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +41,7 @@ class RunKeys:
                 f"The key prefix {self.prefix!r} is invalid: use only letters, digits and _ . : / - (braces and "
                 "wildcards have a meaning in Redis Cluster and in access rules)."
             )
-        object.__setattr__(self, "_stem", f"{self.prefix}:{{{quote(self.run_id, safe='')}}}:")
+        object.__setattr__(self, "_stem", f"{self.prefix}:{{{as_word(self.run_id)}}}:")
 
     def __getitem__(self, part: str) -> str:
         return self._stem + part
@@ -108,6 +113,10 @@ class RunKeys:
             self.queues,
             self.history,
         )
+
+    def channel_of(self, node_id: str) -> str:
+        """The channel of one node."""
+        return f"{self.register}:{as_word(node_id)}"
 
     @staticmethod
     def run_id_of(key: str) -> str | None:

@@ -20,8 +20,8 @@ from .stream import Stream
 __all__ = ["Caller", "Library", "Script", "library", "script"]
 
 _FOLDER = files("rdzv_redis") / "scripts"
-_RELEASED_LIBRARY = "rdzv_b95da6211a58"
-"""Takes the same arguments and stores the same data. Nodes use it until an administrator installs the new one."""
+_RELEASED_LIBRARIES = ("rdzv_7b3fcbc8c06d", "rdzv_b95da6211a58")
+"""Newest first. They store the same data, so nodes use them until an administrator installs the new one."""
 _ALLOW_OOM = frozenset(
     {"forget", "keep_alive", "roster", "withdraw", "store_delete", "store_missing", "store_pop", "store_read"}
 )
@@ -69,7 +69,11 @@ class Library:
 
     def function(self, script_name: str, is_sharded: bool = False) -> str:
         """The name of a script's function."""
-        return f"{self.name}_{script_name}{'_sharded' if is_sharded else ''}"
+        return _function(self.name, script_name, is_sharded)
+
+
+def _function(library_name: str, script_name: str, is_sharded: bool) -> str:
+    return f"{library_name}_{script_name}{'_sharded' if is_sharded else ''}"
 
 
 @cache
@@ -127,9 +131,14 @@ def _call_script(stream: Stream, deadline: float, name: str, words: tuple[Word, 
 
 
 def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word, ...]) -> Any:
-    try:
-        return stream.ask(deadline, "FCALL", library().function(name, stream.is_sharded), *words)
-    except Refusal as refusal:
-        if meaning_of(refusal).code != "no function" or stream.is_sharded:
-            raise
-    return stream.ask(deadline, "FCALL", f"{_RELEASED_LIBRARY}_{name}", *words)
+    calls = [(library().function(name, stream.is_sharded), *words)]
+    if name == "set_state_for":  # they lack it: wake all nodes
+        name, words = "set_state", words[:-3]
+    calls += [(_function(released, name, stream.is_sharded), *words) for released in _RELEASED_LIBRARIES]
+    for call in calls[:-1]:
+        try:
+            return stream.ask(deadline, "FCALL", *call)
+        except Refusal as refusal:
+            if meaning_of(refusal).code != "no function":
+                raise
+    return stream.ask(deadline, "FCALL", *calls[-1])

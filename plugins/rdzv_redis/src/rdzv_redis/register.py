@@ -2,6 +2,8 @@
 
 Each write sends the register to all nodes. A message can be lost, so a client reads once after it has subscribed. It
 can also be late, so a client takes it only if its token is newer than the caller's; otherwise it reads again.
+
+A node also has a channel of its own. On it, rank 0 gets a new round before the others, and each member gets its page.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from typing import Any
+from typing import Any, TypeAlias
 
 from rdzv_core.backend import KeepAliveAnswer, Token
 from rdzv_core.errors import RendezvousStateError
@@ -26,6 +28,9 @@ _TOKEN = re.compile(r"[0-9]{1,15}\.[A-Za-z0-9_-]{1,32}")
 _UNKNOWN: Any = object()
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
 
+Announce: TypeAlias = Callable[[bool], tuple[KeepAliveAnswer, bytes | None]]
+"""Announces a node. With True it also returns the register's bytes, unless the server has older functions."""
+
 
 class RegisterReader:
     """What one client knows of the register. Any thread may read; one at a time may wait."""
@@ -36,7 +41,11 @@ class RegisterReader:
         self._news = Subscription(channels, keys.register)
         self._first = threading.Lock()  # taken once, by the first announce or the first wait
         self._has_begun = threading.Event()
-        self._was_empty = False  # said the answer to the first announce
+        self._has_node = False
+        self._is_awaited = False  # a wait expects the register in the answer to the first announce
+        self._answered: Any = _UNKNOWN  # that register
+        self._page = b""  # the last message with a page
+        self._lease_is_free = False  # and no wait has said so yet
         self._heard: Any = _UNKNOWN  # the newest token that a wait has seen
         self._lost: Token | None = None  # the caller's token when a wait found the register empty
 
@@ -65,15 +74,29 @@ class RegisterReader:
             )
         return state, token
 
-    def subscribe_before(self, announce: Callable[[], KeepAliveAnswer]) -> KeepAliveAnswer:
-        """Subscribe before a node's first announce. If its answer has no token, the first wait need not read."""
+    def take_page(self, name: str) -> bytes | None:
+        """Return the page that came with the register, once; None if this one did not."""
+        message, head = self._page, b"@%d %b" % (len(name.encode()), name.encode())
+        if not message.startswith(head):
+            return None
+        self._page = b""
+        return message[len(head) :]
+
+    def subscribe_before(self, node_id: str, announce: Announce) -> KeepAliveAnswer:
+        """Subscribe before a node's first announce. The first wait then takes the register from its answer."""
+        if not self._has_node:
+            self._has_node = True
+            self._news.add(self._keys.channel_of(node_id))
         if not self._first.acquire(blocking=False):
-            return announce()
+            return announce(False)[0]
         try:
             with suppress(Closed):
                 self._news.open()
-            answer = announce()
-            self._was_empty = answer.token is None
+            answer, state = announce(self._is_awaited)
+            if answer.token is None:
+                self._answered = None
+            elif state is not None and is_token(answer.token):
+                self._answered = state, answer.token
             return answer
         finally:
             self._has_begun.set()
@@ -81,28 +104,41 @@ class RegisterReader:
     def wait(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """See :meth:`rdzv_core.backend.CoordinationBackend.wait_state`."""
         began = monotonic()
+        try:
+            if self._heard is _UNKNOWN:
+                held = self._await_announce(token, timeout)
+                if held is _UNKNOWN or token is not None or monotonic() - began >= timeout:
+                    self._news.discard()  # from the time before the first wait
+                elif held is None:
+                    self._heard = None
+                else:
+                    state, self._heard = held
+                    return state, self._heard
+            return self._wait(token, began, timeout)
+        except Closed:
+            return None
+
+    def _await_announce(self, token: Token | None, timeout: float) -> Any:
+        """Give a first announce the time to subscribe. Return the register in its answer, or ``_UNKNOWN``."""
         if token is None:
+            self._is_awaited = True
             self._has_begun.wait(min(timeout, _ANNOUNCE_SECONDS))
         if self._first.acquire(blocking=False):
             self._has_begun.set()
         self._has_begun.wait(2 * self._link.target.read_timeout)  # the longest that subscribe and announce take
-        was_empty, self._was_empty = self._was_empty, False
-        if was_empty and token is None and monotonic() - began < timeout:
-            self._heard = None
-        with suppress(Closed):
-            if self._heard is _UNKNOWN:
-                self._news.discard()  # from the time before the first wait
-            return self._wait(token, began, timeout)
-        return None
+        held, self._answered = self._answered, _UNKNOWN
+        return held
 
     def _wait(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
         messages: list[bytes] = []
         while True:
             if self._news.open():
                 self._heard, messages = _UNKNOWN, []
-            messages = messages or self._news.last()
-            if self._heard is not _UNKNOWN and (writes := [*filter(None, messages)]):
-                written, _, state = writes[-1].partition(b" ")
+            if not messages and (self._heard != token or monotonic() - began >= timeout):
+                messages = self._news.last()
+            write = self._sort(messages)
+            if write and self._heard is not _UNKNOWN:
+                written, _, state = write.partition(b" ")
                 self._heard = _token(written)
                 if _count(self._heard) > _count(token):
                     return state, self._heard
@@ -114,10 +150,22 @@ class RegisterReader:
                 if self._heard != token or (held is None and token is not None and not was_reported):
                     return held
             waited = monotonic() - began
-            if b"" in messages or waited >= timeout:  # an empty message: a leader has given up its lease
+            if self._lease_is_free or waited >= timeout:
+                self._lease_is_free = False
                 return None
-            message = self._news.next(timeout - waited, waited)
-            messages = [] if message is None else [message]
+            messages = self._news.burst(timeout - waited, waited)
+
+    def _sort(self, messages: list[bytes]) -> bytes:
+        """Return the last write among these messages, or nothing. Keep what the others say."""
+        write = b""
+        for message in messages:
+            if not message:
+                self._lease_is_free = True
+            elif message.startswith(b"@"):
+                self._page = message
+            else:
+                write = message
+        return write
 
 
 def is_token(token: object) -> bool:

@@ -7,7 +7,6 @@ import math
 import os
 import threading
 from contextlib import suppress
-from itertools import islice
 from time import monotonic
 
 from rdzv_core.errors import RendezvousConnectionError, visible
@@ -107,6 +106,10 @@ class Subscription:
         """The last message with a text that has arrived; empty if none has. Any thread may ask."""
         return self._inbox.newest
 
+    def add(self, name: str) -> None:
+        """Let the next :meth:`open` subscribe to one more channel. Any thread may call it."""
+        self._names += (name,)
+
     def open(self) -> bool:
         """Subscribe, unless it is subscribed. Return whether it may have missed messages since the last call."""
         if self._link.closed:
@@ -115,6 +118,8 @@ class Subscription:
             self._stream, self._pid = None, os.getpid()
         if self._channels.polls:
             return True
+        if len(self._inbox.channels) < len(self._names):
+            self.release()
         if self._stream is not None:
             has_missed, self._inbox.has_overflowed = self._inbox.has_overflowed, False
             return has_missed
@@ -152,9 +157,17 @@ class Subscription:
             attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", unsure=True)
             raise attempt.error(failure, next_step(failure)) from failure
 
+    def burst(self, timeout: float, waited: float) -> list[bytes]:
+        """Like :meth:`next`, but also return the messages that came with it."""
+        first, rest = self.next(timeout, waited), self._inbox.messages
+        return [] if first is None else [first, *[rest.popleft() for _ in range(len(rest))]]
+
     def last(self) -> list[bytes]:
         """Return the messages that have arrived; if there are very many, the first ones."""
-        return list(islice(iter(lambda: self.next(0), None), _MOST_AT_ONCE))
+        messages: list[bytes] = []
+        while len(messages) < _MOST_AT_ONCE and (more := self.burst(0, 0)):
+            messages += more
+        return messages
 
     def discard(self) -> None:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""

@@ -1,4 +1,4 @@
--- KEYS live nodes tombstones log register; ARGV id seq record ttl lead
+-- KEYS live nodes tombstones log register; ARGV id seq record ttl lead [with-state]
 local live, nodes, tombstones, log, register = unpack(KEYS)
 local id, seq, record, ttl, lead = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5] == '1'
 local renew = keeper(ttl)
@@ -34,4 +34,6 @@ else
 end
 
 local leads, remaining = lease(nodes, register, id, ttl, lead)
-return answer(1, leads, remaining, register)
+if not ARGV[6] then return answer(1, leads, remaining, register) end
+local token, state = unpack(redis.call('HMGET', register, 'token', 'state'))
+return {1, leads, text(remaining), token, unsent or false, state}

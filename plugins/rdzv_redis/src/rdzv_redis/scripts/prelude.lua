@@ -8,6 +8,7 @@
 -- * `log` is a sorted set of "<version> <what><id>", scored by version. A node joined (+), changed (=), left (-), or
 --   withdrew without a record (.). Without the log, a reader gets the complete roster instead of the changes.
 -- * `register` is a hash: `state`, `token` ("<count>.<write id>"), and `keep` (milliseconds) once a leader has set it.
+--   From set_state_for until the next write it also has `group` and `readers`.
 --
 -- A version is the server's time of the change in microseconds, or the last version plus one if that is higher. So no
 -- version repeats after the server has lost its data or restored a snapshot.
@@ -26,10 +27,11 @@ local function start(publish_command)
   from = now + 1 -- `now` is rounded down. TTLs count from here, so that none is too short.
 end
 
--- A user without rights to channels can still write. The nodes then poll.
+-- Returns whether a client got it. A user without rights to channels can still write. The nodes then poll.
 local function notify(channel, message)
   local sent = redis.pcall(publish, channel, message)
   if type(sent) == 'table' then unsent = sent.err end
+  return type(sent) == 'number' and sent > 0
 end
 
 -- At maxmemory, Redis refuses a script only if its first write needs memory. This write needs none, and changes
@@ -120,4 +122,21 @@ end
 
 local function answer(known, leads, remaining, register)
   return {known, leads, text(remaining), redis.call('HGET', register, 'token'), unsent}
+end
+
+-- Returns {1, token} if it was written; else {0, token, state}, or {0} if the register is empty.
+local function compare_and_set(register, state, expected, write_id)
+  local held = redis.call('HMGET', register, 'token', 'keep')
+  local token = held[1] or ''
+  -- The register may hold this write already: its answer was lost, or it was quiet until the replicas had it.
+  if string.match(token, '%.(.*)$') ~= write_id then
+    if token ~= expected then
+      if token == '' then return {0} end
+      return {0, token, redis.call('HGET', register, 'state')}
+    end
+    token = text(tonumber(string.match(token, '^%d+') or '0') + 1) .. '.' .. write_id
+    redis.call('HSET', register, 'state', state, 'token', token)
+  end
+  expire(register, tonumber(held[2] or '900000'))
+  return {1, token}
 end

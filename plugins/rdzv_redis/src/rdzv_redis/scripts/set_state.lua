@@ -1,19 +1,24 @@
--- KEYS register; ARGV state token ('' if it must be empty) write-id [quiet]
--- Returns {1, token} if it was written; else {0, token, state}, or {0} if the register is empty.
-local register = KEYS[1]
+-- KEYS register pages; ARGV state token ('' if it must be empty) write-id [quiet]
+local register, pages = unpack(KEYS)
 local state, expected, write_id, is_quiet = unpack(ARGV)
 
-local held = redis.call('HMGET', register, 'token', 'keep')
-local token = held[1] or ''
--- The register may hold this write already: its answer was lost, or it was quiet until the replicas had it.
-if string.match(token, '%.(.*)$') ~= write_id then
-  if token ~= expected then
-    if token == '' then return {0} end
-    return {0, token, redis.call('HGET', register, 'state')}
+local written = compare_and_set(register, state, expected, write_id)
+if written[1] == 0 or is_quiet then return written end
+
+-- The server sends all that one script has for a client at once. So a member wakes once, with its page and the register.
+local group, readers = unpack(redis.call('HMGET', register, 'group', 'readers'))
+if group and readers then
+  redis.call('HDEL', register, 'group', 'readers')
+  local index, stem = 0, register .. ':'
+  for ids in string.gmatch(readers, '([^,]*),') do
+    local name = index .. ' ' .. group
+    local page = redis.call('HGET', pages, name)
+    if page then
+      local message = '@' .. #name .. ' ' .. name .. page
+      for id in string.gmatch(ids, '%S+') do notify(stem .. id, message) end
+    end
+    index = index + 1
   end
-  token = text(tonumber(string.match(token, '^%d+') or '0') + 1) .. '.' .. write_id
-  redis.call('HSET', register, 'state', state, 'token', token)
 end
-expire(register, tonumber(held[2] or '900000'))
-if not is_quiet then notify(register, token .. ' ' .. state) end
-return {1, token}
+notify(register, written[2] .. ' ' .. state)
+return written
