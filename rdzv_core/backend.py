@@ -290,6 +290,13 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         """
         return ()
 
+    def after_leaving(self) -> None:
+        """Delete what nobody needs any more, in a store where nothing expires. A node calls it last, before it closes.
+
+        After a :meth:`withdraw` with ``keep`` the run has ended: the node's tombstone may go, and with the last node
+        the pages. Register and history must stay for their time. A ``RendezvousError`` is ignored.
+        """
+
     @abstractmethod
     def forget(self) -> None:
         """Delete all keys of the run.

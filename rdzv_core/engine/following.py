@@ -37,6 +37,7 @@ from rdzv_core.errors import (
     RendezvousGracefulExitError,
     RendezvousNoProgressError,
     RendezvousStateError,
+    RendezvousVetoError,
 )
 from rdzv_core.events import (
     HostKeptOut,
@@ -466,8 +467,8 @@ class Follower:
 
     def _drained(self, answer: Drained) -> None:
         self._reporter.tell(NodeDrained, reason=answer.why)
-        run = self._settings.run_id
-        self.fail(RendezvousGracefulExitError(f"This node must stay out of run '{run}': {answer.why}."))
+        kind = RendezvousVetoError if self._settings.fail_when_drained else RendezvousGracefulExitError
+        self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
     def _ended(self, answer: Ended) -> None:
         closed, stage, run = answer.closed, self.stage, self._settings.run_id

@@ -20,6 +20,7 @@ class SessionSettings:
     connect_timeout: float = 300.0
     store_outage_timeout: float = 300.0
     closed_ttl: float = 60.0
+    fail_when_drained: bool = False
 
     @property
     def keep(self) -> float:

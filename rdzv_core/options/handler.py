@@ -196,6 +196,13 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         sentence="Whether to drain a host that has been slow for three minutes, if enough nodes are left. Otherwise it "
         "is only reported.",
     ),
+    Option(
+        name="fail_when_drained",
+        kind="flag",
+        default=False,
+        sentence="Whether a node that is drained or has given notice fails, so that a scheduler replaces it: torchrun "
+        "exits with 69 instead of 0.",
+    ),
     _seconds(
         "leave_notice",
         0.0,

@@ -127,6 +127,7 @@ def _session_settings(
         connect_timeout=values["connect_timeout"],
         store_outage_timeout=values["store_outage_timeout"],
         closed_ttl=values["closed_ttl"],
+        fail_when_drained=values["fail_when_drained"],
     )
 
 

@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -257,7 +257,9 @@ class Runner:
         if self._history is not None:
             self._history.close()
         try:
-            self.backend.close()
+            with closing(self.backend), suppress(RendezvousError):
+                if self.session.took_leave:
+                    self.backend.after_leaving()
         finally:
             self._gone.set()
 

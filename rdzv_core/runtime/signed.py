@@ -177,6 +177,10 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         """What the other backend finds."""
         return self._backend.examine(nodes)
 
+    def after_leaving(self) -> None:
+        """Let the other backend clean up."""
+        self._backend.after_leaving()
+
     def forget(self) -> None:
         """Delete all keys of the run."""
         self._backend.forget()

@@ -13,6 +13,7 @@ from rdzv_core.errors import (
     RendezvousConnectionError,
     RendezvousError,
     RendezvousGracefulExitError,
+    RendezvousVetoError,
 )
 from rdzv_core.events import NodeLeft, RoundCompleted, RunBeginsAnew, RunClosed
 from tests.runtime.party import SOON, Party
@@ -342,3 +343,25 @@ def test_a_dropped_handler_withdraws_its_node(party: Party):
     del guest
     party.until("its record is gone", lambda: not party.records)
     assert party.register.closed is None
+
+
+@pytest.mark.parametrize(("fails", "kind"), [(False, RendezvousGracefulExitError), (True, RendezvousVetoError)])
+def test_a_node_that_must_stay_out_can_fail_so_that_it_is_replaced(party: Party, fails, kind):
+    guest = party.guest(1, 1, fail_when_drained=fails)
+    party.meet(guest)
+    guest.handler.give_notice(0, "maintenance")
+    with pytest.raises(kind, match=r"must stay out .*: maintenance"):
+        guest.handler.next_rendezvous()
+
+
+def test_a_backend_may_clean_up_after_its_node_has_left_and_may_fail_at_it(party: Party):
+    guest, rosters = party.guest(1, 1), []
+
+    def after_leaving() -> None:
+        rosters.append(guest.line.roster().records)
+        raise RendezvousConnectionError("The cable is cut.")
+
+    guest.line.after_leaving = after_leaving
+    party.meet(guest)
+    assert guest.handler.shutdown()
+    assert rosters == [()]

@@ -8,6 +8,7 @@ import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_testing.suite import eventually
 
+from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousStateError
 from rdzv_core.runtime.signed import SignedBackend
 from rdzv_core.wire import SIGNATURE_LENGTH
@@ -118,3 +119,8 @@ def test_one_of_two_nodes_with_another_key_is_named_as_a_cause():
     theirs.announce("b", 1, b"record", 600.0)
     ours.roster()
     assert ours.doubt.startswith("Ignored 1 node with another run_key")
+
+
+def test_the_optional_members_of_a_backend_are_used_in_a_signed_run_too():
+    members = {name for name in vars(CoordinationBackend) if not name.startswith("_")}
+    assert members <= vars(SignedBackend).keys()
