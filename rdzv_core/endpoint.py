@@ -18,7 +18,15 @@ from urllib.parse import quote, unquote, urlencode
 
 from rdzv_core.text import clean, mask_secrets, show, unexpanded
 
-__all__ = ["Address", "Endpoint", "mask_secrets", "parse_endpoint", "read_local_addr", "warn_of_plain_password"]
+__all__ = [
+    "Address",
+    "Endpoint",
+    "mask_endpoint",
+    "mask_secrets",
+    "parse_endpoint",
+    "read_local_addr",
+    "warn_of_plain_password",
+]
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +37,8 @@ _LONGEST_LABEL = 63  # of one label of it
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _LABEL = re.compile(r"\w(?:[\w-]*\w)?")
 _PORT = re.compile(r"[0-9]{1,5}")
+_PLAIN_LOCATION = re.compile(r"[^:]*:[0-9]{0,5}(?:/?,(?:[\w+-]+://)?(?:[\w.\[\]:-]+:[0-9]*)?)*(?:/[0-9]*)?(?:$|\?)")
+"""Hosts with ports, and at most a number as path: nothing in it looks like a password."""
 _BROKEN_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
@@ -185,16 +195,16 @@ def _is_ipv6(host: str) -> bool:
     return True
 
 
-def _without_secrets(text: str) -> str:
-    """Mask each place of a malformed endpoint that may hold a secret: user, password, and all values of the query."""
+def mask_endpoint(text: str) -> str:
+    """Return a malformed endpoint for an error, without the parts that may be a secret."""
     found = _SCHEME.search(text)
     scheme, rest = (text[: found.end()], text[found.end() :]) if found and found.start() < 2 else ("", text)
     who, at, where = rest.rpartition("@")
     if re.search(r"\?.*=", who):  # the '@' is in the query, or the '?' in the password
         return scheme + _MASK
     where = re.sub(r"([?#](?:\w*=)?).+", rf"\1{_MASK}", where, flags=re.DOTALL)
-    if scheme and not at:  # USER:PASSWORD, if the host is missing
-        where = re.sub(r"^([^:/\[]*:)(?![0-9]{0,5}(?:$|[/?,])).+", rf"\1{_MASK}", where, flags=re.DOTALL)
+    if scheme and not at and not _PLAIN_LOCATION.match(where):  # it may be USER:PASSWORD without a host
+        where = re.sub(r"^([^:/\[]*:).+", rf"\1{_MASK}", where, flags=re.DOTALL)
     return mask_secrets(f"{scheme}{_MASK if at else ''}{at}{where}")
 
 
@@ -208,11 +218,11 @@ class _Reader:
         self._allow_list = allow_list
 
     def _refuse(self, why: str) -> NoReturn:
-        raise ValueError(f"The rendezvous endpoint {_without_secrets(self._text)!r} cannot be used: {why}") from None
+        raise ValueError(f"The rendezvous endpoint {mask_endpoint(self._text)!r} cannot be used: {why}") from None
 
     def _part(self, text: str) -> str:
         """A part of the endpoint for an error, unless it may be a secret."""
-        return repr(text if text in _without_secrets(self._text) else _MASK)
+        return repr(text if text in mask_endpoint(self._text) else _MASK)
 
     def endpoint(self) -> Endpoint:
         if self._allow_list:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rdzv_core.endpoint import Endpoint, parse_endpoint
+from rdzv_core.endpoint import Endpoint, mask_endpoint, parse_endpoint
 from rdzv_core.options import Option, OptionValues, read_options
 from rdzv_core.text import show
 
@@ -63,8 +63,8 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
     )
     if where.path not in ("", "/"):
         raise ValueError(
-            f"The rendezvous endpoint '{where}' has a path, which means nothing here; say where keys begin with the "
-            "option key_prefix."
+            f"The rendezvous endpoint {mask_endpoint(endpoint or '')!r} has a path, which etcd does not use. Set a "
+            "prefix for keys with the option key_prefix. A password needs @HOST after it."
         )
     values = values.with_query(where.query, where)
 
