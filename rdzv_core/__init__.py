@@ -6,6 +6,7 @@ This package has the names for users and authors of backends. Each is imported w
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -85,46 +86,23 @@ __all__ = [
     "rendezvous_handler_registry",
 ]
 
-_HOMES = {
-    "CoordinationBackend": "backend",
-    "DynamicRendezvousHandler": "runtime.handler",
-    "Finding": "backend",
-    "KeepAliveAnswer": "backend",
-    "KeyValueBackend": "runtime.key_value",
-    "Pulse": "backend",
-    "RegisterCoordination": "runtime.register_coordination",
-    "RendezvousBackend": "backend",
-    "RendezvousClosedError": "errors",
-    "RendezvousConnectionError": "errors",
-    "RendezvousError": "errors",
-    "RendezvousGracefulExitError": "errors",
-    "RendezvousHandler": "api",
-    "RendezvousHandlerCreator": "api",
-    "RendezvousHandlerRegistry": "registry",
-    "RendezvousInfo": "api",
-    "RendezvousNoProgressError": "errors",
-    "RendezvousParameters": "api",
-    "RendezvousSettings": "api",
-    "RendezvousStateError": "errors",
-    "RendezvousStoreInfo": "api",
-    "RendezvousTimeout": "api",
-    "RendezvousTimeoutError": "errors",
-    "RendezvousVetoError": "errors",
-    "Roster": "backend",
-    "RosterEntry": "backend",
-    "Store": "api",
-    "Token": "backend",
-    "create_handler": "runtime.handler",
-    "get_rendezvous_handler": "registry",
-    "open_handler": "runtime.handler",
-    "rendezvous_handler_registry": "registry",
-}
+_HOMES = (
+    "errors",
+    "backend",
+    "api",
+    "runtime.key_value",
+    "runtime.register_coordination",
+    "runtime.handler",
+    "registry",
+)
+"""The modules that define these names, from the lowest layer up."""
 
 
 def __getattr__(name: str) -> Any:
-    from rdzv_core.lazy import load
-
-    return load(globals(), name, _HOMES)
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    homes = (import_module(f"{__name__}.{home}") for home in _HOMES)
+    return globals().setdefault(name, next(getattr(home, name) for home in homes if name in home.__all__))
 
 
 def __dir__() -> list[str]:

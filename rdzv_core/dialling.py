@@ -1,4 +1,4 @@
-"""Opens TCP connections, and sends, within a deadline; and says how much to receive.
+"""Asks DNS, opens TCP connections and sends, each within a deadline.
 
 ``socket.create_connection`` has no limit for DNS, and gives its whole timeout to each address. So a slow DNS
 server would stop a node's keep-alives, and one dead address, often an IPv6 route, would hide the live ones.
@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import Any, TypeVar
 
-__all__ = ["LARGEST_ANSWER", "dial", "keep_alive", "send"]
+__all__ = ["LARGEST_ANSWER", "ask_dns", "dial", "keep_alive", "send"]
 
 LARGEST_ANSWER = 32 * 1024 * 1024
 """The largest answer that a client takes from a server, in bytes. The records of 10,000 nodes, each with the largest
 attributes, are 13 MB; in JSON with base64 20 MB."""
 
-_Found: TypeAlias = "list[tuple[Any, ...]]"
+T = TypeVar("T")
 
 # Detects within 45 s that the other end of an idle connection is gone.
 _KEEP_ALIVE = {
@@ -88,22 +89,34 @@ def send(connection: socket.socket, data: bytes, deadline: float) -> None:
             raise TimeoutError("The other end did not take the whole request in time.")
 
 
-def _addresses(host: str, port: int, seconds: float) -> _Found:
-    with suppress(socket.gaierror):
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    answers: SimpleQueue[_Found | OSError] = SimpleQueue()
+def ask_dns(question: Callable[[], T], seconds: float) -> T:
+    """Make a look-up in a thread, since it has no timeout of its own.
+
+    Raises:
+        OSError: It failed; ``TimeoutError`` if it took longer than ``seconds``.
+    """
+    answers: SimpleQueue[T | OSError] = SimpleQueue()
 
     def ask() -> None:
         try:
-            answers.put(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            answers.put(question())
         except OSError as error:
             answers.put(error)
 
-    threading.Thread(target=ask, name="rdzv-resolver", daemon=True).start()  # getaddrinfo has no timeout
+    threading.Thread(target=ask, name="rdzv-resolver", daemon=True).start()
     try:
         answer = answers.get(timeout=seconds)
     except Empty:
-        raise OSError(f"The name '{host}' was not resolved within {seconds:.2g} s: is DNS slow or down?") from None
+        raise TimeoutError("DNS does not answer") from None
     if isinstance(answer, OSError):
         raise answer
     return answer
+
+
+def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:
+    with suppress(socket.gaierror):
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    try:
+        return ask_dns(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), seconds)
+    except TimeoutError:
+        raise OSError(f"The name '{host}' was not resolved within {seconds:.2g} s: is DNS slow or down?") from None

@@ -14,9 +14,9 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NoReturn
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import quote, urlencode
 
-from rdzv_core.text import clean, mask_secrets, show, unexpanded
+from rdzv_core.text import clean, decode_percent, mask_secrets, show, unexpanded
 
 __all__ = [
     "Address",
@@ -39,7 +39,6 @@ _LABEL = re.compile(r"\w(?:[\w-]*\w)?")
 _PORT = re.compile(r"[0-9]{1,5}")
 _PLAIN_LOCATION = re.compile(r"[^:]*:[0-9]{0,5}(?:/?,(?:[\w+-]+://)?(?:[\w.\[\]:-]+:[0-9]*)?)*(?:/[0-9]*)?(?:$|\?)")
 """Hosts with ports, and at most a number as path: nothing in it looks like a password."""
-_BROKEN_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,14 +52,7 @@ class Address:
     @property
     def is_loopback(self) -> bool:
         """Whether this is ``localhost`` or a loopback address."""
-        if self.host.lower() in ("localhost", "localhost."):
-            return True
-        try:
-            address = ipaddress.ip_address(self.host)
-        except ValueError:
-            return False
-        mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
-        return (mapped or address).is_loopback
+        return is_loopback(self.host)
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -185,6 +177,16 @@ def read_local_addr(text: str | None) -> str | None:
         f"The local address {show(host)} (--local-addr) cannot be used: "
         f"{f'the variable {variable} was not expanded' if variable else why}."
     )
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether ``host`` is ``localhost`` or a loopback address."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.lower() in ("localhost", "localhost.")
+    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
+    return (mapped or address).is_loopback
 
 
 def _is_ipv6(host: str) -> bool:
@@ -320,12 +322,10 @@ class _Reader:
             self._refuse("a secret in it is in quotes. Remove them; if they belong to it, write %22 or %27.")
 
     def _decoded(self, text: str, what: str) -> str:
-        if _BROKEN_ESCAPE.search(text):
-            self._refuse(f"the {what} contains a '%' that is not an escape; write it as %25.")
         try:
-            return unquote(text, errors="strict")
-        except UnicodeDecodeError:
-            self._refuse(f"the {what} is not valid UTF-8.")
+            return decode_percent(text)
+        except ValueError as error:
+            self._refuse(f"the {what} {error}")
 
     def _addresses(self, text: str) -> tuple[Address, ...]:
         if variable := unexpanded(text):

@@ -9,7 +9,7 @@ from contextlib import suppress
 from ipaddress import IPv6Address
 from pathlib import Path
 
-from rdzv_core.endpoint import Address
+from rdzv_core.endpoint import Address, is_loopback
 
 __all__ = ["address_of_other_version", "outer_address", "source_address"]
 
@@ -22,17 +22,10 @@ ABROAD = (Address(host="192.0.2.1", port=9), Address(host="2001:db8::1", port=9)
 def outer_address() -> str | None:
     """The address of the default route, or else the only one that this machine has besides loopback."""
     for address in ABROAD:
-        try:
+        with suppress(OSError):
             return source_address(address)
-        except OSError:
-            continue
-    others = _interface_addresses()
+    others = [*(_ipv4_interfaces() or _ipv6_interfaces())]
     return others[0] if len(others) == 1 else None
-
-
-def _interface_addresses() -> list[str]:
-    """The addresses of this machine except loopback: those of IPv4, or of IPv6 if it has no others."""
-    return [*(_ipv4_interfaces() or _ipv6_interfaces())]
 
 
 def address_of_other_version(address: str) -> str | None:
@@ -51,7 +44,7 @@ def _ipv4_interfaces() -> dict[str, str]:
             with suppress(OSError):
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
                 found[socket.inet_ntoa(answer[20:24])] = name
-    return {address: name for address, name in found.items() if not Address(host=address, port=0).is_loopback}
+    return {address: name for address, name in found.items() if not is_loopback(address)}
 
 
 def _ipv6_interfaces() -> dict[str, str]:

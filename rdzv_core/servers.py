@@ -23,7 +23,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import IO, ClassVar
 
-from rdzv_core.endpoint import Address
+from rdzv_core.endpoint import is_loopback
 from rdzv_core.errors import RendezvousConnectionError
 
 __all__ = ["DevServer", "ProgramServer", "free_port", "serve", "spawn"]
@@ -283,7 +283,7 @@ def serve(
     try:
         server = make(host=given.host, port=given.port)
         with server:
-            if "@" not in server.endpoint and not Address(host=given.host, port=0).is_loopback:
+            if "@" not in server.endpoint and not is_loopback(given.host):
                 sys.stderr.write("There is no password: whoever reaches this address can read and change everything.\n")
             sys.stdout.write(f"ready at {server.endpoint}\n")
             sys.stdout.flush()

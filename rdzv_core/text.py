@@ -18,17 +18,22 @@ from __future__ import annotations
 
 import codecs
 import re
+from datetime import datetime
 from pathlib import Path
 from unicodedata import category
+from urllib.parse import unquote
 
 __all__ = [
     "clean",
     "clean_secret",
+    "decode_percent",
     "is_on",
     "mask_secrets",
     "read_duration",
+    "read_file",
     "read_flag",
     "read_secret_file",
+    "read_time",
     "show",
     "unexpanded",
 ]
@@ -93,6 +98,20 @@ def clean_secret(text: str, source: str) -> str:
     return text
 
 
+def read_file(option: str, path: str | Path, limit: int) -> bytes:
+    """Return the first ``limit`` bytes of the file that an option names. ``~`` is the home folder.
+
+    Raises:
+        ValueError: It cannot be read.
+    """
+    try:
+        with Path(path).expanduser().open("rb") as file:
+            return file.read(limit)
+    except (OSError, ValueError, RuntimeError) as error:  # also a null character in the path, or no home folder
+        reason = getattr(error, "strerror", error)
+        raise ValueError(f"Option '{option}': cannot read {show(str(path))} ({reason}).") from error
+
+
 def read_secret_file(option: str, path: str | Path) -> str:
     """Return the secret in a file: its first line that is not empty, without blanks around it.
 
@@ -104,11 +123,7 @@ def read_secret_file(option: str, path: str | Path) -> str:
         ValueError: The file cannot be read, is empty, or its secret is in quotes.
     """
     refused = f"Option '{option}': cannot read {show(str(path))}"
-    try:
-        with open(path, "rb") as file:
-            data = file.read(_LONGEST_FILE + 1)
-    except (OSError, ValueError) as error:  # ValueError: the path has a character that no path can have
-        raise ValueError(f"{refused} ({getattr(error, 'strerror', error)}).") from error
+    data = read_file(option, path, _LONGEST_FILE + 1)
     if len(data) > _LONGEST_FILE:
         raise ValueError(f"{refused}: it is too large for a file with a secret.")
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -150,6 +165,28 @@ def read_duration(text: str) -> float:
     if not amounts or _AMOUNT.sub("", words) or any(unit not in _UNITS for _, unit in amounts):
         raise ValueError(f"{show(text)} is not a duration, such as 90s, 5m or 1h30m.")
     return sign * sum(float(number) * _UNITS[unit] for number, unit in amounts)
+
+
+def read_time(text: str) -> float | None:
+    """Return the seconds since 1970 of a time such as ``2026-01-02 03:04:05.678 UTC``; None if it is not one."""
+    try:
+        return datetime.fromisoformat(text.removesuffix(" UTC") + "+00:00").timestamp()
+    except ValueError:
+        return None
+
+
+def decode_percent(text: str) -> str:
+    """Replace escapes such as ``%2C``.
+
+    Raises:
+        ValueError: An escape is wrong. The message is a sentence without a subject, and does not show the text.
+    """
+    if re.search(r"%(?![0-9A-Fa-f]{2})", text):
+        raise ValueError("contains a '%' that is not an escape; write it as %25.")
+    try:
+        return unquote(text, errors="strict")
+    except UnicodeDecodeError:
+        raise ValueError("is not valid UTF-8 when its percent escapes are decoded.") from None
 
 
 def unexpanded(text: str) -> str | None:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from .text import show
+from rdzv_core.text import read_file, show
 
 __all__ = ["client_context"]
 
@@ -91,12 +91,7 @@ def _read(option: str, source: str | Path | bytes) -> _File:
     else:
         if "-----BEGIN" in str(source):
             raise ValueError(f"Option '{option}' takes the path of a file, not its content.")
-        name = show(str(source))
-        try:
-            with open(os.path.expanduser(source), "rb") as file:
-                data = file.read(_LONGEST_FILE)
-        except (OSError, ValueError) as error:  # ValueError: the path has a character that no path can have
-            raise ValueError(f"Option '{option}': cannot read {name} ({getattr(error, 'strerror', error)}).") from error
+        name, data = show(str(source)), read_file(option, source, _LONGEST_FILE)
     if not data.strip():
         raise ValueError(f"Option '{option}': {name} is empty.")
     blocks = _BLOCK.findall(_decode(data))

@@ -10,7 +10,6 @@ import json
 import secrets
 import socket
 import sys
-import threading
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -20,10 +19,10 @@ from time import monotonic, sleep
 from typing import TypeVar
 
 from rdzv_core.backend import CoordinationBackend, Finding
-from rdzv_core.dialling import dial
+from rdzv_core.dialling import ask_dns, dial
 from rdzv_core.doctor.capacity import check_capacity
 from rdzv_core.doctor.paths import check_paths
-from rdzv_core.endpoint import Address, Endpoint
+from rdzv_core.endpoint import Address, Endpoint, is_loopback
 from rdzv_core.errors import RendezvousError, visible
 from rdzv_core.options import HANDLER_OPTIONS, read_options
 from rdzv_core.runs import open_run
@@ -239,7 +238,7 @@ def _check_own_address(handler: DynamicRendezvousHandler, nodes: int, local_addr
             advice=f"Add '{own} NAME' to /etc/hosts on every node (for IPv4 also '::ffff:{own} NAME'), or set "
             'RES_OPTIONS="timeout:1 attempts:1" for torchrun.',
         )
-    if nodes > 1 and Address(host=own, port=0).is_loopback:
+    if nodes > 1 and is_loopback(own):
         yield Finding(
             level="warning",
             check="address",
@@ -250,20 +249,13 @@ def _check_own_address(handler: DynamicRendezvousHandler, nodes: int, local_addr
 
 
 def _look_up(question: Callable[[], T]) -> tuple[float, T | OSError]:
-    """Ask DNS in a thread, since a look-up has no timeout. Return the seconds, and the answer or the error."""
-    answers: list[T | OSError] = []
-
-    def ask() -> None:
-        try:
-            answers.append(question())
-        except OSError as error:
-            answers.append(error)
-
+    """Return the seconds that DNS took, and its answer or the error."""
     began = monotonic()
-    thread = threading.Thread(target=ask, daemon=True)
-    thread.start()
-    thread.join(DNS_TIMEOUT)
-    return monotonic() - began, answers[0] if answers else TimeoutError("DNS does not answer")
+    try:
+        answer = ask_dns(question, DNS_TIMEOUT)
+    except OSError as error:
+        return monotonic() - began, error
+    return monotonic() - began, answer
 
 
 # --- the store --------------------------------------------------------------------------------------------------
@@ -281,7 +273,7 @@ def _check_server(backend: CoordinationBackend, nodes: int) -> Iterator[Finding]
 
 
 def _check_run_key(endpoint: Endpoint | None, own: str, has_key: bool) -> Iterator[Finding]:
-    is_open = bool(own) and not Address(host=own, port=0).is_loopback  # a store at localhost may be open to others
+    is_open = bool(own) and not is_loopback(own)  # a store at localhost may be open to others
     if has_key:
         yield Finding(level="ok", check="run key", text="Nodes ignore what others write, because a run key is set.")
     elif endpoint is not None and (is_open or not endpoint.is_loopback):

@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal, TypeAlias
-from urllib.parse import unquote
 
-from rdzv_core.text import clean, clean_secret, mask_secrets, read_duration, read_flag, show, unexpanded
+from rdzv_core.text import clean, clean_secret, decode_percent, mask_secrets, read_duration, read_flag, show, unexpanded
 
 Kind: TypeAlias = Literal["duration", "integer", "flag", "choice", "text", "ports"]
 """The type of a value: seconds as a float, an int, a bool, one of a few words, a str, or a range of ports."""
@@ -32,7 +31,6 @@ _EXPECTED: dict[Kind, str] = {
 }
 _PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
-_BROKEN_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
 class OptionError(ValueError):
@@ -314,17 +312,17 @@ def read_options(
     options = [option for group in groups for option in group]
     names = _names(options)
     given = _unquoted(config or {})
-    surroundings = {clean(name): value for name, value in (environ or {}).items() if clean(value)}
-    strange = [key for key in given if key not in names]
-    problems = [_unknown(key, names) for key in strange if key not in OF_TORCHS_BACKENDS]
-    warnings = _misspelt(surroundings, names)
-    ignored = [key for key in strange if key in OF_TORCHS_BACKENDS and given[key] is not False]
+    environment = {clean(name): value for name, value in (environ or {}).items() if clean(value)}
+    unknown = [key for key in given if key not in names]
+    problems = [_unknown(key, names) for key in unknown if key not in OF_TORCHS_BACKENDS]
+    warnings = _misspelt(environment, names)
+    ignored = [key for key in unknown if key in OF_TORCHS_BACKENDS and given[key] is not False]
     warnings += [f"This backend ignores the option '{key}'." for key in ignored]
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for option in options:
         try:
-            values[option.name], sources[option.name] = _find(option, given, surroundings, values, warnings)
+            values[option.name], sources[option.name] = _find(option, given, environment, values, warnings)
         except ValueError as error:
             problems.append(str(error))
             values[option.name] = _default(option, values)  # defaults that depend on it need a value
@@ -371,11 +369,11 @@ def _unknown(key: str, names: Mapping[str, Option]) -> str:
 
 
 def _misspelt(environ: Mapping[str, str], names: Mapping[str, Option]) -> list[str]:
-    twins = {environment_name(name) for name in names}
+    variables = {environment_name(name) for name in names}
     warnings = []
     for name in environ:
-        near = difflib.get_close_matches(name, twins, n=1, cutoff=0.9) if name.startswith("RDZV_") else []
-        if near and name not in twins:
+        near = difflib.get_close_matches(name, variables, n=1, cutoff=0.9) if name.startswith("RDZV_") else []
+        if near and name not in variables:
             warnings.append(f"The environment variable {name} is not read; did you mean {near[0]}?")
     return warnings
 
@@ -388,15 +386,15 @@ def _find(
     warnings: list[str],
 ) -> tuple[Any, str]:
     for name in (option.name, *option.aliases):
-        twin = environment_name(name)
+        variable = environment_name(name)
         if name in config:
             source = "config" if name == option.name else f"config {name}"
             return _read_configured(option, config[name]), source
-        if environ.get(twin):
+        if environ.get(variable):
             try:
-                return option.read(environ[twin]), twin
+                return option.read(environ[variable]), variable
             except ValueError as error:
-                raise ValueError(f"{str(error)[:-1]} (from the environment variable {twin}).") from None
+                raise ValueError(f"{str(error)[:-1]} (from the environment variable {variable}).") from None
     for variable in option.also_from:
         if environ.get(variable):
             try:
@@ -413,12 +411,11 @@ def _default(option: Option, earlier: Mapping[str, Any]) -> Any:
 def _read_configured(option: Option, value: Any) -> Any:
     if not isinstance(value, str):
         return option.read(value)
-    if _BROKEN_ESCAPE.search(value):
-        raise ValueError(f"Option '{option.name}': it contains a '%' that is not an escape; write it as %25.")
+    text = clean_secret(value, f"Option '{option.name}'") if option.secret else value
     try:
-        decoded = unquote(clean_secret(value, f"Option '{option.name}'") if option.secret else value, errors="strict")
-    except UnicodeDecodeError:
-        raise ValueError(f"Option '{option.name}': its percent escapes do not decode to UTF-8.") from None
+        decoded = decode_percent(text)
+    except ValueError as error:
+        raise ValueError(f"Option '{option.name}': it {error}") from None
     return _read_decoded(option, decoded)
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
 from functools import partial
 from secrets import token_hex
 from typing import Any
@@ -21,6 +20,7 @@ from rdzv_core.machine.overview import Overview, overview
 from rdzv_core.machine.register import Register, page_count, rewritten
 from rdzv_core.machine.standing import View
 from rdzv_core.runs.past import hosts_of, past_of, read_history
+from rdzv_core.text import read_time
 from rdzv_core.wire import decode_page, decode_register, encode_register
 
 READERS = 8
@@ -73,9 +73,8 @@ def _silence(backend: CoordinationBackend, events: Sequence[Event]) -> float | N
     if decided is None or (left := backend.expires_in()) is None:
         return None
     silence = decided.keep - left
-    if left == math.inf:  # no keep-alive has followed the first round
-        with suppress(ValueError):
-            silence = time.time() - datetime.fromisoformat(decided.at.replace(" UTC", "+00:00")).timestamp()
+    if left == math.inf and (began := read_time(decided.at)):  # no keep-alive has followed the first round
+        silence = time.time() - began
     return silence if 0 <= silence < time.time() else None
 
 

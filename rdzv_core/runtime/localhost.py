@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 
-from rdzv_core.endpoint import Address, Endpoint
+from rdzv_core.endpoint import Endpoint, is_loopback
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.interfaces import outer_address, source_address
 
@@ -42,7 +42,7 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
         except OSError as error:
             last = error
             continue
-        if address.is_loopback or not Address(host=found, port=0).is_loopback:
+        if address.is_loopback or not is_loopback(found):
             return found
         outer = outer_address()
         if outer is None and shared:

@@ -9,7 +9,7 @@ import errno
 import socket
 from contextlib import suppress
 
-from rdzv_core.endpoint import Address
+from rdzv_core.endpoint import Address, is_loopback
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.limits import MORE_FILES, read_sysctl
 from rdzv_core.tcp_store import BACKLOG
@@ -59,20 +59,20 @@ def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
     if isinstance(error, socket.gaierror):
         return f"DNS does not know the name ({cause})", f"Repair DNS, or {_OTHER_ADDRESS}."
     found, here = _resolve(other), _resolve(own)
-    if found.is_loopback and not here.is_loopback:
-        cause += f"; {found.host} is the loopback address, which leads to no other machine"
-    elif (":" in found.host) != (":" in here.host):
+    if is_loopback(found) and not is_loopback(here):
+        cause += f"; {found} is the loopback address, which leads to no other machine"
+    elif (":" in found) != (":" in here):
         cause += "; one node uses IPv4 and the other IPv6"
     elif isinstance(error, TimeoutError):
         cause = "no answer; a firewall drops the packets, or the host is down"
     elif isinstance(error, ConnectionRefusedError):
         cause += "; a firewall rejects it, the launcher has ended, or another machine has this address"
-    if found.host != other:
-        cause += f" (the name resolves to {found.host})"
+    if found != other:
+        cause += f" (the name resolves to {found})"
     return cause, f"Set bootstrap_ports and open these ports between the nodes, or {_OTHER_ADDRESS}."
 
 
-def _resolve(host: str) -> Address:
+def _resolve(host: str) -> str:
     with suppress(OSError, UnicodeError):
         host = str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
-    return Address(host=host, port=0)
+    return host

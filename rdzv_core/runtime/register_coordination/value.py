@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from rdzv_core.backend import Token
 from rdzv_core.compat import upgrade_register
@@ -117,11 +118,11 @@ class Value(_Part, frozen=True):
 
     def stamped(self, stamp: str) -> Value:
         """Add the stamp of the operation that writes this value."""
-        return msgspec.structs.replace(self, writes=(*self.writes, stamp)[-WRITES_KEPT:])
+        return replace(self, writes=(*self.writes, stamp)[-WRITES_KEPT:])
 
     def emptied(self) -> Value:
         """Remove everything but what running operations and waits need."""
-        return msgspec.structs.replace(EMPTY, writes=self.writes, leases_given_up=self.leases_given_up)
+        return replace(EMPTY, writes=self.writes, leases_given_up=self.leases_given_up)
 
     def announced(self, node_id: str, seq: int, record: bytes, ttl: float, stamp: str) -> Value | None:
         """Store a record; None if it is outdated."""
@@ -138,7 +139,7 @@ class Value(_Part, frozen=True):
             changed=stamp,
             renewed=stamp,
         )
-        return msgspec.structs.replace(
+        return replace(
             self,
             arrivals=max(self.arrivals, node.arrival),
             nodes=(*_without(self.nodes, node_id), node),
@@ -150,27 +151,25 @@ class Value(_Part, frozen=True):
         known = self.node(node_id)
         if known is None or known.seq != seq:
             return None
-        alive = msgspec.structs.replace(known, ttl=ttl, renewed=stamp)
-        return msgspec.structs.replace(self, nodes=(*_without(self.nodes, node_id), alive))
+        alive = replace(known, ttl=ttl, renewed=stamp)
+        return replace(self, nodes=(*_without(self.nodes, node_id), alive))
 
     def withdrawn(self, node_id: str, seq: int, ttl: float, stamp: str) -> Value | None:
         """Replace a record by a tombstone; None if the call is outdated."""
         if self.overtaken(node_id, seq):
             return None
         tombstone = Tombstone(id=node_id, seq=seq, ttl=ttl, renewed=stamp)
-        return msgspec.structs.replace(
-            self,
-            nodes=_without(self.nodes, node_id),
-            tombstones=(*_without(self.tombstones, node_id), tombstone),
+        return replace(
+            self, nodes=_without(self.nodes, node_id), tombstones=(*_without(self.tombstones, node_id), tombstone)
         )
 
     def led(self, node_id: str, ttl: float, stamp: str, *, wanted: bool) -> Value:
         """Take, keep or give up the lease."""
         holds = self.lease is not None and self.lease.owner == node_id
         if wanted and (self.lease is None or holds):
-            return msgspec.structs.replace(self, lease=Lease(owner=node_id, ttl=ttl, renewed=stamp))
+            return replace(self, lease=Lease(owner=node_id, ttl=ttl, renewed=stamp))
         if holds and not wanted:
-            return msgspec.structs.replace(self, lease=None, leases_given_up=self.leases_given_up + 1)
+            return replace(self, lease=None, leases_given_up=self.leases_given_up + 1)
         return self
 
     def written(self, state: bytes, token: Token | None, stamp: str) -> Value | None:
@@ -179,26 +178,24 @@ class Value(_Part, frozen=True):
         if token != (None if held is None else held.token):
             return None
         if held is None:
-            return msgspec.structs.replace(self, register=Kept(state=state, token=stamp))
-        return msgspec.structs.replace(self, register=msgspec.structs.replace(held, state=state, token=stamp))
+            return replace(self, register=Kept(state=state, token=stamp))
+        return replace(self, register=replace(held, state=state, token=stamp))
 
     def published(self, name: str, pages: tuple[bytes, ...], keep: float, stamp: str) -> Value:
         """Add the pages of a new group."""
         group = Group(name=name, pages=pages, keep=keep, renewed=stamp)
-        return msgspec.structs.replace(self, groups=(*self.groups, group))
+        return replace(self, groups=(*self.groups, group))
 
     def kept(self, keep: float, stamp: str, *, register: bool, groups: Iterable[str]) -> Value:
         """Keep these groups, and with ``register`` the register, for ``keep`` seconds from now."""
         names = frozenset(groups)
         held = self.register
         if register and held is not None:
-            held = msgspec.structs.replace(held, keep=keep, renewed=stamp)
-        return msgspec.structs.replace(
+            held = replace(held, keep=keep, renewed=stamp)
+        return replace(
             self,
             register=held,
-            groups=tuple(
-                msgspec.structs.replace(g, keep=keep, renewed=stamp) if g.name in names else g for g in self.groups
-            ),
+            groups=tuple(replace(g, keep=keep, renewed=stamp) if g.name in names else g for g in self.groups),
         )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from rdzv_core.endpoint import Address, Endpoint, parse_endpoint
+from rdzv_core.endpoint import Address, Endpoint, is_loopback, parse_endpoint
 from rdzv_core.text import clean
 
 __all__ = ["DEFAULT_PORT", "Target", "is_localhost", "target_of", "without_scheme"]
@@ -73,7 +73,7 @@ def target_of(text: str, max_nodes: int, options: Mapping[str, Any], local_addr:
     if len(set(endpoint.addresses)) < len(endpoint.addresses):
         raise ValueError(f"The rendezvous endpoint '{endpoint}' lists an address twice.")
     # 127.0.0.1, in the endpoint or as --local-addr, keeps a job on this machine.
-    has_guests = not Address(host=local_addr, port=0).is_loopback if local_addr else is_localhost(endpoint.host)
+    has_guests = not is_loopback(local_addr) if local_addr else is_localhost(endpoint.host)
     return Target(
         endpoint=endpoint,
         is_host=options["is_host"],

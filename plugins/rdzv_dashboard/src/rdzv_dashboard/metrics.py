@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from datetime import datetime
 
 from rdzv_core.events import Event, MembersLost, NodeFailed, RoundCompleted, RoundStalled
 from rdzv_core.runs import Overview
+from rdzv_core.text import read_time
 
 __all__ = ["metrics"]
 
@@ -44,9 +43,8 @@ def _samples(seen: Overview, events: Sequence[Event]) -> Iterator[tuple[str, dic
     yield "rdzv_lost_nodes", {}, sum(event.lost for event in events if isinstance(event, MembersLost))
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
     yield "rdzv_run_state", {"state": seen.state, "outcome": seen.outcome}, 1
-    with suppress(ValueError):  # it has no end, or the store holds something else than a time
-        end = datetime.fromisoformat(seen.since.replace(" UTC", "+00:00"))
-        yield "rdzv_run_end_timestamp_seconds", {}, end.timestamp()
+    if end := read_time(seen.since):
+        yield "rdzv_run_end_timestamp_seconds", {}, end
     bad = (*(node for node in seen.nodes if node.trouble or node.state == "lost"), *seen.kept_out)
     for (host, state), count in Counter((node.host, node.trouble or node.state) for node in bad).items():
         yield "rdzv_bad_nodes", {"host": host, "state": state}, count

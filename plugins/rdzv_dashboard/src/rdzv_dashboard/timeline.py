@@ -7,12 +7,12 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
 from typing import TypeAlias
 from xml.etree.ElementTree import Element, SubElement, tostring
 
 from rdzv_core.errors import visible
 from rdzv_core.events import Event, MembersLost, NodesWaiting, RoundCompleted, RoundDecided, RunClosed
+from rdzv_core.text import read_time
 
 __all__ = ["Phase", "draw", "phases"]
 
@@ -83,7 +83,7 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
         return gone
 
     for event in events:
-        at = max(at, _seconds(event.at))  # the clocks of two leaders may differ
+        at = max(at, read_time(event.at) or 0.0)  # the clocks of two leaders may differ
         match event:
             case RoundDecided():
                 gone = leaving(event.left)
@@ -93,7 +93,7 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
                 leaders[event.node_id] = event.addr or event.node_id
             case RoundCompleted():
                 if begin is None:
-                    waited = min(max(event.waited, 0.0), DAY)  # nobody vouches for what the store holds
+                    waited = min(max(event.waited, 0.0), DAY)  # the store may hold any number
                     begin = max(at - waited, found[-1].end if found else -math.inf)
                 end_phase()
                 number = event.round
@@ -190,7 +190,7 @@ def _add_row(
 
 
 def _add_rounds(svg: Element, found: Sequence[Phase], x: _Scale, bottom: int) -> None:
-    """Name each round that has room for it, and say what a phase was to those who point at it."""
+    """Name each round that has room for it, and give each phase a tooltip."""
     free = 0.0
     for phase in found:
         begin, nodes = x(phase.begin), sum(phase.hosts.values())
@@ -208,14 +208,6 @@ def _add(parent: Element, tag: str, look: str = "", text: str = "", **place: flo
     added = SubElement(parent, tag, {"class": look, **values} if look else values)
     added.text = text if tag == "style" else visible(text)
     return added
-
-
-def _seconds(at: str) -> float:
-    """The time of an event; 0.0 if it has none."""
-    try:
-        return datetime.strptime(at, "%Y-%m-%d %H:%M:%S.%f UTC").replace(tzinfo=timezone.utc).timestamp()
-    except ValueError:
-        return 0.0
 
 
 def _clock(at: float, form: str = "%H:%M:%S") -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from datetime import datetime, timezone
+import time
 from typing import Any
 
 from opentelemetry.context import Context
@@ -25,7 +25,7 @@ from rdzv_core.events import (
     RoundGivenUp,
 )
 from rdzv_core.hooks import hookimpl
-from rdzv_core.text import clean
+from rdzv_core.text import clean, read_time
 
 __all__ = ["JoinTracer"]
 
@@ -54,7 +54,7 @@ class JoinTracer:
     @hookimpl
     def rdzv_event(self, event: Event) -> None:
         """Begin, continue or end the join of a node. Outside a join, an event is a span without duration."""
-        at = _nanoseconds(event.at)
+        at = round(1000 * (read_time(event.at) or time.time())) * 1_000_000  # nanoseconds
         if isinstance(event, NodeJoining):
             self._joins[event.node_id] = _Join(self._tracer, self._parent, event, at)
         join = self._joins.get(event.node_id)
@@ -110,8 +110,3 @@ def _attributes(event: Event) -> dict[str, Any]:
     others = {"event", "level", "at"}  # a span has a name and times of its own
     values = event.to_dict().items()
     return {f"rdzv.{name}": value for name, value in values if name not in others and value is not None}
-
-
-def _nanoseconds(at: str) -> int:
-    moment = datetime.strptime(at, "%Y-%m-%d %H:%M:%S.%f UTC").replace(tzinfo=timezone.utc)
-    return round(moment.timestamp() * 1000) * 1_000_000
