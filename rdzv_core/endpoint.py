@@ -21,6 +21,7 @@ from rdzv_core.text import clean, decode_percent, mask_secrets, show, unexpanded
 __all__ = [
     "Address",
     "Endpoint",
+    "is_loopback",
     "mask_endpoint",
     "mask_secrets",
     "parse_endpoint",

@@ -155,18 +155,18 @@ class ProgramServer(DevServer):
         """Start the server and wait until it answers. Does nothing if it runs."""
         if self.pid is not None:
             return
-        comes_back = self.folder is not None
+        is_restart = self.folder is not None
         for tries_left in reversed(range(self._PORT_TRIES)):
             try:
                 self.launch()
                 self.wait_until_ready()
                 return
             except _PortTakenError:
-                if comes_back and tries_left:
+                if is_restart and tries_left:
                     time.sleep(self._PORT_PAUSE)
                     continue  # with the same port, which its clients know; the program has others that may be taken
                 if self._asked_port or not tries_left:
-                    if not comes_back:  # else its data stay for the next start
+                    if not is_restart:  # else its data stay for the next start
                         self.stop()
                     raise ValueError(
                         f"Port {self.port} of {self.host} is taken. Stop the program that uses it, or choose a "
@@ -238,10 +238,10 @@ class ProgramServer(DevServer):
         """Pause the server (SIGSTOP). Connections stay open, but nothing answers."""
         self._signal(signal.SIGSTOP)
         deadline = time.monotonic() + _STOP_SECONDS
-        while not self._stands_still() and time.monotonic() < deadline:
+        while not self._is_paused() and time.monotonic() < deadline:
             time.sleep(0.001)  # its threads stop one by one
 
-    def _stands_still(self) -> bool:
+    def _is_paused(self) -> bool:
         if self._process is None or not hasattr(os, "waitid"):
             return True
         return os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT | os.WNOHANG) is not None

@@ -88,14 +88,14 @@ def listen_everywhere(port: int) -> socket.socket:
 
 
 def listen_at(address: str, ports: range | None) -> socket.socket:
-    """Call :func:`listen` with the first port of ``ports`` that can be had; None means any free port.
+    """Call :func:`listen` with the first free port of ``ports``; None means any free port.
 
     Args:
         address: An address or a name of this machine.
         ports: The ports to try.
 
     Raises:
-        OSError: No port can be had; with the reason of the last one.
+        OSError: No port is free. It is the error of the last one.
     """
     *others, last = ports or (0,)
     for port in others:

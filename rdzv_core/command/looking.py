@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import select
 import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
-from typing import Any
 
 from rdzv_core.command.parser import Action, add_store_arguments
-from rdzv_core.command.screen import screen, table
+from rdzv_core.command.screen import print_json, screen, table
 from rdzv_core.errors import RendezvousConnectionError, visible
 from rdzv_core.runs import look, open_run, read_history, sentences
 
@@ -38,7 +36,7 @@ def _list(given: Namespace) -> None:
         with open_run(given.endpoint, run, given.backend) as handler:
             found[run] = look(handler.backend)
     if given.json:
-        _print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, seen in found.items()])
+        print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, seen in found.items()])
     elif found:
         rows = [(visible(run), seen.state, str(seen.alive), seen.sentence) for run, seen in found.items()]
         sys.stdout.write("\n".join(table(("RUN", "STATE", "NODES", ""), rows)) + "\n")
@@ -56,7 +54,7 @@ def _show(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         seen = look(handler.backend)
     if given.json:
-        _print_json({"run": given.run, **asdict(seen)})
+        print_json({"run": given.run, **asdict(seen)})
     else:
         sys.stdout.write("\n".join(screen(given.run, seen)) + "\n")
     return int(seen.state in ("unknown", "unreadable"))
@@ -101,7 +99,7 @@ def _history(given: Namespace) -> int:
         events = list(read_history(handler.backend))
     told = zip(events, sentences(events), strict=True)
     if given.json:
-        _print_json([{**event.to_dict(), "sentence": sentence} for event, sentence in told])
+        print_json([{**event.to_dict(), "sentence": sentence} for event, sentence in told])
     elif events:
         sys.stdout.writelines(f"{visible(event.at)}  {sentence}\n" for event, sentence in told)
     else:
@@ -110,7 +108,3 @@ def _history(given: Namespace) -> int:
             "RDZV_RUN_KEY\n"
         )
     return int(not events)
-
-
-def _print_json(value: Any) -> None:
-    sys.stdout.write(json.dumps(value, indent=2) + "\n")

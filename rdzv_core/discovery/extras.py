@@ -78,8 +78,3 @@ class Installation:
             return ""
         unknown = "" if self.origin else f" (add --find-links FOLDER if {CORE} came from a folder of wheels)"
         return f"To get it{unknown}: {self.command(extra)}"
-
-
-def install_command(extra: str) -> str:
-    """Return the command that installs the plugin of one of the core's extras, from where the core came."""
-    return Installation.read().command(extra)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rdzv_core.backend import Finding
+from rdzv_core.doctor.findings import warn_if
 from rdzv_core.limits import MORE_FILES, files_of_rank_0, raise_file_limit, read_sysctl
 from rdzv_core.runtime.bootstrap import ports_of_stores
 
@@ -36,22 +37,18 @@ def _check_kernel(nodes: int, workers: int) -> Iterator[Finding]:
         for limit in read_sysctl(setting):
             text = f"Rank 0 can meet {needed} {what}; {setting} is {limit}."
             advice = f"Above the limit, {effect}. On every node: sysctl -w {setting}={2 * needed}"
-            yield _warn_if(needed > limit, check, text, advice)
+            yield warn_if(needed > limit, check, text, advice)
 
 
 def _check_ports(nodes: int, ports: range | None) -> Iterator[Finding]:
     if ports is not None:
         needed = ports_of_stores() + 1
         text = f"Rank 0 listens on up to {needed} ports; bootstrap_ports has {len(ports)}."
-        yield _warn_if(needed > len(ports), "ports", text, f"Allow {needed} for each launcher of a machine.")
+        yield warn_if(needed > len(ports), "ports", text, f"Allow {needed} for each launcher of a machine.")
     if local := read_sysctl("net.ipv4.ip_local_port_range"):
         count = local[-1] - local[0] + 1
         text = (
             f"This machine has {count} ports for outgoing connections. If all {nodes} nodes share its address, "
             f"as behind a NAT, they need {3 * nodes} to reach rank 0's store."
         )
-        yield _warn_if(3 * nodes > count, "ports", text, "Widen net.ipv4.ip_local_port_range, or use more addresses.")
-
-
-def _warn_if(is_too_low: bool, check: str, text: str, advice: str) -> Finding:
-    return Finding(level="warning" if is_too_low else "ok", check=check, text=text, advice=advice if is_too_low else "")
+        yield warn_if(3 * nodes > count, "ports", text, "Widen net.ipv4.ip_local_port_range, or use more addresses.")

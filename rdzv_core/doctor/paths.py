@@ -98,7 +98,7 @@ def _read_nodes(backend: CoordinationBackend) -> Iterator[_Node]:
 
 @contextmanager
 def _answering(address: str, ports: range | None, word: bytes) -> Iterator[list[int]]:
-    """Listen on those of the ports that are free, and send ``word`` to whoever connects. Yields these ports."""
+    """Listen on those of the ports that are free, and send ``word`` to each client. Yields these ports."""
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
         opened = []

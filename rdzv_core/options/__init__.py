@@ -18,17 +18,8 @@ a percent sign. Text from the environment is not decoded; an empty variable coun
 """
 
 from rdzv_core.options.handler import HANDLER_OPTIONS, doubts, join_timeout_of, ttl_of
-from rdzv_core.options.reading import (
-    Derived,
-    Kind,
-    Option,
-    OptionError,
-    OptionValues,
-    describe,
-    environment_name,
-    option_table,
-    read_options,
-)
+from rdzv_core.options.option import Derived, Kind, Option, environment_name, option_table
+from rdzv_core.options.reading import OptionError, OptionValues, describe, read_options
 
 __all__ = [
     "HANDLER_OPTIONS",

@@ -1,36 +1,21 @@
-"""Declares options, and reads their values from a configuration and the environment."""
+"""Reads the values of options from a configuration and the environment."""
 
 from __future__ import annotations
 
 import difflib
-import math
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import timedelta
-from typing import Any, Literal, TypeAlias
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
-from rdzv_core.text import clean, clean_secret, decode_percent, mask_secrets, read_duration, read_flag, show, unexpanded
+from rdzv_core.options.option import LONGEST, Derived, Option, environment_name
+from rdzv_core.text import clean, clean_secret, decode_percent, show
 
-Kind: TypeAlias = Literal["duration", "integer", "flag", "choice", "text", "ports"]
-"""The type of a value: seconds as a float, an int, a bool, one of a few words, a str, or a range of ports."""
+__all__ = ["LONGEST", "Derived", "Option", "OptionError", "OptionValues", "describe", "read_options"]
 
-RESERVED = frozenset({"backend", "endpoint", "run_id", "min_nodes", "max_nodes", "local_addr"})
-"""Arguments of ``RendezvousParameters``; as options in ``--rdzv-conf`` they cause a TypeError."""
-
-LONGEST = 1e9
-"""Seconds, about 31 years: every clock and store can express this duration."""
-
-_EXPECTED: dict[Kind, str] = {
-    "duration": "a duration in seconds",
-    "integer": "a whole number",
-    "flag": "true or false",
-    "choice": "one of",
-    "text": "a text that is not empty",
-    "ports": "a port, or a range of ports such as 29500-29599",
-}
-_PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")
-_INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
+OF_TORCHS_BACKENDS = frozenset(
+    {"ca_cert", "cacert", "cert", "etcd_prefix", "is_host", "key", "protocol", "rank", "read_timeout", "ssl_cert"}
+    | {"ssl_cert_key", "store_type", "cas_backoff_max_seconds"}
+)
+"""Options of torch's backends. Scripts that choose the backend by a variable give them to every backend."""
 
 
 class OptionError(ValueError):
@@ -52,181 +37,6 @@ class OptionError(ValueError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.problems,)
-
-
-@dataclass(frozen=True, slots=True)
-class Derived:
-    """A default that depends on other options."""
-
-    words: str
-    """For the documentation: 'half of join_timeout'."""
-    of: Callable[[Mapping[str, Any]], Any]
-    """Computes it from the values of the options declared earlier."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Option:
-    """The declaration of an option.
-
-    Raises:
-        ValueError: The declaration is contradictory, or uses a name that torch reserves.
-    """
-
-    name: str
-    kind: Kind
-    default: Any = None
-    """A value, None for 'not set', or :class:`Derived`."""
-    unit: str = ""
-    sentence: str
-    """What it does, for users."""
-    minimum: float | None = None
-    """The smallest value allowed."""
-    above: float | None = None
-    """The value must be greater than this."""
-    maximum: float | None = None
-    """The largest value allowed."""
-    choices: tuple[str, ...] = ()
-    """The words of a choice; or words that a duration takes besides numbers, such as ``auto``."""
-    aliases: tuple[str, ...] = ()
-    """Other names; its own name wins over them."""
-    also_from: tuple[str, ...] = ()
-    """Variables of other programs, read if nothing else is set; a bad value there is ignored."""
-    secret: bool = False
-    """Whether to hide the value everywhere."""
-
-    def __post_init__(self) -> None:
-        for name in (self.name, *self.aliases):
-            if not re.fullmatch(r"[a-z][a-z0-9_]*", name):
-                raise ValueError(f"An option cannot be named '{name}'; use small letters, digits and '_'.")
-            if name in RESERVED:
-                raise ValueError(f"An option cannot be named '{name}': torch takes that name for itself.")
-        if bool(self.choices) != (self.kind == "choice") and self.kind != "duration":
-            raise ValueError(f"Option '{self.name}': choices and kind 'choice' come together.")
-        if {self.minimum, self.above, self.maximum} != {None} and self.kind not in ("duration", "integer"):
-            raise ValueError(f"Option '{self.name}': only durations and integers have bounds.")
-
-    @property
-    def environment_name(self) -> str:
-        """The environment variable of this option."""
-        return environment_name(self.name)
-
-    @property
-    def expected(self) -> str:
-        """Describes the values that are allowed."""
-        limits = (("above", self.above), ("at least", self.minimum), ("at most", self.maximum))
-        bounds = " and ".join(f"{word} {limit:g}" for word, limit in limits if limit is not None)
-        if self.kind == "choice":
-            return f"{_EXPECTED[self.kind]} {', '.join(self.choices)}"
-        return ", or ".join([f"{_EXPECTED[self.kind]} {bounds}".strip(), *self.choices])
-
-    def read(self, value: Any) -> Any:
-        """Convert a given value to this option's kind.
-
-        Raises:
-            ValueError: The value is not allowed. The text names the option, what is allowed, and the value unless it
-                is secret.
-        """
-        cleaned = value
-        if isinstance(value, str):
-            cleaned = clean_secret(value, f"Option '{self.name}'") if self.secret else clean(value)
-            if cleaned.lower() in self.choices:
-                return cleaned.lower()
-        try:
-            result = None if self.kind == "choice" else _READERS[self.kind](cleaned)
-        except (ValueError, TypeError, OverflowError):
-            result = None
-        if result is None or not self._allows(result):
-            raise ValueError(self._refusal(value, result))
-        return result
-
-    def _refusal(self, value: Any, result: Any) -> str:
-        seen = "the value given" if self.secret else mask_secrets(repr(value))
-        more = ""
-        if not self.secret and unexpanded(str(value)):
-            more = ": a variable was not expanded"
-        elif self.kind == "duration" and result is None:
-            more = "; write it as 90, 90s, 5m or 1h30m"
-        elif self.kind == "duration" and result > LONGEST and self.maximum is None:
-            more = f" and at most {LONGEST:g}"
-        return f"Option '{self.name}': {seen} is not {self.expected}{more}."
-
-    def _allows(self, value: Any) -> bool:
-        return (
-            (self.minimum is None or value >= self.minimum)
-            and (self.above is None or value > self.above)
-            and (self.maximum is None or value <= self.maximum)
-            and (self.kind != "duration" or abs(value) <= LONGEST)
-        )
-
-    def show(self, value: Any) -> str:
-        """Return the value as text for people."""
-        if value is None:
-            return "not set"
-        if self.secret:
-            return "***"
-        if self.kind == "flag":
-            return "true" if value else "false"
-        if self.kind == "ports":
-            return f"{value[0]}-{value[-1]}"
-        text = f"{value:.15g}" if isinstance(value, float) else mask_secrets(str(value))
-        return f"{text} {self.unit}" if self.unit and value not in self.choices else text
-
-
-def _read_duration(value: Any) -> float:
-    if isinstance(value, timedelta):
-        return value.total_seconds()
-    if isinstance(value, str):
-        value = read_duration(value)
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not math.isfinite(value):
-        raise ValueError
-    return float(value)
-
-
-def _read_integer(value: Any) -> int:
-    if isinstance(value, str) and _INTEGER.fullmatch(value):
-        return int(value)
-    if isinstance(value, int) and not isinstance(value, bool):
-        return value
-    raise TypeError
-
-
-def _read_flag(value: Any) -> bool:
-    return read_flag(str(value) if isinstance(value, (str, int)) else "")
-
-
-def _read_text(value: Any) -> str:
-    if not isinstance(value, str) or not value:
-        raise TypeError
-    return value
-
-
-def _read_ports(value: Any) -> range:
-    if isinstance(value, range):
-        if value.step != 1 or not value:
-            raise ValueError
-        first, last = value[0], value[-1]
-    else:
-        found = _PORTS.fullmatch(str(value))
-        if found is None or isinstance(value, bool):
-            raise ValueError
-        first, last = int(found[1]), int(found[2] or found[1])
-    if not 1 <= first <= last <= 65535:
-        raise ValueError
-    return range(first, last + 1)
-
-
-_READERS: dict[Kind, Callable[[Any], Any]] = {
-    "duration": _read_duration,
-    "integer": _read_integer,
-    "flag": _read_flag,
-    "text": _read_text,
-    "ports": _read_ports,
-}
-
-
-def environment_name(name: str) -> str:
-    """Return the environment variable of the option ``name``."""
-    return f"RDZV_{name.upper()}"
 
 
 class OptionValues(Mapping[str, Any]):
@@ -332,13 +142,6 @@ def read_options(
     return OptionValues(options, values, sources, warnings)
 
 
-OF_TORCHS_BACKENDS = frozenset(
-    {"ca_cert", "cacert", "cert", "etcd_prefix", "is_host", "key", "protocol", "rank", "read_timeout", "ssl_cert"}
-    | {"ssl_cert_key", "store_type", "cas_backoff_max_seconds"}
-)
-"""Options of torch's backends. Scripts that choose the backend by a variable give them to every backend."""
-
-
 def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
     """Take off quotes that were meant for a shell: YAML hands ``'a=1,b=2'`` on with them, and torch splits that."""
     given: dict[str, Any] = {}
@@ -441,20 +244,3 @@ def describe(values: OptionValues) -> str:
         if values.sources[option.name] != "default"
     ]
     return ", ".join(given) or "default options"
-
-
-def option_table(options: Sequence[Option]) -> str:
-    """Return the options as a Markdown table, for the documentation."""
-    lines = ["| option | default | expected | meaning |", "|---|---|---|---|"]
-    for option in options:
-        default = option.default.words if isinstance(option.default, Derived) else option.show(option.default)
-        notes = [option.sentence]
-        if option.aliases:
-            notes.append("Also: " + ", ".join(f"`{alias}`" for alias in option.aliases) + ".")
-        if option.also_from:
-            notes.append("If it is not set: " + ", ".join(f"`{name}`" for name in option.also_from) + ".")
-        if option.secret:
-            notes.append("Secret: never shown.")
-        cells = [f"`{option.name}`<br>`{option.environment_name}`", default, option.expected, " ".join(notes)]
-        lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
-    return "\n".join(lines) + "\n"

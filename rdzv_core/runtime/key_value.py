@@ -324,7 +324,9 @@ class KeyValueBackend(CoordinationBackend):
         for key, stored in self.watch_values(pages, lambda _: True, 0.0).items():
             page = self._decode(key, _Page, stored)
             if page is not None:
-                self._write(key, replace(page, ttl=seconds), stored[1])  # a page never changes, so a lost race is none
+                self._write(
+                    key, replace(page, ttl=seconds), stored[1]
+                )  # a page never changes, so a lost race is harmless
 
     def _write(self, key: str, value: _Value, version: int) -> int | None:
         return self.write_value(key, msgspec.msgpack.encode(value), value.ttl, version)

@@ -28,8 +28,8 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
         if the endpoint is ``localhost``.
 
     Raises:
-        RendezvousConnectionError: The store's name is not known, or no interface leads to it, at present; or, and that
-            is permanent, only loopback leads to a store that others are to reach too.
+        RendezvousConnectionError: The store's name is not known, or no interface leads to it. The error is
+            permanent if only loopback leads to a store that other nodes use too.
     """
     if endpoint is None:
         return outer_address() or LOOPBACK

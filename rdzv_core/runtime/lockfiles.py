@@ -80,7 +80,7 @@ class LockFiles:
         new.rename(self._path)
 
     def _is_ours_or_old(self, path: Path) -> bool:
-        """Files of other runs are cleared away when nobody has come for them in a day."""
+        """Files of other runs are deleted after a day."""
         return path.name.startswith(self._prefix) or path.stat().st_mtime < time.time() - _DAY
 
     def _is_dead(self, path: Path) -> bool:
@@ -98,7 +98,7 @@ class LockFiles:
         return True
 
     def close(self, *, left: bool = True) -> None:
-        """Let the file go. If this node has not ``left`` the run, the file stays, for the next launcher to find."""
+        """Unlock the file. If this node has not ``left`` the run, the file stays, for the next launcher to find."""
         held, self._held = self._held, None
         with suppress(OSError):
             if held is not None:

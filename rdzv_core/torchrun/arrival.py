@@ -25,13 +25,13 @@ VERDICT_SECONDS = 10.0
 """Timeout for the final answer of the store, after a member has given up."""
 
 
-def all_arrive(store: Any, world: int, stands: Callable[[], bool], timeout: float) -> bool:
+def all_arrive(store: Any, world: int, is_current: Callable[[], bool], timeout: float) -> bool:
     """Wait until all members have reached the store.
 
     Args:
         store: The store of the round.
         world: The number of members.
-        stands: Returns whether the round still exists.
+        is_current: Returns whether the round still exists.
         timeout: In seconds.
 
     Returns:
@@ -47,7 +47,7 @@ def all_arrive(store: Any, world: int, stands: Callable[[], bool], timeout: floa
 
     deadline = monotonic() + timeout
     try:
-        return bool(call_store(arrive, lambda: stands() and monotonic() < deadline, grace=VERDICT_SECONDS))
+        return bool(call_store(arrive, lambda: is_current() and monotonic() < deadline, grace=VERDICT_SECONDS))
     except dist.DistError:
         return False  # rank 0 has ended, and its store with it
 

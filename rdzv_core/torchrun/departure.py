@@ -19,7 +19,7 @@ LONGEST_WAIT = 5.0
 
 
 def await_all_told(store: Any, world: int, planned: Callable[[], bool]) -> None:
-    """Wait until all ``world`` members of the round know that they are to restart.
+    """Wait until all ``world`` members of the round know of the restart.
 
     ``planned`` returns whether all of them were at work when the restart was decided. Otherwise nobody waits.
     """

@@ -28,7 +28,7 @@ from rdzv_core.torchrun.failures import torch_errors, under_the_launcher
 from rdzv_core.torchrun.notice_command import watch_command
 from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.store import AgentStore
-from rdzv_core.torchrun.workers import Workers
+from rdzv_core.torchrun.workers import WorkerMonitor
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._store: AgentStore | None = None
         self._world = 0
         self._agent: Any = None
-        self._workers: Workers | None = None
+        self._workers: WorkerMonitor | None = None
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
         self._got_sigterm = False
@@ -233,7 +233,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if self._agent is None:
             return
         try:
-            self._workers = Workers(self._handler, self._agent)
+            self._workers = WorkerMonitor(self._handler, self._agent)
         except OSError as error:
             logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
 

@@ -21,7 +21,7 @@ PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
 """A pace costs a write to the store. So a new one is due only after this time, and if it differs by this part."""
 
 
-class Steps:
+class StepTimes:
     """The steps of one node's workers in one round."""
 
     def __init__(self, stall_timeout: float | Literal["auto"] | None) -> None:
@@ -85,7 +85,7 @@ class Steps:
         """Seconds that a worker has until its next progress. ``timeout`` is None while it is not learned yet."""
         if slot.pause:
             return max(timeout or AUTO_SHORTEST, slot.pause)
-        is_in_first_step = slot.calls < 2  # the call may stand at the start of the loop
+        is_in_first_step = slot.calls < 2  # the call may be at the start of the loop
         return math.inf if timeout is None or is_in_first_step else timeout
 
 

@@ -142,7 +142,7 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
         def waits() -> bool:
             nonlocal is_over
-            is_over = not go_on()  # only once: a round may stand again
+            is_over = not go_on()  # asked only once: the answer may change back
             return not is_over and time.monotonic() < deadline
 
         found = call_store(call, waits)

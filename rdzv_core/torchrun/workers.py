@@ -13,7 +13,7 @@ from typing import Any
 from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.torchrun import processes
 from rdzv_core.torchrun.agent import describe_exit, last_failure
-from rdzv_core.torchrun.steps import Steps, furthest_step
+from rdzv_core.torchrun.steps import StepTimes, furthest_step
 from rdzv_core.worker.board import LauncherBoard, Notice, Slot
 
 logger = logging.getLogger(__name__)
@@ -25,8 +25,8 @@ EARLY_SAVE_SECONDS = 1.0
 """A worker that hears of a notice from other workers may have saved so long before its own launcher knows of it."""
 
 
-class Workers:
-    """The workers that torch's ``agent`` starts next.
+class WorkerMonitor:
+    """Watches the workers that torch's ``agent`` starts next.
 
     Raises:
         OSError: There is no memory to share with them.
@@ -37,7 +37,7 @@ class Workers:
         self._agent = agent
         self._group = agent.get_worker_group()
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
-        self._steps = Steps(handler.options["stall_timeout"])
+        self._steps = StepTimes(handler.options["stall_timeout"])
         self._pids: dict[int, int] = {}
         """The living workers, by rank."""
         self._checked_at: float | None = None

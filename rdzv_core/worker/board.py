@@ -109,7 +109,7 @@ def find_board() -> Board | None:
     """Open the board of this worker's launcher; None if no living launcher of ours has started this process."""
     with suppress(KeyError, ValueError, OSError):
         path, inode, run_id = os.environ[VARIABLE].split(":", 2)
-        # The variable is inherited: another launcher may stand in between, or the path may be another file by now.
+        # The variable is inherited: another launcher may be in between, or the path may be another file by now.
         if run_id == os.environ["TORCHELASTIC_RUN_ID"] and os.stat(path).st_ino == int(inode):
             with open(path, "r+b") as file:
                 return Board(file.fileno())

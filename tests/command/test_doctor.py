@@ -16,10 +16,9 @@ from pathlib import Path
 import pytest
 from rdzv_redis import RedisServer
 
-from rdzv_core import doctor
 from rdzv_core.backend import Finding
 from rdzv_core.command import main
-from rdzv_core.doctor import capacity
+from rdzv_core.doctor import capacity, network
 from rdzv_core.endpoint import Endpoint
 
 ONLY_HERE = ("warning", "address", "Only nodes on this machine can reach 127.0.0.1.")
@@ -28,8 +27,8 @@ ONLY_HERE = ("warning", "address", "Only nodes on this machine can reach 127.0.0
 @pytest.fixture
 def examine(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable:
     """Returns the exit status and the findings, without times: this machine may be busy."""
-    monkeypatch.setattr(doctor, "SLOW_DNS", math.inf)
-    monkeypatch.setattr(doctor, "SLOW_CALL", math.inf)
+    monkeypatch.setattr(network, "SLOW_DNS", math.inf)
+    monkeypatch.setattr("rdzv_core.doctor.store.SLOW_CALL", math.inf)
 
     def examine(endpoint: str, *options: str) -> tuple[int, list[tuple[str, str, str]]]:
         status = main(["doctor", "--json", "--endpoint", endpoint, *options])
@@ -101,12 +100,12 @@ def test_one_node_needs_no_address_for_others(redis: RedisServer, examine):
 
 def test_a_store_for_many_nodes_needs_a_run_key(redis: RedisServer, examine, monkeypatch):
     monkeypatch.setattr(Endpoint, "is_loopback", False)
-    text = "No run key is set: whoever may write to the store can join a job and become its rank 0."
+    text = "No run key is set: anyone who may write to the store can join a job and become its rank 0."
     assert ("warning", "run key", text) in examine(f"redis://{redis.endpoint}")[1]
 
 
 def test_slow_dns(redis: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch):
-    monkeypatch.setattr(doctor, "SLOW_DNS", 0.0)
+    monkeypatch.setattr(network, "SLOW_DNS", 0.0)
     main(["doctor", "--endpoint", f"redis://localhost:{redis.port}"])
     said = capsys.readouterr().out
     assert "Repair DNS, or add '127.0.0.1 localhost' to /etc/hosts on every node." in said
@@ -115,9 +114,9 @@ def test_slow_dns(redis: RedisServer, capsys: pytest.CaptureFixture[str], monkey
 
 
 def test_dns_that_does_not_answer(monkeypatch):
-    monkeypatch.setattr(doctor, "DNS_TIMEOUT", 0.01)
+    monkeypatch.setattr(network, "DNS_TIMEOUT", 0.01)
     is_over = threading.Event()
-    assert str(doctor._look_up(is_over.wait)[1]) == "DNS does not answer"
+    assert str(network._look_up(is_over.wait)[1]) == "DNS does not answer"
     is_over.set()
 
 

@@ -8,7 +8,7 @@ from itertools import accumulate
 import pytest
 
 from rdzv_core.machine.report import Stall
-from rdzv_core.torchrun.steps import Steps, furthest_step
+from rdzv_core.torchrun.steps import StepTimes, furthest_step
 from rdzv_core.worker.board import Slot
 
 
@@ -16,13 +16,13 @@ def running(rank: int) -> str:
     return ""
 
 
-def after(timeout: float | str | None, *slots: Slot) -> Steps:
-    steps = Steps(timeout)
+def after(timeout: float | str | None, *slots: Slot) -> StepTimes:
+    steps = StepTimes(timeout)
     steps.see(dict(enumerate(slots)))
     return steps
 
 
-def walk(steps: Steps, seconds: list[float], work: float = 0.0) -> float:
+def walk(steps: StepTimes, seconds: list[float], work: float = 0.0) -> float:
     """Let one worker make steps that take so long. Returns the time at the end."""
     for calls, at in enumerate(accumulate(seconds, initial=1.0), 1):
         steps.see({0: Slot(at=at, calls=calls, work=work)})
@@ -63,7 +63,7 @@ def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_fi
     ("seconds", "timeout"), [([1, 1, 1], 30), ([900, 8, 8], 80), ([8, 8, 100, 8], 200)], ids=["fast", "first", "long"]
 )
 def test_auto_learns_from_all_steps_but_the_first(seconds, timeout):
-    steps = Steps("auto")
+    steps = StepTimes("auto")
     now = walk(steps, seconds)
     assert steps.stall(now + timeout, running) is None
     assert steps.stall(now + timeout + 1, running) is not None
@@ -77,7 +77,7 @@ def test_excused_time_does_not_count():
 
 
 def test_a_pace_is_reported_rarely_and_only_if_it_has_changed():
-    steps = Steps(None)
+    steps = StepTimes(None)
     walk(steps, [2] * 5)
     assert steps.new_pace(0) is None
     walk(steps, [2] * 60)

@@ -3,7 +3,7 @@
 Each announce and withdraw adds an entry to a log. A counter numbers the entries, which gives the order of arrival, and
 the key of the next entry wakes waiters. Each node also counts its keep-alives under a key of its own.
 
-A reader applies the log, and then watches the keep-alives. If a node's counter stands still for the node's TTL, the
+A reader applies the log, and then watches the keep-alives. If a node's counter stays the same for the node's TTL, the
 reader marks the node as dead by compare-and-set. That fails if the node has sent a keep-alive after all. If it
 succeeds, the node's next keep-alive fails. So all readers agree who is alive, whatever their clocks say.
 """

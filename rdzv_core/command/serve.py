@@ -1,22 +1,13 @@
-"""The commands that check a store, or start one."""
+"""The command ``rdzv serve``."""
 
 from __future__ import annotations
 
 from argparse import REMAINDER, ArgumentParser, ArgumentTypeError, Namespace
 
-from rdzv_core.command.parser import Action, add_store_arguments
+from rdzv_core.command.parser import Action
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.servers import serve
-
-
-def doctor_command(parser: ArgumentParser) -> Action:
-    """Declare ``rdzv doctor``."""
-    from rdzv_core.doctor import add_arguments, run
-
-    add_store_arguments(parser, json=True)
-    add_arguments(parser)
-    return run
 
 
 def serve_command(parser: ArgumentParser) -> Action:

@@ -1,0 +1,160 @@
+"""Imports plugins, and remembers which are broken."""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+import logging
+import os
+from collections.abc import Iterable
+from typing import Any
+
+from rdzv_core.discovery.extras import Installation
+from rdzv_core.discovery.offers import Offer, ReadOffers, installed_offers
+from rdzv_core.text import is_on, mask_secrets, show
+
+log = logging.getLogger(__package__)
+
+
+class PluginError(ValueError):
+    """A plugin is unknown or broken, or several have its name. A ``ValueError``, as torch's for unknown backends."""
+
+    __module__ = "rdzv_core.discovery"  # where users import it from; Python prints it
+
+
+class Failure(PluginError):
+    """A plugin is broken.
+
+    Attributes:
+        group: Its group.
+        name: Its name.
+        sentence: Which distribution offers it, and what is wrong.
+        error: What it has raised, if anything.
+    """
+
+    def __init__(self, sentence: str, *, group: str = "", name: str = "", error: BaseException | None = None) -> None:
+        super().__init__(sentence)
+        self.group, self.name, self.sentence = group, name, sentence
+        self.error = self.__cause__ = error
+
+
+class Discovery:
+    """Loads plugins by group and name, each at most once. Thread-safe.
+
+    Args:
+        read: Reads the entry points of a group; called once per group, and after each :meth:`refresh`.
+        strict: Whether to raise failures instead of logging them; None to use ``RDZV_STRICT_PLUGINS``.
+    """
+
+    def __init__(self, read: ReadOffers = installed_offers, *, strict: bool | None = None) -> None:
+        self._read = read
+        self._strict = strict
+        self._offers: dict[str, tuple[Offer, ...]] = {}
+        self._loaded: dict[tuple[str, str], Any] = {}
+        self._failures: dict[tuple[str, str], Failure] = {}
+
+    def names(self, group: str) -> tuple[str, ...]:
+        """Return the installed names in ``group``, sorted. Imports nothing."""
+        return tuple(dict.fromkeys(offer.name for offer in self.offers(group)))
+
+    def offers(self, group: str, name: str | None = None) -> tuple[Offer, ...]:
+        """Return the entry points in ``group``, or those called ``name``."""
+        if group not in self._offers:
+            self._offers[group] = tuple(sorted(self._read(group), key=lambda offer: offer.name))
+        return tuple(offer for offer in self._offers[group] if name in (None, offer.name))
+
+    def failures(self, group: str | None = None) -> tuple[Failure, ...]:
+        """Return the broken plugins found so far in ``group``, or in all groups."""
+        return tuple(failure for failure in tuple(self._failures.values()) if group in (None, failure.group))
+
+    def refresh(self) -> None:
+        """Notice what was installed since the first look, as in a notebook."""
+        importlib.invalidate_caches()
+        self._offers.clear()
+
+    def load(self, group: str, name: str) -> Any:
+        """Import the plugin ``name``. A broken plugin is not tried again.
+
+        Raises:
+            PluginError: It is not installed or broken, or several distributions offer it.
+        """
+        key = group, name
+        if key in self._loaded:
+            return self._loaded[key]
+        if key not in self._failures:
+            offers = self.offers(group, name)
+            if not offers:
+                raise PluginError(self._unknown(group, name))
+            if len(offers) > 1:
+                self._fail(group, name, _clash(offers))
+            else:
+                try:
+                    return self._loaded.setdefault(key, offers[0].load())
+                except (Exception, SystemExit) as error:
+                    self._fail(group, name, f"{offers[0]} cannot be imported: {type(error).__name__}: {error}", error)
+        raise self._failures[key].with_traceback(None)
+
+    def reject(self, group: str, name: str, why: str, error: BaseException | None = None) -> PluginError:
+        """Record that a plugin was imported but is unusable.
+
+        Args:
+            group: Its group.
+            name: Its name.
+            why: The end of a sentence that begins with the plugin, such as ``is not callable``.
+            error: The exception, if there was one.
+
+        Returns:
+            The error to raise.
+        """
+        self._loaded.pop((group, name), None)
+        return self._fail(group, name, f"{self.offers(group, name)[0]} {why}", error)
+
+    def load_all(self, group: str, only: Iterable[str] | None = None) -> dict[str, Any]:
+        """Import all plugins in ``group``, or only those named. Return them by name, without the broken ones.
+
+        Raises:
+            PluginError: A plugin is broken, and ``strict`` is set.
+        """
+        loaded = {name: self.try_load(group, name) for name in (self.names(group) if only is None else only)}
+        return {name: plugin for name, plugin in loaded.items() if plugin is not None}
+
+    def try_load(self, group: str, name: str) -> Any | None:
+        """Import the plugin ``name``; if that fails, :meth:`report` it and return None."""
+        try:
+            return self.load(group, name)
+        except PluginError as error:
+            self.report(error)
+            return None
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether failures are raised instead of logged."""
+        return is_on(os.environ.get("RDZV_STRICT_PLUGINS")) if self._strict is None else self._strict
+
+    def report(self, error: PluginError) -> None:
+        """Log a failure, or raise it if ``strict`` is set.
+
+        Raises:
+            PluginError: ``strict`` is set.
+        """
+        if self.is_strict:
+            raise error
+        log.warning("%s", error)
+
+    tell = report  # its first name
+
+    def _fail(self, group: str, name: str, sentence: str, cause: BaseException | None = None) -> PluginError:
+        error = Failure(mask_secrets(sentence), group=group, name=name, error=cause)
+        return self._failures.setdefault((group, name), error)
+
+    def _unknown(self, group: str, name: str) -> str:
+        names = self.names(group)
+        near = difflib.get_close_matches(name, names, n=1)
+        guess = f" Did you mean '{near[0]}'?" if near else ""
+        said = f"There is no plugin {show(name)} in {group}. Installed: {', '.join(names) or 'nothing'}.{guess}"
+        return f"{said} {Installation.read().hint(name)}".strip()
+
+
+def _clash(offers: tuple[Offer, ...]) -> str:
+    claims = ", ".join(f"{offer.distribution} ({offer.target})" for offer in offers)
+    return f"Several distributions offer '{offers[0].name}' in {offers[0].group}: {claims}. Uninstall all but one."

@@ -1,0 +1,86 @@
+"""What all events have in common, and the sinks that take them."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from typing import Any, ClassVar, TypeAlias
+
+from rdzv_core.machine.attendance import count_nodes, some
+
+log = logging.getLogger(__package__)
+
+MANY_NODES = 8  # a sentence names no more
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Event:
+    """Something happened to a run, as one node saw it."""
+
+    level: ClassVar[int] = logging.INFO
+    """A level of :mod:`logging`."""
+    template: ClassVar[str]
+    """The sentence, with fields in braces. Events whose sentence varies override ``_text`` instead."""
+
+    run_id: str
+    node_id: str
+    """The node that reports the event."""
+    backend: str
+    at: str = ""
+    """When it happened, by the clock of this machine: ``2026-01-02 03:04:05.678 UTC``."""
+
+    def _text(self) -> str:
+        return self.template.format(**asdict(self))
+
+    @property
+    def name(self) -> str:
+        """The kind of event for programs, such as ``round_completed``."""
+        return re.sub(r"(?<!^)(?=[A-Z])", "_", type(self).__name__).lower()
+
+    @property
+    def sentence(self) -> str:
+        """What happened, and what follows, for people: the line in the log."""
+        text = self._text()
+        return text if text[-1] in ".?!" else f"{text}."
+
+    def to_dict(self) -> dict[str, Any]:
+        """The event as values that fit into JSON."""
+        plain = {key: list(value) if isinstance(value, tuple) else value for key, value in asdict(self).items()}
+        return {"event": self.name, "level": logging.getLevelName(self.level), **plain, "sentence": self.sentence}
+
+
+EventSink: TypeAlias = Callable[[Event], None]
+"""Takes an event. Should return soon and raise nothing."""
+
+
+def named_nodes(number: int, names: tuple[str, ...]) -> str:
+    """Return ``2 nodes (a, b)``."""
+    return count_nodes(number) + (f" ({some(names, MANY_NODES)})" if names else "")
+
+
+def fan_out(*sinks: EventSink) -> EventSink:
+    """Make one sink that passes events to all ``sinks``. The first error of each sink is logged."""
+    failed: set[int] = set()
+
+    def feed(event: Event) -> None:
+        for number, sink in enumerate(sinks):
+            try:
+                sink(event)
+            except Exception:
+                if number not in failed:
+                    failed.add(number)
+                    log.exception("The event sink %r failed on %s; its later errors are not logged.", sink, event.name)
+
+    return feed
+
+
+def log_events(logger: logging.Logger) -> EventSink:
+    """Make a sink that logs each event's sentence; its values are in ``record.rdzv_event``."""
+
+    def write(event: Event) -> None:
+        if logger.isEnabledFor(event.level):
+            logger.log(event.level, "%s", event.sentence, extra={"rdzv_event": event.to_dict()})
+
+    return write

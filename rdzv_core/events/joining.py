@@ -1,0 +1,172 @@
+"""The events of a node on its way into a round."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from rdzv_core.events.base import MANY_NODES, Event, named_nodes
+from rdzv_core.machine.attendance import count_nodes, some
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeJoining(Event):
+    """This node waits for a round."""
+
+    addr: str
+    """The address that other nodes use for this one."""
+    last_round: int = 0
+    """The last round that it has left; 0 if none."""
+    left: int = 0
+    """The first name of ``last_round``. Give either one."""
+
+    def __post_init__(self) -> None:
+        for name in ("last_round", "left"):
+            object.__setattr__(self, name, self.last_round or self.left)
+
+    def _text(self) -> str:
+        since = f"after round {self.last_round}" if self.last_round else "for the first time"
+        return f"Node {self.node_id} ({self.addr}) joins run '{self.run_id}' {since}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunBeginsAnew(Event):
+    """The run had ended when this node joined. It starts again when its old nodes have left."""
+
+    template = "Run '{run_id}' starts again as soon as its old nodes have left: {reason}"
+
+    reason: str
+    """How the run had ended."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundAwaited(Event):
+    """This node has waited for a round for a second, or for another minute."""
+
+    min_nodes: int
+    here: int
+    """How many nodes are there; 0 if the store did not say."""
+    present: tuple[str, ...]
+    """Their addresses. Only the leader knows them."""
+    others: tuple[str, ...]
+    """The addresses of nodes that were started with another ``--nnodes``, and do not count."""
+    patience: float
+    """Seconds until this node gives up."""
+
+    def _text(self) -> str:
+        missing = self.min_nodes - self.here
+        if not self.here:
+            what = f"Waiting for a round of run '{self.run_id}'; the leader's log names the nodes that are here"
+        elif missing > 0:
+            names = f" ({some(self.present, MANY_NODES)})" if self.present else ""
+            what = (
+                f"Run '{self.run_id}' waits for {missing} more {'node' if missing == 1 else 'nodes'}: "
+                f"{self.here} of at least {self.min_nodes} are here{names}"
+            )
+        elif self.present:
+            return (
+                f"Run '{self.run_id}' has {named_nodes(self.here, self.present)}, and starts when the last call is over"
+            )
+        else:
+            return f"Run '{self.run_id}' has {count_nodes(self.here)}. The leader's log says what it waits for"
+        if self.others:
+            what += f". Started with another --nnodes, and not counted: {some(self.others, MANY_NODES)}"
+        return f"{what}. Giving up in {_duration(self.patience)}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSpare(Event):
+    """The current round runs without this node, which waits for the next one."""
+
+    round: int
+    admitted_in: float | None = None
+    """Seconds after which the round restarts to admit this node; None if it is full."""
+
+    def _text(self) -> str:
+        if self.admitted_in is None:
+            return f"Node {self.node_id} is a spare: run '{self.run_id}' does not need it in round {self.round}"
+        when = f"in {self.admitted_in:.0f} s" if self.admitted_in >= 1 else "now"
+        return f"Round {self.round} of run '{self.run_id}' restarts {when} to admit node {self.node_id}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankAssigned(Event):
+    """This node is a member of a new round. It connects to the store of rank 0 next."""
+
+    level = logging.DEBUG  # RoundCompleted follows, or RoundGivenUp
+    template = "Node {node_id} has rank {rank} of {world} in round {round} of run '{run_id}'"
+
+    round: int
+    rank: int
+    world: int
+    """The number of members."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundCompleted(Event):
+    """This node is a member of a round that is complete; its workers can start."""
+
+    template = (
+        "Round {round} of run '{run_id}' is complete: node {node_id} has rank {rank} of {world} after {waited:.2f} s"
+    )
+
+    round: int
+    round_id: str
+    rank: int
+    world: int
+    waited: float
+    """Seconds since this node joined."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundGivenUp(Event):
+    """This node was a member of a new round that failed before it was complete."""
+
+    level = logging.WARNING
+    template = "Node {node_id} gives up round {round} of run '{run_id}': {reason}"
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinGivenUp(Event):
+    """This node stops waiting for a round, without one."""
+
+    level = logging.DEBUG  # the caller of next_rendezvous() gets the error
+    template = "Node {node_id} gives up joining run '{run_id}' ({error}): {reason}"
+
+    error: str
+    """The class of that error."""
+    reason: str
+    waited: float
+    """Seconds since this node joined."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinVetoed(Event):
+    """A hook refused to let this node join."""
+
+    level = logging.ERROR
+
+    reason: str
+    addr: str = ""
+    """The address or name of this host."""
+
+    def _text(self) -> str:
+        host = f" ({self.addr})" if self.addr else ""
+        return f"Node {self.node_id}{host} may not join run '{self.run_id}': {self.reason}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeDrained(Event):
+    """Somebody has asked this node to leave the run, and to stay out."""
+
+    level = logging.WARNING
+    template = "Node {node_id} leaves run '{run_id}' for good: {reason}"
+
+    reason: str
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

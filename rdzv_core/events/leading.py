@@ -1,0 +1,196 @@
+"""The events that only the leader reports."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from rdzv_core.events.base import MANY_NODES, Event, named_nodes
+from rdzv_core.machine.attendance import count_nodes, some
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaderChanged(Event):
+    """This node became the leader, or stopped being it."""
+
+    level = logging.DEBUG
+
+    leads: bool
+
+    def _text(self) -> str:
+        return f"Node {self.node_id} {'leads' if self.leads else 'no longer leads'} run '{self.run_id}'"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundDecided(Event):
+    """This node, the leader, chose the members of a new round."""
+
+    round: int
+    round_id: str
+    world: int
+    """The number of members."""
+    reason: str
+    """The round and its size, and who was left out."""
+    joined: tuple[str, ...] = ()
+    """The addresses of the members that were not in the round before."""
+    left: tuple[str, ...] = ()
+    """The addresses of the members of the round before that are not in this one."""
+    addr: str = ""
+    """The address of this leader. If it is lost, the next leader may know its id only."""
+    joined_ids: tuple[str, ...] = ()
+    """The ids of ``joined``, in the same order."""
+    keep: float = 0.0
+    """Seconds that the register outlives the leader's last keep-alive."""
+
+    def _text(self) -> str:
+        changes = [
+            f"{what}: {some(who, MANY_NODES)}" for what, who in (("new", self.joined), ("gone", self.left)) if who
+        ]
+        return f"Leader {self.node_id} of run '{self.run_id}' starts {'; '.join([self.reason, *changes])}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MembersLost(Event):
+    """Members of the current round left, or stopped sending keep-alives."""
+
+    level = logging.WARNING
+
+    round: int
+    lost: int
+    """How many."""
+    node_ids: tuple[str, ...] = ()
+    """Their ids, as far as they are known."""
+    hosts: tuple[str, ...] = ()
+    """Their addresses; the id of one whose address this leader does not know."""
+
+    def _text(self) -> str:
+        lost = named_nodes(self.lost, self.hosts)
+        return f"Round {self.round} of run '{self.run_id}' lost {lost}: the others form a new round"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodesWaiting(Event):
+    """The current round restarts, so that waiting nodes can join the next one."""
+
+    level = logging.DEBUG  # its members log RoundDisturbed
+
+    round: int
+    waiting: int
+
+    def _text(self) -> str:
+        return f"Round {self.round} of run '{self.run_id}' ends to admit {count_nodes(self.waiting)}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundStalled(Event):
+    """No worker progresses, so this leader restarts the round."""
+
+    level = logging.DEBUG  # its members log RoundDisturbed
+    template = "Round {round} of run '{run_id}' has stalled: {reason}"
+
+    round: int
+    host: str
+    """The cause; empty if no single host can be named."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeFailed(Event):
+    """This leader has found the node whose workers failed first."""
+
+    level = logging.WARNING
+    template = "Round {round} of run '{run_id}' ended because {reason}"
+
+    round: int
+    host: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSlow(Event):
+    """This leader has found a member that is slower than the others."""
+
+    level = logging.WARNING
+    template = "Host {host} is slow in round {round} of run '{run_id}': {reason}"
+
+    round: int
+    host: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostDrained(Event):
+    """This leader has taken a bad node out of the run."""
+
+    level = logging.DEBUG  # all nodes log HostKeptOut
+    template = "The leader drains {host} after round {round} of run '{run_id}': {reason}"
+
+    round: int
+    host: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NoticeGiven(Event):
+    """This leader has told all members that a node leaves soon."""
+
+    level = logging.DEBUG  # its members log NoticeReceived
+    template = "The members of round {round} of run '{run_id}' get a notice: {reason}"
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlacementFailed(Event):
+    """The placement hook gave no valid order, so the members are ordered by address."""
+
+    level = logging.WARNING
+    template = "The placement hook failed for run '{run_id}', so ranks are ordered by address: {reason}"
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HintShared(Event):
+    """Several members of a round have the same ``rank_hint``."""
+
+    level = logging.WARNING
+
+    round: int
+    rank_hint: int
+    node_ids: tuple[str, ...]
+
+    def _text(self) -> str:
+        return (
+            f"{named_nodes(len(self.node_ids), self.node_ids)} of run '{self.run_id}' have "
+            f"rank_hint={self.rank_hint}, so round {self.round} orders them by address. "
+            "Give each node its own rank_hint"
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostCrowded(Event):
+    """There are more launchers than the run has places, and several of them are on one host."""
+
+    level = logging.WARNING
+    template = (
+        "Run '{run_id}' has at most {max_nodes} nodes, and host {host} alone runs {launchers} launchers. "
+        "Start torchrun once on each host; --nproc-per-node sets how many workers it starts"
+    )
+
+    host: str
+    launchers: int
+    max_nodes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordIgnored(Event):
+    """The store has a record of a node that cannot be read, or cannot be true."""
+
+    level = logging.WARNING
+    template = "Run '{run_id}' goes on without node {ignored}, whose record is wrong: {reason}"
+
+    ignored: str
+    """The id of that node."""
+    reason: str

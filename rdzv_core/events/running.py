@@ -1,0 +1,143 @@
+"""The events of a running job: restarts, lost nodes, outages of the store, and the end."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from rdzv_core.events.base import Event
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundDisturbed(Event):
+    """This node's round ends: its launcher restarts the workers in a new round."""
+
+    template = "Restarting the workers of round {round} of run '{run_id}' ({reason})"
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NoticeReceived(Event):
+    """A node leaves soon, so the workers of this one should save their work."""
+
+    level = logging.WARNING
+    template = "Round {round} of run '{run_id}' restarts when all workers have saved, or in {patience:.0f} s: {reason}"
+
+    round: int
+    patience: float
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSuperseded(Event):
+    """The others formed a new round without this node."""
+
+    level = logging.WARNING
+    template = "Run '{run_id}' went on without node {node_id} of round {round}: {reason}"
+
+    round: int
+    """The round that this node is in."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostKeptOut(Event):
+    """This node has read that another is drained."""
+
+    level = logging.WARNING
+    template = "Run '{run_id}', now in round {round}, keeps {host} out: {reason}"
+
+    round: int
+    host: str
+    """Its address, or its node id."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LauncherDied(Event):
+    """The process of another node has died without leaving the run, so this node withdraws it."""
+
+    level = logging.WARNING
+    template = "The launcher of node {dead} ({addr}) of run '{run_id}' has died"
+
+    dead: str
+    addr: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostSilent(Event):
+    """Another member answers neither on its connection nor through the store, so this node withdraws it."""
+
+    level = logging.WARNING
+    template = "Node {dead} ({addr}) of run '{run_id}' does not answer: its host has lost power or its network"
+
+    dead: str
+    addr: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreLost(Event):
+    """The backend's store does not answer. Repeated each minute until it does."""
+
+    level = logging.WARNING
+
+    error: str
+    """The last error, without secrets."""
+    at_work: bool
+    """Whether workers run on this node."""
+    patience: float
+    """Seconds until this node gives up; 0.0 if it does not retry."""
+
+    def _text(self) -> str:
+        lost = f"Node {self.node_id} cannot reach the {self.backend} store of run '{self.run_id}'"
+        workers = "; its workers go on" if self.at_work else ""
+        retries = f"; retrying for {self.patience:.0f} s" if self.patience > 0 else ""
+        return f"{lost}{workers}{retries}: {self.error}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreBack(Event):
+    """The backend's store answers again."""
+
+    level = logging.WARNING
+    template = "Node {node_id} reaches the {backend} store of run '{run_id}' again after {outage:.1f} s"
+
+    outage: float
+    """Seconds since it last answered."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RegisterRepublished(Event):
+    """The store had lost the run's register, and this node restored it."""
+
+    level = logging.WARNING
+    template = "The {backend} store lost the state of run '{run_id}': node {node_id} restored revision {revision}"
+
+    revision: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunClosed(Event):
+    """The run is closed: no further round will complete."""
+
+    by: str
+    """The node that closed it."""
+    outcome: str
+    """How the job ended, in a word; ``closed`` if it was closed by hand."""
+    reason: str
+
+    def _text(self) -> str:
+        how = "" if self.outcome == "closed" else f" ({self.outcome})"
+        return f"Node {self.by} closed run '{self.run_id}'{how}: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeLeft(Event):
+    """This node left the run; the others may go on."""
+
+    reason: str
+
+    def _text(self) -> str:
+        return f"Node {self.node_id} leaves run '{self.run_id}'{f': {self.reason}' if self.reason else ''}"
