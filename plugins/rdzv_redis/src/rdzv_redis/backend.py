@@ -33,7 +33,7 @@ from .keys import RunKeys, as_word
 from .link import Link
 from .options import REDIS_OPTIONS
 from .register import RegisterReader, is_token
-from .resp import Refusal
+from .resp import Refusal, Word
 from .subscription import Channels, Closed, Subscription
 from .tools import find_runs
 
@@ -116,7 +116,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
             expected = token
         else:
             expected = _NO_TOKEN
-        arguments = (bytes(state), expected, secrets.token_urlsafe(9), *more)
+        arguments: tuple[Word, ...] = (bytes(state), expected, secrets.token_urlsafe(9), *more)
         keys = (self._keys.register, self._keys.pages)
         write = partial(self._link.run, "write the register", script, keys, writes=True)
         replicas = self._link.target.wait_replicas
@@ -301,7 +301,8 @@ def _ms(seconds: float) -> int:
 
 def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
     """The answer, why the script could not send a message, and the register's bytes if they were asked for."""
-    known, leads, left, token, unsent, state, *_ = *reply, None, None
+    known, leads, left, token, *more = reply
+    unsent, state = [*more, None, None][:2]
     answer = KeepAliveAnswer(
         known=bool(known),
         leads=bool(leads),
