@@ -163,7 +163,7 @@ def measure(what: str, make: Callable[..., Any], endpoint: str, nodes: int, proc
     releases = []
     for _ in range(rounds):
         start(list(range(nodes - 1)))
-        time.sleep(0.5 + nodes / 500)  # all are to be waiting, and the machine quiet
+        time.sleep(1.2 + nodes / 500)  # until all wait, and have logged that: they do after a second
         began = time.monotonic()
         start([nodes - 1])
         releases.append(collect(began))

@@ -198,7 +198,8 @@ class Follower:
         stored, stage = self._replica.stored, self.stage
         if stored is None:
             return
-        self._tell_drained(stored)
+        if stored.drained or self._drained_names:
+            self._tell_drained(stored)
         if stored.round_id != self._page.round_id:
             self._page = PageLookup(round_id=stored.round_id, since=self._clock.monotonic())
         if stage.join is not None and stage.seat is not None and stage.seat.round_id != stored.round_id:
@@ -322,7 +323,7 @@ class Follower:
             retry_at = now + PAGE_RETRY
             if page.state is PageState.MISSING:
                 retry_at = min(retry_at, page.since + PAGE_PATIENCE)
-            self._page = replace(page, state=PageState.MISSING, retry_at=retry_at)
+            self._page = page.missing(retry_at)
             self._replica.read_soon()
             return False
         rank = found.ranks.get(self._node_id) if found.round_id == register.round_id else None
@@ -335,7 +336,7 @@ class Follower:
     def has_rank(self, rank: int | None) -> None:
         """The page was read, or written by this node as leader; None: it does not list this node."""
         self._turn_page()
-        self._page = replace(self._page, state=PageState.READ, rank=rank)
+        self._page = self._page.found(rank)
 
     # --- on the way into a round -------------------------------------------------------------------------
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
 
 from rdzv_core.engine.clock import Clock
 from rdzv_core.errors import RendezvousError
@@ -38,7 +37,7 @@ class Reporter:
         """Pass all further events to one more listener."""
         self._emit = fan_out(self._emit, listener)
 
-    def tell(self, kind: type[Event], **facts: Any) -> None:
+    def tell(self, kind: type[Event], **facts: object) -> None:
         """Emit an event of this node."""
         at = self._clock.wall()
         self._emit(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))

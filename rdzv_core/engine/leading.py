@@ -23,7 +23,7 @@ from rdzv_core.events import (
     RecordIgnored,
 )
 from rdzv_core.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_core.machine.placement import Placed, place
+from rdzv_core.machine.placement import place
 from rdzv_core.machine.record import Record
 from rdzv_core.machine.register import Page, Register
 from rdzv_core.machine.standing import View
@@ -239,7 +239,7 @@ class Tenure:
         chosen = set(seats)
         members = {r.node_id: r for r in view.records if r.node_id in chosen}
         ordered = tuple(members[node_id] for node_id in seats)
-        placed: Placed = yield Place(members=ordered, previous=dict(view.members or {}))
+        placed = yield from Place(members=ordered, previous=dict(view.members or {})).ask()
         if placed.failure is not None:
             self._reporter.tell(PlacementFailed, reason=placed.failure)
             return place("sorted", ordered, {})

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from random import Random
+
+from msgspec import Struct
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.engine.clock import Clock
@@ -38,8 +39,7 @@ LOOKS = (0.0, 0.4, 0.8, 1.2, 1.6, 2.0)
 """Seconds after a silence at which this node reads the register: it may be asked itself, and may get no pushes."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Question:
+class _Question(Struct, frozen=True, kw_only=True):
     seq: int
     """Of the member's record when it was asked."""
     due: float
@@ -92,10 +92,14 @@ class Losses:
     def look_on_this_host(self) -> Steps[None]:
         """Before this node first announces itself: withdraw the earlier launchers of this host."""
         if not self._has_looked_on_this_host:
-            found: frozenset[str] = yield FindDead()
-            self._dead |= found
+            self._dead |= yield from FindDead().ask()
             self._has_looked_on_this_host = True
             yield from self._withdraw_dead()
+
+    @property
+    def has_work(self) -> bool:
+        """:meth:`act` has something to do, now or later."""
+        return bool(self._dead or self._looks or self._silent or self._questions or self._listed)
 
     def wake_at(self) -> list[float]:
         """When :meth:`act` has something to do."""

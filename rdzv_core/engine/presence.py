@@ -43,7 +43,7 @@ class Presence:
 
     def locate(self) -> Steps[None]:
         """Find out where others reach this node. DNS may not know the store's name yet: then it is tried again."""
-        self.identity = replace(self.identity, addr=(yield Locate()))
+        self.identity = replace(self.identity, addr=(yield from Locate().ask()))
 
     def _record_of(self, stage: Stage) -> Record:
         claimed = stage.seat if stage.claims else None
@@ -63,7 +63,10 @@ class Presence:
 
     def is_outdated(self, stage: Stage) -> bool:
         """Whether the stored record differs from the one for ``stage``."""
-        return self.is_there if stage.is_idle else self._record != self._record_of(stage)
+        if stage.is_idle:
+            return self.is_there
+        wanted = self._record_of(stage)
+        return wanted is not self._record and wanted != self._record
 
     def answer_if_asked(self, register: Register | None) -> None:
         """If another member doubts that this one lives, write the record again: its ``seq`` grows (rule 8)."""

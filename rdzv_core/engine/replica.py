@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rdzv_core.backend import Audience, CoordinationBackend, Token
+from rdzv_core.backend import Audience, CoordinationBackend
 from rdzv_core.engine.clock import Clock
 from rdzv_core.engine.orders import StateSeen, Steps, ask
 from rdzv_core.machine.register import Register
@@ -23,7 +23,7 @@ class Replica:
         """As last read; None if the store held none."""
         self.known: Register | None = None
         """The newest one that this node has acted on. None for a node that has never seen the run open."""
-        self.token: Token | None = None
+        self.token: object = None
         self.is_read = False
         """``stored`` and ``token`` come from the store; False until the first look."""
         self.read_at: float | None = None
@@ -62,7 +62,7 @@ class Replica:
         self.adopt(data, token)
         return did
 
-    def adopt(self, data: bytes | None, token: Token | None) -> None:
+    def adopt(self, data: bytes | None, token: object) -> None:
         """Take in what the store holds; None if it holds nothing."""
         if data is None:
             self.stored, self.token, self.is_read, self.read_at = None, None, True, None
@@ -74,8 +74,8 @@ class Replica:
             return  # nothing new; a read that is due for a newer one stays due
         self._take(decode_register(data), token)
 
-    def _take(self, register: Register, token: Token | None) -> None:
-        if any(old is not None and _replaced(old, register) for old in (self.known, self.stored)):
+    def _take(self, register: Register, token: object) -> None:
+        if _replaced(self.stored, register) or (self.known is not self.stored and _replaced(self.known, register)):
             self.lost_at = self._clock.monotonic()
         self.stored, self.token, self.is_read, self.read_at = register, token, True, None
         self.changed_at = self._clock.monotonic()
@@ -91,7 +91,7 @@ class Replica:
         else:
             self._take(register, seen.token)
 
-    def compare(self, token: Token | None) -> None:
+    def compare(self, token: object) -> None:
         """A keep-alive has shown the register's present token."""
         if token != self.token:
             self.read_soon(GRACE)
@@ -104,7 +104,7 @@ class Replica:
         A node is of the life that it finds open, or that it closes itself (``own``), and of no later one.
         """
         stored, known = self.stored, self.known
-        if stored is None:
+        if stored is None or stored is known:
             return
         if known is None:
             belongs = own or stored.closed is None
@@ -114,8 +114,10 @@ class Replica:
             self.known = stored
 
 
-def _replaced(old: Register, found: Register) -> bool:
+def _replaced(old: Register | None, found: Register) -> bool:
     """Whether the store fell back from ``old``, or somebody had to write ``old`` again."""
+    if old is None:
+        return False
     return found.precedes(old) or (
         (found.life, found.revision) == (old.life, old.revision) and found.write_id != old.write_id
     )

@@ -200,7 +200,8 @@ class Session:
             yield from self._run_out_of_time()
         if self.lease.is_due(self.replica):
             yield from self._lead()
-        yield from self.losses.act()
+        if self.losses.has_work:
+            yield from self.losses.act()
         self.presence.answer_if_asked(self.replica.stored)
         yield from self._report_waiting()
 
@@ -237,16 +238,23 @@ class Session:
         times = [self._report_at, self.replica.read_at, self.lease.wake_at(self.replica), *self.follower.wake_at()]
         if self.presence.is_there:
             times.append(self.presence.keep_alive_at)
-        times += self.losses.wake_at()
+        if self.losses.has_work:
+            times += self.losses.wake_at()
         if self.leaving is not None:
             times.append(self.leave_by)
-        return min((t for t in times if t is not None), default=None)
+        return min([t for t in times if t is not None], default=None)
 
     def _take_messages(self) -> None:
         while self.inbox:
             message, now = self.inbox.popleft(), self._clock.monotonic()
             self.trace.add(message)
             match message:
+                case StateSeen():
+                    self.replica.saw(message)
+                case Hosted():
+                    self.follower.hosted(message)
+                case Connected():
+                    self.follower.connected(message)
                 case Join():
                     self.follower.join(message)
                     self.contact.begin_join()
@@ -262,8 +270,6 @@ class Session:
                     self.requests[message] = now + message.timeout
                 case Finish():
                     self.follower.finish()
-                case StateSeen():
-                    self.replica.saw(message)
                 case Nudge():
                     # A leader may have gone; or the register was lost. A keep-alive finds out either.
                     self.presence.keep_alive_soon(self._chance.random() * GRACE)
@@ -273,10 +279,6 @@ class Session:
                     self.losses.take(message)
                 case WorkersEnded() | WorkersStalled() | WorkersPaced() | WorkersSaved() | Notice():
                     self.follower.report(message)
-                case Hosted():
-                    self.follower.hosted(message)
-                case Connected():
-                    self.follower.connected(message)
 
     def _saw_roster(self, message: RosterSeen) -> None:
         tenure = self.lease.tenure

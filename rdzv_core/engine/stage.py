@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from concurrent.futures import Future
-from dataclasses import dataclass, replace
+import dataclasses
 
-from rdzv_core.engine.orders import Joined
+from msgspec import Struct
+from msgspec.structs import replace
+
+from rdzv_core.engine.orders import Joined, Promise
 from rdzv_core.machine.follow import Seat
 from rdzv_core.machine.register import Bootstrap
 from rdzv_core.machine.report import NO_REPORT, Report
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Joining:
+class Joining(Struct, frozen=True, kw_only=True):
     """A user waits for a round."""
 
-    promise: Future[Joined]
+    promise: Promise[Joined]
     since: float
     deadline: float
     spare_since: float | None = None
@@ -26,8 +27,7 @@ class Joining:
         return self.deadline if self.spare_since is None else self.deadline + (now - self.spare_since)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stage:
+class Stage(Struct, frozen=True, kw_only=True):
     """The stage of a node, by what it has:
 
     ========== ====== ====== =========
@@ -143,7 +143,7 @@ class Stage:
         seat = self.member_of
         if seat is None or report == self.own_report:
             return self
-        return replace(self, report=replace(report, round=seat.round), claims=True)
+        return replace(self, report=dataclasses.replace(report, round=seat.round), claims=True)
 
     def leaves(self) -> Stage:
         """Out of the round and away from the barrier."""

@@ -15,23 +15,23 @@ class Trace:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._lines: deque[tuple[float, str]] = deque(maxlen=LENGTH)
+        self._lines: deque[tuple[float, type, object]] = deque(maxlen=LENGTH)
 
     def add(self, what: Message | Order | Exception) -> None:
         """Note a message that came, an order that was given, or the error that answered it."""
-        self._lines.append((self._clock.monotonic(), f"{type(what).__name__} {_details(what)}".rstrip()))
+        self._lines.append((self._clock.monotonic(), type(what), _details(what)))
 
     def __str__(self) -> str:
         now = self._clock.monotonic()
-        return "\n".join(f"{at - now:10.3f} s  {text}" for at, text in self._lines)
+        return "\n".join(f"{at - now:10.3f} s  {kind.__name__} {text}".rstrip() for at, kind, text in self._lines)
 
 
-def _details(what: Message | Order | Exception) -> str:
+def _details(what: Message | Order | Exception) -> str | bytes:
     match what:
         case Call():
             return what.name
         case StateSeen():
-            return repr(what.data[:400])
+            return what.data[:400]
         case RosterSeen():
             return f"{len(what.roster.records)} live, {len(what.roster.withdrawn)} withdrawn"
         case Hosted() | Connected():

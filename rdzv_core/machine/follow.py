@@ -12,6 +12,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from rdzv_core.machine.register import WITH_TLS, Bootstrap, Closed, Register
 from rdzv_core.machine.rules import Rules
 
@@ -35,8 +38,7 @@ class Seat:
         return self.round_id.endswith(WITH_TLS)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Me:
+class Me(Struct, frozen=True, kw_only=True):
     """What a node knows about itself."""
 
     node_id: str
@@ -60,8 +62,7 @@ class PageState(Enum):
     READ = "read"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PageLookup:
+class PageLookup(Struct, frozen=True, kw_only=True):
     """This node's page of the current round."""
 
     round_id: str = ""
@@ -73,64 +74,63 @@ class PageLookup:
     retry_at: float = 0.0
     """With ``MISSING``: when to read it again."""
 
+    def missing(self, retry_at: float) -> PageLookup:
+        """The store does not have it."""
+        return replace(self, state=PageState.MISSING, retry_at=retry_at)
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+    def found(self, rank: int | None) -> PageLookup:
+        """It gives this node that rank, or none."""
+        return replace(self, state=PageState.READ, rank=rank)
+
+
+class Answer(Struct, frozen=True, kw_only=True):
     """What a node must do. Each kind of answer is a class of its own."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Wait(Answer):
+class Wait(Answer, frozen=True, kw_only=True):
     """Wait for the next register."""
 
     spare: bool
     """This node is not needed at present."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReadPage(Answer):
+class ReadPage(Answer, frozen=True, kw_only=True):
     """There is a new round: read this node's page."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Seated(Answer):
+class Seated(Answer, frozen=True, kw_only=True):
     """This node is a member, but the round has no store yet. Rank 0 opens it; the others wait."""
 
     seat: Seat
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Completed(Answer):
+class Completed(Answer, frozen=True, kw_only=True):
     """This node is a member, and rank 0's store is known."""
 
     seat: Seat
     bootstrap: Bootstrap
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GiveUp(Answer):
+class GiveUp(Answer, frozen=True, kw_only=True):
     """This node must announce that it has left the round, and go back to the barrier."""
 
     round: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stay(Answer):
+class Stay(Answer, frozen=True, kw_only=True):
     """This node's round is current."""
 
     waiting: int
     """The result of ``num_nodes_waiting()``: waiting nodes and lost members."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Superseded(Answer):
+class Superseded(Answer, frozen=True, kw_only=True):
     """This node's round is over: it must go back to the barrier."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ended(Answer):
+class Ended(Answer, frozen=True, kw_only=True):
     """The run is closed."""
 
     closed: Closed
@@ -138,26 +138,22 @@ class Ended(Answer):
     """This node was a spare."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Drained(Answer):
+class Drained(Answer, frozen=True, kw_only=True):
     """This node must leave the run, and stay out."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BeginAnew(Answer):
+class BeginAnew(Answer, frozen=True, kw_only=True):
     """The run had already ended when this node came: wait until the old nodes have left, then start the next life."""
 
     life: str
     """The life that has ended."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Republish(Answer):
+class Republish(Answer, frozen=True, kw_only=True):
     """The store has no register, or an older one than this node knows: write it again."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Mismatch(Answer):
+class Mismatch(Answer, frozen=True, kw_only=True):
     """The run has other rules than this node."""
 
     theirs: Rules

@@ -81,8 +81,9 @@ def _plain(record: Record) -> tuple[str, int, int, str]:
     return record.addr, record.pid, record.local_id, record.node_id
 
 
-def _natural(record: Record) -> tuple[list[tuple[int, int, str]], int, int, str]:
-    parts = [(0, int(p), "") if p.isdecimal() else (1, 0, p) for p in _DIGITS.split(record.addr) if p]
+def _natural(record: Record) -> tuple[list[str | int], int, int, str]:
+    parts: list[str | int] = [*_DIGITS.split(record.addr)]
+    parts[1::2] = map(int, parts[1::2])
     return parts, record.pid, record.local_id, record.node_id
 
 

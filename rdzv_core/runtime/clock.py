@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import time
-from datetime import datetime, timezone
+from functools import lru_cache
 
 
 class Clock:
     """The clock of this machine; tests and the simulator have their own."""
 
-    def monotonic(self) -> float:
-        """Seconds from an arbitrary start; never goes back."""
-        return time.monotonic()
+    monotonic = staticmethod(time.monotonic)
 
     def wall(self) -> str:
         """The time of day as text, for people: UTC, to the millisecond."""
-        return datetime.now(timezone.utc).isoformat(" ", "milliseconds").replace("+00:00", " UTC")
+        second, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
+        return f"{_text_of(second)}.{milliseconds:03} UTC"
+
+
+@lru_cache(maxsize=1)
+def _text_of(second: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(second))

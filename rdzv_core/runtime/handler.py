@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import atexit
 import logging
+import math
 import os
 import socket
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv_core.api import (
@@ -40,6 +40,8 @@ from rdzv_core.engine.orders import (
     Joined,
     Leave,
     Look,
+    Message,
+    Promise,
     WorkersEnded,
     WorkersPaced,
     WorkersSaved,
@@ -61,7 +63,7 @@ from rdzv_core.options import (
 from rdzv_core.options.reading import LONGEST
 from rdzv_core.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_core.runtime.building import build_runner
-from rdzv_core.runtime.promises import await_promise
+from rdzv_core.runtime.promises import Reply
 from rdzv_core.runtime.runner import Runner
 from rdzv_core.runtime.signed import SignedBackend
 
@@ -71,6 +73,8 @@ if TYPE_CHECKING:
 __all__ = ["DynamicRendezvousHandler", "create_handler", "open_handler"]
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 LEAVE_SECONDS = 2.0
 """Seconds that leaving may take when the process is about to end."""
@@ -242,7 +246,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._ask_before_joining()
         limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
         try:
-            joined: Joined = self._ask(lambda promise: Join(limit, promise), None)
+            joined: Joined = self._ask(partial(Join, limit))
             self._ask_after_joining(joined)
         except RendezvousTimeoutError as error:
             if isinstance(self.backend, SignedBackend) and self.backend.doubt:
@@ -262,12 +266,12 @@ class DynamicRendezvousHandler(RendezvousHandler):
     def is_closed(self) -> bool:
         """Read the register, and say whether the run is closed."""
         timeout = self._settings.timeout.heartbeat.total_seconds()
-        return bool(self._ask(lambda promise: Look(timeout, promise), timeout))
+        return bool(self._ask(partial(Look, timeout), timeout))
 
     def set_closed(self, reason: str = "set_closed() was called") -> None:
         """Close the run for everybody, whatever round it is in. The others are told the ``reason``."""
         timeout = self.options["close_timeout"]
-        self._ask(lambda promise: Close("closed", reason, False, timeout, promise), timeout)
+        self._ask(partial(Close, "closed", reason, False, timeout), timeout)
 
     def num_nodes_waiting(self) -> int:
         """The number of waiting and lost nodes. If it is not 0, the round must restart.
@@ -309,7 +313,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         well = True
         if close and self._runner.hears and self._joined_well and self._session.follower.left_behind is None:
             try:
-                self._ask(lambda promise: Close(outcome, reason, True, timeout, promise), timeout)
+                self._ask(partial(Close, outcome, reason, True, timeout), timeout)
             except RendezvousError:
                 well = False
         return self.leave(reason, timeout) and well
@@ -411,7 +415,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     # --- pieces ------------------------------------------------------------------------------------------
 
-    def _ask(self, message: Callable[[Future[Any]], Any], timeout: float | None) -> Any:
+    def _ask(self, message: Callable[[Promise[T]], Message], timeout: float = math.inf) -> T:
         reporter = self._session.reporter
         self._runner.start()
         if not self._runner.here:
@@ -420,18 +424,16 @@ class DynamicRendezvousHandler(RendezvousHandler):
                 f"of fork(). Make a new handler here, or pass the parent's rank and store address to the child."
             )
             raise reporter.sign(child)
-        promise: Future[Any] = Future()
-        self._runner.post(message(promise))
-        try:
-            return await_promise(promise, None if timeout is None else timeout + SLACK_SECONDS)
-        except FutureTimeout:
-            if promise.done():
-                raise
+        reply: Reply[T] = Reply()
+        self._runner.post(message(reply))
+        answer = reply.wait(timeout + SLACK_SECONDS)
+        if answer is None:
             late = RendezvousTimeoutError(
                 f"The store of run '{reporter.run_id}' (backend '{reporter.backend}') did not answer "
                 f"within {timeout:g} s."
             )
-            raise reporter.sign(late) from None
+            raise reporter.sign(late)
+        return answer
 
     def _ask_before_joining(self) -> None:
         if self._before_join is not None:

@@ -2,25 +2,45 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
-from concurrent.futures import Future, wait
-from typing import Any
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
 
 WAKE_SECONDS = 0.5
-"""Seconds that a waiting thread blocks at a time."""
+"""Seconds that the main thread blocks at a time."""
 
 
-def await_promise(promise: Future[Any], timeout: float | None) -> Any:
-    """Wait for a promise, and return its value or raise its error.
+class Reply(Generic[T]):
+    """A promise for one waiting thread. Unlike with a ``Future``, that thread holds no lock that the session needs."""
 
-    Python runs signal handlers in the main thread, between two instructions. If a signal arrives just before that
-    thread blocks, the handler does not run until it wakes. So this wakes it now and then, else Ctrl-C could be lost.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        return promise.result(timeout)
-    deadline = math.inf if timeout is None else time.monotonic() + timeout
-    while not promise.done() and (left := deadline - time.monotonic()) > 0:
-        wait([promise], min(left, WAKE_SECONDS))
-    return promise.result(0)
+    def __init__(self) -> None:
+        self._outcome: T | Exception | None = None
+        self._pending = threading.Lock()
+        self._pending.acquire()
+
+    def done(self) -> bool:
+        """Whether the session has answered."""
+        return self._outcome is not None
+
+    def set_result(self, outcome: T | Exception) -> None:
+        """Wake the thread."""
+        self._outcome = outcome
+        self._pending.release()
+
+    set_exception = set_result
+
+    def wait(self, timeout: float) -> T | None:
+        """Return the answer, or raise the error. Return None after ``timeout`` seconds.
+
+        Python runs signal handlers in the main thread, between two instructions. If a signal arrives just before that
+        thread blocks, the handler does not run until it wakes. So it wakes now and then, else Ctrl-C could be lost.
+        """
+        longest = WAKE_SECONDS if threading.current_thread() is threading.main_thread() else 3600.0
+        deadline = time.monotonic() + timeout
+        while self._outcome is None and (left := deadline - time.monotonic()) > 0:
+            self._pending.acquire(timeout=min(left, longest))
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome

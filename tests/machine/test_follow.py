@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 
@@ -87,7 +87,7 @@ def page(text: str) -> PageLookup:
 
 def told(answer: Any) -> str:
     said = [type(answer).__name__]
-    for field in dataclasses.fields(answer):
+    for field in msgspec.structs.fields(answer):
         value = getattr(answer, field.name)
         if isinstance(value, Seat):
             said.append(f"in={value.round}/{value.round_id} rank={value.rank} of {value.world}")

@@ -65,7 +65,9 @@ FOREIGN: dict[str, frozenset[str]] = {
     "lightning": frozenset({"worker.lightning"}),
     "pytorch_lightning": frozenset({"worker.lightning"}),
     "transformers": frozenset({"worker.huggingface"}),
-    "msgspec": frozenset({"machine", "wire", "runtime.key_value", "runtime.register_coordination", "runs", "doctor"}),
+    "msgspec": frozenset(
+        {"machine", "wire", "engine", "runtime.key_value", "runtime.register_coordination", "runs", "doctor"}
+    ),
 }
 LAZY = {"torch": "tcp_store"}
 """Where a guest is imported inside functions only, so that the rest of the core works without it."""

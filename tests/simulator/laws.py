@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import traceback
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from rdzv_core.engine.leading import STALE
 from rdzv_core.engine.orders import Call, Close, Joined
@@ -132,29 +132,30 @@ class Laws:
         if isinstance(request, Close) and request.only_own:
             seat = session.follower.stage.member_of
             closes_own = seat.round_id if seat is not None else ""
-        register = decode_register(call.args[0])
+        register = decode_register(cast("bytes", call.args[0]))
         new_round = register.round_id and register.round_id not in self.rounds
         return _Asked(at=self.world.agenda.now, closes_own=closes_own, live=node.believed_live if new_round else ())
 
     def applied(self, node: Node, call: Call, asked: Any, before: Register | None, answer: Any) -> None:
         """The store did what a node asked for."""
+        args: Any = call.args
         match call.name:
             case "set_state" | "set_state_for" if answer is not None and answer[2]:
-                self._wrote(node, decode_register(call.args[0]), before, asked)
+                self._wrote(node, decode_register(args[0]), before, asked)
             case "announce" if answer.known:
-                record = decode_record(call.args[2])
+                record = decode_record(args[2])
                 self._live_since.setdefault(node.node_id, self.world.agenda.now)
                 if record.claim is None and not record.done:
                     self._records[node.node_id] = record
                     self._elsewhere_since.pop(node.node_id, None)
                 else:
                     self._elsewhere_since.setdefault(node.node_id, self.world.agenda.now)
-            case "withdraw" if call.args[0] == node.node_id:
+            case "withdraw" if args[0] == node.node_id:
                 self._withdrew(node)
             case "withdraw":
-                self._withdrawn_at[call.args[0]] = self.world.agenda.now
+                self._withdrawn_at[args[0]] = self.world.agenda.now
             case "publish":
-                group, pages, _ = call.args
+                group, pages, _ = args
                 seats: dict[str, int] = {}
                 for page in pages:
                     seats.update(decode_page(page).ranks)

@@ -110,17 +110,18 @@ def tell(register: Register | None) -> str:
 
 
 def _given(call: Call) -> str:
+    args: Any = call.args
     if call.name.startswith("set_state"):
-        return f": {tell(decode_register(call.args[0]))}"
+        return f": {tell(decode_register(args[0]))}"
     if call.name == "announce":
-        record = decode_record(call.args[2])
+        record = decode_record(args[2])
         claim = f", claim {record.claim.round} ({record.claim.round_id[:6]})" if record.claim is not None else ""
         flags = "".join(f", {name}" for name in ("steady", "done") if getattr(record, name))
         return f": seq {record.seq}, left {record.last_round}{claim}{flags}"
     if call.name == "publish":
-        return f" of {call.args[0][:6]}"
+        return f" of {args[0][:6]}"
     if call.name == "withdraw":
-        return f": seq {call.args[1]}"
+        return f": seq {args[1]}"
     return ""
 
 

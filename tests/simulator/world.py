@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from rdzv_testing.memory import Change, MemoryBackend, MemoryStore, Snapshot
 
+from rdzv_core.backend import Audience
 from rdzv_core.engine.orders import Call
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.machine.register import Register
@@ -244,7 +245,7 @@ class World:
         self.led_by = run.lease.owner if run is not None and run.lease is not None else ""
         answer = getattr(self.backend, call.name)(*call.args, **call.kwargs)
         if call.name == "set_state_for" and self.plan.seed % 2 and answer is not None and answer[2]:
-            self.only_for[answer[1]] = call.args[2].first
+            self.only_for[answer[1]] = cast("Audience", call.args[2]).first
         self.laws.applied(node, call, context, before, answer)
         if snapshot is not None or self.forget_pages:
             self._forget(call, before, snapshot)

@@ -27,10 +27,13 @@ REPLIES = {
     b"*2\r\n~1\r\n_\r\n%1\r\n+a\r\n*0\r\n": [[None], [b"a", []]],
     b"|1\r\n+remark\r\n:1\r\n:2\r\n": 2,
     b">1\r\n+news\r\n": Push([b"news"]),
+    b">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$2\r\n\r\n\r\n": Push([b"message", b"c", b"\r\n"]),
+    b">3\r\n$8\r\nsmessage\r\n$1\r\nc\r\n$0\r\n\r\n": Push([b"smessage", b"c", b""]),
+    b">3\r\n$7\r\nmessage\r\n$8\r\nc\r\n$1\r\nx\r\n$1\r\ny\r\n": Push([b"message", b"c\r\n$1\r\nx", b"y"]),
 }
 
 
-@given(st.permutations([*REPLIES]), st.integers(1, 40))
+@given(st.permutations([*REPLIES]), st.integers(1, 400))
 def test_replies_are_the_same_in_pieces_of_any_size(order, size):
     data, reader = b"".join(order), Reader()
     found = [reply for at in range(0, len(data), size) for reply in reader.feed(data[at : at + size])]

@@ -9,6 +9,7 @@ b'*2\r\n$3\r\nGET\r\n$1\r\na\r\n'
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
@@ -26,6 +27,9 @@ _LONGEST_LINE = 65536
 _WITH_LENGTH = b"$=!"
 _WITH_ITEMS = b"*>%~|"
 _KINDS = _WITH_LENGTH + _WITH_ITEMS + b"+-:_#,("
+
+# A message of a channel, up to its text. Most of what a node reads are these, and a whole round waits for them.
+_MESSAGE = re.compile(rb">3\r\n\$(?:7\r\n(message)|8\r\n(smessage))\r\n\$(\d{1,4})\r\n([^\r]*)\r\n\$(\d{1,9})\r\n")
 
 
 class Refusal(Exception):
@@ -95,6 +99,14 @@ class Reader:
     def _read(self, data: bytes) -> list[Any]:
         replies, at, size = [], 0, len(data)
         while at < size:
+            if not self._open and (found := _MESSAGE.match(data, at)):
+                plain, sharded, channel_size, channel, text_size = found.groups()
+                end = found.end() + int(text_size)
+                if end + 2 <= size and len(channel) == int(channel_size):
+                    replies.append(Push((plain or sharded, channel, data[found.end() : end])))
+                    at = end + 2
+                    self._size = size - at
+                    continue
             kind, end = data[at], data.find(b"\r\n", at)
             if kind not in _KINDS or (end < 0 and size - at > _LONGEST_LINE):
                 raise ValueError("no value begins here")
