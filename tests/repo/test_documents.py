@@ -45,10 +45,11 @@ def test_the_tables_of_options_are_those_of_the_declarations():
         return f"<!-- table of {found[1]} -->\n{option_table(declared(found[1]))}<!-- end -->"
 
     assert TABLES
-    now = TABLE.sub(table, OPTIONS)
-    if os.environ.get("RDZV_ACCEPT_TABLES") == "1":
-        PAGE.write_text(now)
-    assert PAGE.read_text() == now, "a table of docs/options.md is not that of its declaration; see above to accept"
+    for page in PAGES:
+        now = TABLE.sub(table, page.read_text())
+        if os.environ.get("RDZV_ACCEPT_TABLES") == "1":
+            page.write_text(now)
+        assert page.read_text() == now, f"a table of {page} is not that of its declaration; see above to accept"
 
 
 def test_the_guide_shows_the_backend_that_new_backend_writes():
