@@ -19,6 +19,7 @@ from rdzv_etcd.gateway.errors import broken_by
 from rdzv_etcd.server import EtcdServer
 from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.access import clients_of
+from rdzv_etcd.v2.names import RunNames
 from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.proxy import FaultProxy
 
@@ -38,13 +39,13 @@ QUICK = {"read_timeout": 1.5}
 MADE = []
 
 
-def by_v3(endpoint, **options):
-    MADE.append(EtcdV3RendezvousBackend.connect(endpoint, "run", PATIENT | options))
+def by_v3(endpoint, run="run", **options):
+    MADE.append(EtcdV3RendezvousBackend.connect(endpoint, run, PATIENT | options))
     return MADE[-1]
 
 
-def by_v2(endpoint, **options):
-    MADE.append(EtcdRendezvousBackend(clients_of(target_of(endpoint, PATIENT | options, {}).cluster), "run", "x"))
+def by_v2(endpoint, run="run", **options):
+    MADE.append(EtcdRendezvousBackend(clients_of(target_of(endpoint, PATIENT | options, {}).cluster), run, "x"))
     return MADE[-1]
 
 
@@ -475,3 +476,24 @@ def test_a_forked_child_goes_its_own_way(connect, etcd35):
     assert backend.set_state(b"new", token)[2]
     assert waiting.result()[0] == b"new"
     assert [entry.node_id for entry in backend.roster().records] == ["child"]
+
+
+# --- late calls, and values of other programs
+
+
+def test_a_late_call_does_not_cost_the_leader_its_lease(opened, etcd35, run_id):
+    backend = opened(etcd35.endpoint, run_id)
+    assert backend.announce("leader", 2, b"", LONG).leads
+    assert not backend.announce("leader", 1, b"", LONG).known
+    assert not backend.keep_alive("leader", 1, LONG).known
+    assert not backend.announce("other", 1, b"", LONG).leads
+
+
+@pytest.mark.parametrize("value", ["word ü", "x"])
+def test_a_foreign_value_is_a_state_error_with_v2(etcd35, run_id, value):
+    client, names = etcd35.get_client(), RunNames(run_id=run_id, prefix="")
+    backend = EtcdRendezvousBackend(client, run_id)
+    for key, read in ((names.register, backend.get_state), (names.page("g", 0), lambda: backend.page("g", 0))):
+        client.write(key, value)
+        with pytest.raises(RendezvousStateError, match="not written by rdzv-etcd"):
+            read()

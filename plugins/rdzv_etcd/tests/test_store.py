@@ -10,8 +10,7 @@ from datetime import timedelta
 
 import etcd
 import pytest
-from rdzv_etcd.gateway import Gateway
-from rdzv_etcd.gateway.client import seconds_of
+from rdzv_etcd.gateway import Gateway, seconds_of
 from rdzv_etcd.target import target_of
 from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy

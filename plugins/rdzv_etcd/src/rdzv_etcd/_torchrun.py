@@ -1,13 +1,13 @@
-"""What torchrun's own registry loads: torch imports this while it is itself being imported, so nothing is imported."""
+"""The plugin for torchrun's registry. torch loads it while torch itself is being imported, so it imports nothing."""
 
 
 def get_v3_handler():  # type: ignore[no-untyped-def]
-    """Answer the creator, as the group ``torchrun.handlers`` asks for."""
+    """Return the function that creates handlers, as the entry point group ``torchrun.handlers`` requires."""
     return create_v3_handler
 
 
 def get_v2_handler():  # type: ignore[no-untyped-def]
-    """Answer the creator, as the group ``torchrun.handlers`` asks for."""
+    """Return the function that creates handlers, as the entry point group ``torchrun.handlers`` requires."""
     return create_v2_handler
 
 

@@ -70,6 +70,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         ValueError: The run id is empty.
     """
 
+    name = "etcd-v3"
     options = ETCD_OPTIONS
 
     def __init__(self, target: Target, run_id: str) -> None:
@@ -83,7 +84,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         self._nodes = Nodes(self._gateway, self._keys)
         self._retention = Retention(self._gateway, self._keys)
         self._mirror = Mirror(self._keys)
-        self._roster_news = Listening(self._gateway, "the roster", self._keys.people, self._refresh_mirror, watcher)
+        self._roster_news = Listening(self._gateway, "the roster", self._keys.roster, self._refresh_mirror, watcher)
 
     @classmethod
     def connect(
@@ -100,11 +101,6 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
             ValueError: Endpoint, options or run id are invalid.
         """
         return cls(target_of(endpoint, options or {}, environ or {}), run_id)
-
-    @property
-    def name(self) -> str:
-        """``etcd-v3``."""
-        return "etcd-v3"
 
     @property
     def usage(self) -> Usage:
@@ -195,12 +191,12 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
 
     def _refresh_mirror(self, *, whole: bool = False) -> int:
         """Update the mirror. Return the store's revision."""
-        what, mirror, people = "read the roster", self._mirror, self._keys.people
+        what, mirror, keys = "read the roster", self._mirror, self._keys.roster
         if mirror.revision and not whole:
-            found, revision = self._gateway.range(what, Range(*people, changed_from=mirror.revision + 1))
+            found, revision = self._gateway.range(what, Range(*keys, changed_from=mirror.revision + 1))
             if mirror.update(found, revision):
                 return revision
-        found, revision = self._gateway.range(what, Range(*people))
+        found, revision = self._gateway.range(what, Range(*keys))
         mirror.replace(found, revision)
         return revision
 
@@ -221,9 +217,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         """Add an entry to the history. Three requests; one more if the history is long. All entries share a lease."""
         what, key = "write the history", self._keys.history + secrets.token_hex(8).encode()
         with self._translated():
-            found, _ = self._gateway.range(
-                what, Range(self._keys.history, prefix_end(self._keys.history), keys_only=True)
-            )
+            found, _ = self._gateway.range(what, Range.under(self._keys.history, keys_only=True))
             entries = _by_age(found)
             lease = entries[-1].lease if entries else 0
             if seconds_of(lease) != whole_seconds(keep) or not self._gateway.keep_alive(what, lease):
@@ -236,14 +230,13 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
 
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first. One request."""
-        every = Range(self._keys.history, prefix_end(self._keys.history))
         with self._translated():
-            found, _ = self._gateway.range("read the history", every)
+            found, _ = self._gateway.range("read the history", Range.under(self._keys.history))
         return tuple(kv.value for kv in _by_age(found))
 
     def count(self) -> int:
         """How many nodes are alive. One request."""
-        nodes = Range(self._keys.nodes, prefix_end(self._keys.nodes), count_only=True)
+        nodes = Range.under(self._keys.nodes, count_only=True)
         with self._translated():
             found, _ = self._gateway.range("count the nodes", nodes)
         return found.count
@@ -258,9 +251,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
 
     def _run_ids(self, *, of_history: bool) -> tuple[str, ...]:
         with self._translated():
-            found, _ = self._gateway.range(
-                "list the runs", Range(self._keys.siblings, prefix_end(self._keys.siblings), keys_only=True)
-            )
+            found, _ = self._gateway.range("list the runs", Range.under(self._keys.all_runs, keys_only=True))
         keys = (kv.key for kv in found.kvs if self._keys.is_history(kv.key) == of_history)
         return tuple(sorted(set(map(self._keys.run_id_of, keys))))
 

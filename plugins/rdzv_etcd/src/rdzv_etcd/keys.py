@@ -20,20 +20,19 @@ The sequence number has a fixed width so that etcd, which compares values byte b
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from urllib.parse import quote, unquote
 
 from .gateway import Compare, prefix_end
 
 __all__ = [
     "RunKeys",
-    "buried_after",
-    "buried_at_or_after",
     "is_seq",
     "node_value",
     "overtakes",
     "split_node_value",
     "tombstone",
+    "withdrew_after",
+    "withdrew_at_or_after",
 ]
 
 _DIGITS = 16
@@ -41,90 +40,34 @@ _AFTER_LIVE = b"!"  # sorts after the blank that follows the seq of a live recor
 _TOMB = b"+"  # sorts after both
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunKeys:
-    """The names of all keys that a run may own.
+    """The names of all keys that a run may own, and of their prefixes.
 
     Raises:
         ValueError: The run id is empty.
     """
 
-    run_id: str
-    prefix: str = "rdzv"
-
-    def __post_init__(self) -> None:
-        if not self.run_id:
+    def __init__(self, *, run_id: str, prefix: str = "rdzv") -> None:
+        if not run_id:
             raise ValueError("The run id must not be empty.")
-
-    @property
-    def siblings(self) -> bytes:
-        """The prefix of all keys of all runs."""
-        return f"{self.prefix}/".encode()
-
-    @property
-    def all(self) -> bytes:
-        """The prefix of all keys of the run."""
-        return self.siblings + f"{quote(self.run_id, safe='')}/".encode()
-
-    @property
-    def beat(self) -> bytes:
-        """Written by each keep-alive of the leader."""
-        return self.all + b"run/beat"
-
-    @property
-    def fence(self) -> bytes:
-        """The random word of the register's last write."""
-        return self.all + b"run/fence"
-
-    @property
-    def leader(self) -> bytes:
-        """The leader's id."""
-        return self.all + b"run/leader"
-
-    @property
-    def register(self) -> bytes:
-        """The compare-and-set register."""
-        return self.all + b"run/register"
-
-    @property
-    def news(self) -> tuple[bytes, bytes]:
+        self.run_id = run_id
+        self.all_runs = f"{prefix}/".encode()
+        self.all = self.all_runs + f"{quote(run_id, safe='')}/".encode()
+        self.beat = self.all + b"run/beat"
+        self.fence = self.all + b"run/fence"
+        self.leader = self.all + b"run/leader"
+        self.register = self.all + b"run/register"
+        self.nodes = self.all + b"node/"
+        self.tombs = self.all + b"left/"
+        self.pages = self.all + b"page/"
+        self.history = self.all + b"history/"
+        self.store = self.all + b"store/"
+        self.watched = self.fence, prefix_end(self.all + b"run/")
         """The range that every node watches: fence, leader, register."""
-        return self.fence, prefix_end(self.all + b"run/")
-
-    @property
-    def signs(self) -> tuple[bytes, bytes]:
+        self.signs = self.beat, self.register
         """The range that a keep-alive reads: beat, fence, leader, but not the register."""
-        return self.beat, self.register
-
-    @property
-    def people(self) -> tuple[bytes, bytes]:
+        self.roster = self.tombs, prefix_end(self.nodes)
         """The range of records and tombstones. It contains no other keys."""
-        return self.all + b"left/", prefix_end(self.all + b"node/")
-
-    @property
-    def nodes(self) -> bytes:
-        """The prefix of the records."""
-        return self.all + b"node/"
-
-    @property
-    def tombs(self) -> bytes:
-        """The prefix of the tombstones."""
-        return self.all + b"left/"
-
-    @property
-    def pages(self) -> bytes:
-        """The prefix of the pages."""
-        return self.all + b"page/"
-
-    @property
-    def history(self) -> bytes:
-        """The prefix of the entries of the history."""
-        return self.all + b"history/"
-
-    @property
-    def store(self) -> bytes:
-        """The prefix of the keys of the run's store."""
-        return self.all + b"store/"
 
     def node(self, node_id: str) -> bytes:
         """The record of a node."""
@@ -143,12 +86,12 @@ class RunKeys:
         return self.group(group) + b"%d" % index
 
     def run_id_of(self, key: bytes) -> str:
-        """The run that a key under :attr:`siblings` belongs to."""
-        return unquote(key.removeprefix(self.siblings).partition(b"/")[0].decode("ascii", "replace"))
+        """The run that a key under :attr:`all_runs` belongs to."""
+        return unquote(key.removeprefix(self.all_runs).partition(b"/")[0].decode("ascii", "replace"))
 
     def is_history(self, key: bytes) -> bool:
-        """Whether a key under :attr:`siblings` is an entry of a run's history."""
-        return key.removeprefix(self.siblings).split(b"/")[1:2] == [b"history"]
+        """Whether a key under :attr:`all_runs` is an entry of a run's history."""
+        return key.removeprefix(self.all_runs).split(b"/")[1:2] == [b"history"]
 
     def node_id_of(self, key: bytes) -> str:
         """The node that a record or a tombstone is about."""
@@ -190,11 +133,11 @@ def overtakes(key: bytes, seq: int) -> Compare:
     return Compare(key, "VALUE", "GREATER", _digits(seq) + _AFTER_LIVE)
 
 
-def buried_at_or_after(key: bytes, seq: int) -> Compare:
+def withdrew_at_or_after(key: bytes, seq: int) -> Compare:
     """Condition: the tombstone exists, with this seq or a higher one."""
     return Compare(key, "VALUE", "GREATER", _digits(seq))
 
 
-def buried_after(key: bytes, seq: int) -> Compare:
+def withdrew_after(key: bytes, seq: int) -> Compare:
     """Condition: the tombstone exists, with a higher seq."""
     return Compare(key, "VALUE", "GREATER", _digits(seq) + _TOMB)

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
-from .gateway import Compare, Delete, Gateway, Op, Put, Range, Refusal, Txn, TxnReply, WatchEnded, prefix_end
+from .gateway import Compare, Delete, Gateway, Put, Range, Refusal, Txn, TxnReply, WatchEnded, prefix_end
 from .listening import Watcher
 
 __all__ = ["GatewayKeyspace", "Keyspace", "Overtaken", "QueueHead"]
@@ -167,13 +167,12 @@ class GatewayKeyspace:
 
     def delete(self, key: str) -> bool:
         """See :class:`Keyspace`."""
-        steps: list[Op] = [Delete(self._key(key))]
-        reply = self._gateway.txn("delete a key", Txn([], then=steps))
+        reply = self._gateway.txn("delete a key", Txn([], then=[Delete(self._key(key))]))
         return bool(reply.replies[0]) or reply.unsure
 
     def names(self) -> list[str]:
         """See :class:`Keyspace`."""
-        everything = Range(self._prefix, prefix_end(self._prefix), keys_only=True)
+        everything = Range.under(self._prefix, keys_only=True)
         found, _ = self._gateway.range("list keys", everything)
         names = (kv.key.removeprefix(self._prefix) for kv in found.kvs)
         return [unquote(name.decode()) for name in names if _QUEUED not in name]
@@ -186,9 +185,7 @@ class GatewayKeyspace:
     def head(self, queue: str) -> QueueHead:
         """See :class:`Keyspace`."""
         first = self._key(queue) + _QUEUED
-        found, revision = self._gateway.range(
-            "read a queue", Range(first, prefix_end(first), limit=1, oldest_first=True)
-        )
+        found, revision = self._gateway.range("read a queue", Range.under(first, limit=1, oldest_first=True))
         if found.only is None:
             return QueueHead(0, revision)
         return QueueHead(found.count, revision, found.only.key.decode(), found.only.value)

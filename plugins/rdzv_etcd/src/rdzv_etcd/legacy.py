@@ -7,16 +7,12 @@ from __future__ import annotations
 
 import warnings
 from functools import partial
-from typing import TYPE_CHECKING
 
-from rdzv_core import DynamicRendezvousHandler, open_handler
+from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, open_handler
 
-from . import _connect_v2
+from .creators import connect_v2
 from .options import LEGACY_OPTIONS
 from .v2.backend import EtcdRendezvousBackend
-
-if TYPE_CHECKING:
-    from rdzv_core.api import RendezvousParameters
 
 __all__ = ["EtcdRendezvousHandler", "create_rdzv_handler"]
 
@@ -33,12 +29,8 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
 class _LegacyBackend(EtcdRendezvousBackend):
     """The v2 backend under its deprecated name."""
 
+    name = "etcd"
     options = LEGACY_OPTIONS
-
-    @property
-    def name(self) -> str:
-        """``etcd``."""
-        return "etcd"
 
 
 def create_rdzv_handler(params: RendezvousParameters) -> EtcdRendezvousHandler:
@@ -52,5 +44,5 @@ def create_rdzv_handler(params: RendezvousParameters) -> EtcdRendezvousHandler:
         RendezvousConnectionError: python-etcd is not installed or does not work.
     """
     warnings.warn(_SUCCESSOR, DeprecationWarning, stacklevel=2)
-    connect = partial(_connect_v2, params, kind=_LegacyBackend)
+    connect = partial(connect_v2, params, kind=_LegacyBackend)
     return open_handler(params, connect, options=LEGACY_OPTIONS, kind=EtcdRendezvousHandler)

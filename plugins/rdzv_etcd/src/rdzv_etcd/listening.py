@@ -90,14 +90,9 @@ class Listening:
     """
 
     def __init__(
-        self,
-        gateway: Gateway,
-        what: str,
-        keys: tuple[bytes, bytes],
-        read: Callable[[], int],
-        watcher: Watcher | None = None,
+        self, gateway: Gateway, what: str, keys: tuple[bytes, bytes], read: Callable[[], int], watcher: Watcher
     ) -> None:
-        self._watcher = watcher or Watcher(gateway)
+        self._watcher = watcher
         self._gateway = gateway
         self._what = what
         self._keys = keys

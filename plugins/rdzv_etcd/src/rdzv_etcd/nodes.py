@@ -31,7 +31,7 @@ from .gateway import (
     seconds_of,
     whole_seconds,
 )
-from .keys import RunKeys, buried_after, buried_at_or_after, is_seq, node_value, overtakes, tombstone
+from .keys import RunKeys, is_seq, node_value, overtakes, tombstone, withdrew_after, withdrew_at_or_after
 
 __all__ = ["Nodes"]
 
@@ -61,7 +61,7 @@ class _Beat:
 
 
 class Nodes:
-    """The nodes of one run that this client speaks for. Each step returns whether it took effect, and the signs."""
+    """Writes the records of the nodes of one run. Each step returns whether it took effect, and the signs."""
 
     def __init__(self, gateway: Gateway, keys: RunKeys) -> None:
         self._gateway = gateway
@@ -78,7 +78,7 @@ class Nodes:
         def steps(lease: int) -> list[Op]:
             return [Put(node, node_value(seq, bytes(record)), lease), Delete(tomb), self._lead(node_id, lease, lead)]
 
-        lease, signs = self._write("announce a node", node_id, seq, ttl, buried_at_or_after(tomb, seq), steps)
+        lease, signs = self._write("announce a node", node_id, seq, ttl, withdrew_at_or_after(tomb, seq), steps)
         if lease is not None:
             self._presences[node_id] = _Presence(lease=lease, seq=seq)
         return lease is not None, signs
@@ -90,21 +90,21 @@ class Nodes:
         def steps(lease: int) -> list[Op]:
             return [Put(tomb, tombstone(seq), lease), Delete(node), self._lead(node_id, lease, False)]
 
-        lease, signs = self._write("withdraw a node", node_id, seq, ttl, buried_after(tomb, seq), steps)
+        lease, signs = self._write("withdraw a node", node_id, seq, ttl, withdrew_after(tomb, seq), steps)
         if lease is not None:
             self._presences[node_id] = _Presence(lease=lease, seq=-1)
         return lease is not None, signs
 
     def _write(
-        self, what: str, node_id: str, seq: int, ttl: float, buried: Compare, steps: Callable[[int], list[Op]]
+        self, what: str, node_id: str, seq: int, ttl: float, withdrawn: Compare, steps: Callable[[int], list[Op]]
     ) -> tuple[int | None, RangeReply]:
-        """Run ``steps`` with the node's lease, and return it. None if the node is ``buried`` or has a higher seq."""
+        """Run ``steps`` with the node's lease, and return it. None if the node is ``withdrawn`` or has a higher seq."""
         for tries_left in reversed(range(_TRIES)):
             lease = self._lease_for(what, node_id, seq, ttl)
             unless_overtaken = Txn([overtakes(self._keys.node(node_id), seq)], otherwise=steps(lease))
-            unless_buried = Txn([buried], otherwise=[unless_overtaken])
+            unless_withdrawn = Txn([withdrawn], otherwise=[unless_overtaken])
             try:
-                reply = self._gateway.txn(what, Txn([], then=[unless_buried, Range(*self._keys.signs)]))
+                reply = self._gateway.txn(what, Txn([], then=[unless_withdrawn, Range(*self._keys.signs)]))
                 break
             except Refusal as refusal:
                 if not refusal.lease_not_found or not tries_left:

@@ -53,7 +53,7 @@ class Register:
         self._held: dict[bytes, KeyValue] = {}
         self._held_at = 0
         self._reported_lost: Any = _NOTHING
-        self._news = Listening(self._gateway, "the register", self._keys.news, self._refresh, watcher)
+        self._news = Listening(self._gateway, "the register", self._keys.watched, self._refresh, watcher)
 
     def note_lease(self, signs: RangeReply) -> None:
         """Remember the register's lease from the keys that a keep-alive has read. The next write uses it."""
@@ -62,7 +62,7 @@ class Register:
 
     def read(self) -> tuple[bytes, Token] | None:
         """Read the register."""
-        found, _ = self._gateway.range("read the register", Range(*self._keys.news))
+        found, _ = self._gateway.range("read the register", Range(*self._keys.watched))
         return self._register_in({kv.key: kv for kv in found.kvs})
 
     def write(self, state: bytes, token: Token | None, seconds: int) -> tuple[bytes, Token, bool] | None:
@@ -114,7 +114,7 @@ class Register:
                     Txn(
                         expected,
                         then=[Put(self._keys.register, state, lease), Put(self._keys.fence, word.encode(), lease)],
-                        otherwise=[Range(*self._keys.news)],
+                        otherwise=[Range(*self._keys.watched)],
                     ),
                 )
             except Refusal as refusal:
@@ -173,7 +173,7 @@ class Register:
         return None
 
     def _refresh(self) -> int:
-        found, revision = self._gateway.range("read the register", Range(*self._keys.news))
+        found, revision = self._gateway.range("read the register", Range(*self._keys.watched))
         self._held = {kv.key: kv for kv in found.kvs}
         self._held_at = revision
         return revision

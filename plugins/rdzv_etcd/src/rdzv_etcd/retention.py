@@ -16,7 +16,7 @@ from .gateway import (
     RangeReply,
     Refusal,
     Txn,
-    prefix_end,
+    lowest_lease_id,
     seconds_of,
     whole_seconds,
 )
@@ -57,7 +57,7 @@ class Retention:
         size = 0
         for index, page in enumerate(pages):
             key = self._keys.page(group, index)
-            shorter = Compare(key, "LEASE", "LESS", (seconds_of(lease) + 1) << 40)
+            shorter = Compare(key, "LEASE", "LESS", lowest_lease_id(seconds_of(lease) + 1))
             renew = Txn([shorter], then=[Put(key, None, lease)])
             step = Txn([Compare(key, "CREATE", "EQUAL", 0)], then=[Put(key, bytes(page), lease)], otherwise=[renew])
             if portion and (len(portion) == _STEPS or size + len(page) > _BYTES):
@@ -76,7 +76,7 @@ class Retention:
             if not refusal.is_full:
                 raise
             prefix = self._keys.group(group)  # a full database grants no lease, but renews the short ones
-            pages, _ = self._gateway.range("keep pages", Range(prefix, prefix_end(prefix), keys_only=True))
+            pages, _ = self._gateway.range("keep pages", Range.under(prefix, keys_only=True))
             for lease in {kv.lease for kv in (signs.find(self._keys.fence), *pages.kvs) if kv is not None}:
                 self._gateway.keep_alive("keep the register", lease)
 
@@ -94,7 +94,7 @@ class Retention:
         if not group or (known and self._lasts(known, keep)):
             return
         prefix = self._keys.group(group)
-        found, _ = self._gateway.range("keep pages", Range(prefix, prefix_end(prefix), keys_only=True))
+        found, _ = self._gateway.range("keep pages", Range.under(prefix, keys_only=True))
         short = [kv.key for kv in found.kvs if not self._lasts(kv.lease, keep)]
         if short:
             lease = self._gateway.grant("keep pages", self.seconds)
@@ -119,7 +119,7 @@ class Retention:
         self._kept[lease] = now
         return True
 
-    def _rebind(self, keys: Sequence[bytes], lease: int, guard: KeyValue | None = None) -> bool:
+    def _rebind(self, keys: Sequence[bytes], lease: int, guard: KeyValue | None = None) -> None:
         """Bind keys to another lease. With ``guard``, only if the lease of that key has not changed."""
         for first in range(0, len(keys), _STEPS):
             steps = [
@@ -128,8 +128,7 @@ class Retention:
             ]
             compare = [] if guard is None or first else [Compare(guard.key, "LEASE", "EQUAL", guard.lease)]
             if not self._gateway.txn("set how long a run is kept", Txn(compare, then=steps)).succeeded:
-                return False
-        return True
+                return
 
     def expire(self, seconds: int, signs: RangeReply) -> None:
         """Let register and pages expire in ``seconds``. The first node binds a new lease; the others renew it."""
@@ -137,7 +136,7 @@ class Retention:
         fence = signs.find(self._keys.fence)
         if fence is not None and seconds_of(fence.lease) == seconds and self._gateway.keep_alive(what, fence.lease):
             return
-        pages = Range(self._keys.pages, prefix_end(self._keys.pages), keys_only=True)
+        pages = Range.under(self._keys.pages, keys_only=True)
         found, _ = self._gateway.range(what, pages)
         keys = [kv.key for kv in found.kvs]
         if fence is not None:

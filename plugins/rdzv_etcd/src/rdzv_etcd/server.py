@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar, TextIO
 
+from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.servers import ProgramServer, free_port, serve
 from rdzv_core.text import clean
@@ -149,7 +150,7 @@ class EtcdServer(ProgramServer):
     @property
     def endpoint(self) -> str:
         """The value for ``--rdzv-endpoint``."""
-        where = f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        where = str(Address(host=self.host, port=self.port))
         return f"https://{where}" if self._tls else where
 
     def get_client(self) -> Any:
@@ -163,9 +164,8 @@ class EtcdServer(ProgramServer):
         return python_etcd().Client(host=self.host, port=self.port, version_prefix="/v2", read_timeout=10)
 
     def _arguments_for(self, folder: Path) -> list[str]:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        clients = f"{'https' if self._tls else 'http'}://{host}:{self.port}"
-        peers = f"http://{host}:{self._peer_port()}"
+        clients = self.endpoint if self._tls else f"http://{self.endpoint}"
+        peers = f"http://{Address(host=self.host, port=self._peer_port())}"
         arguments = ["--data-dir", str(self._data_dir or folder / "data")]
         arguments += ["--listen-client-urls", clients, "--advertise-client-urls", clients]
         arguments += ["--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers]

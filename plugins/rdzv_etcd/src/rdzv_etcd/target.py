@@ -1,4 +1,4 @@
-"""From an endpoint and options to a cluster: what may be written, and what it means."""
+"""Reads an endpoint and options, and returns the cluster that they describe."""
 
 from __future__ import annotations
 

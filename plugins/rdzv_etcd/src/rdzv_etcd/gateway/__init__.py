@@ -4,9 +4,10 @@ It knows keys, leases, transactions, watches, members and logins, and nothing of
 Decision 0006 says why it is not one of the existing clients.
 """
 
-from .client import LONGEST_LEASE, Gateway, Usage, new_lease_id, seconds_of, whole_seconds
+from .client import Gateway, Usage
 from .cluster import Cluster
 from .errors import EtcdClosed, EtcdError, Refusal
+from .leases import LONGEST_LEASE, lowest_lease_id, seconds_of, whole_seconds
 from .messages import Change, Compare, Delete, KeyValue, Op, Put, Range, RangeReply, Txn, TxnReply, prefix_end
 from .watch import Watch, WatchEnded
 
@@ -30,7 +31,7 @@ __all__ = [
     "Usage",
     "Watch",
     "WatchEnded",
-    "new_lease_id",
+    "lowest_lease_id",
     "prefix_end",
     "seconds_of",
     "whole_seconds",

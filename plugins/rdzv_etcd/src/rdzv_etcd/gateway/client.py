@@ -8,12 +8,8 @@ says whether it may have. A forked child opens its own connections.
 from __future__ import annotations
 
 import json
-import math
 import os
 import re
-import secrets
-import ssl
-import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -24,17 +20,17 @@ from typing import Any, TypeVar
 from rdzv_core.backend import Unpicklable
 
 from .cluster import Cluster, host_and_port
-from .connection import Answer, Connection
-from .errors import Broken, EtcdClosed, EtcdError, Refusal, broken_by_page, refusal_of
+from .connection import Answer
+from .errors import Broken, EtcdError, Refusal, broken_by_page
+from .leases import LONGEST_LEASE, new_lease_id
 from .login import Login, LoginPending
 from .messages import MALFORMED, Json, Range, RangeReply, Txn, TxnReply, number, revision_in, text
+from .pool import Pool
 from .refusals import Remedy
 from .watch import Watch
 
-__all__ = ["LONGEST_LEASE", "Gateway", "Usage", "new_lease_id", "seconds_of", "whole_seconds"]
+__all__ = ["Gateway", "Usage"]
 
-LONGEST_LEASE = 2**23 - 1
-"""Seconds, some 97 days. The id of a lease has no room for a longer one."""
 
 _FIRST_PAUSE = 0.02
 _LONGEST_PAUSE = 0.4
@@ -43,24 +39,8 @@ _TRIES = 5
 _LONGEST_TEXT = 1000  # characters of an error of etcd that are shown
 _TOKEN = re.compile(r"[!-~]+")
 _PATHS = ("/v3", "/v3beta")  # etcd 3.3 has only the second
-_LEASE_BITS = 40  # random bits of a lease id; the bits above them are the lease's length
 _CHANCE = SystemRandom()
 _T = TypeVar("_T")
-
-
-def new_lease_id(seconds: int) -> int:
-    """Choose the id of a new lease. It contains the length, so ids sort by length."""
-    return (seconds << _LEASE_BITS) | (secrets.randbits(_LEASE_BITS) or 1)
-
-
-def seconds_of(lease: int) -> int:
-    """The length of the lease with this id; 0 for no lease."""
-    return lease >> _LEASE_BITS
-
-
-def whole_seconds(seconds: float) -> int:
-    """Round up to the length of a lease."""
-    return min(max(1, math.ceil(seconds)), LONGEST_LEASE)
 
 
 class Usage:
@@ -87,23 +67,16 @@ class Gateway(Unpicklable):
         self._login_wait = login_wait
         self.cluster = cluster
         self.usage = Usage()
-        self._closed = False
-        self._member = _CHANCE.randrange(len(cluster.members))  # spreads nodes over members
         self._path = ""
-        self._context: ssl.SSLContext | None = None
-        self._files_version: object = None
         self._begin()
 
     def _begin(self) -> None:
         self._pid = os.getpid()
-        self._changed = threading.Condition()
         self._login = Login(self._authenticate)
-        self._idle: list[Connection] = []
-        self._busy: set[Connection] = set()
-        self._watches: set[Watch] = set()
+        self._pool = Pool(self.cluster)
 
-    def _of_this_process(self) -> None:
-        if self._pid != os.getpid():
+    def _check_fork(self) -> None:
+        if self._pid != os.getpid() and not self._pool.is_closed:
             self._begin()  # a forked child must not use its parent's sockets
 
     # -- calls
@@ -187,10 +160,6 @@ class Gateway(Unpicklable):
 
         return self._call(what, "cluster/member/list", {}, read, writes=False)[0]
 
-    def status(self, what: str) -> tuple[str, int]:
-        """Return the version of the member in use, and the number of members that vote."""
-        return self.version(what), self.members(what)[0]
-
     def watch(self, what: str, key: bytes, end: bytes, revision: int, *, within: float | None = None) -> Watch:
         """Watch the keys from ``key`` up to ``end``, starting at ``revision``.
 
@@ -201,34 +170,22 @@ class Gateway(Unpicklable):
         if within is None:
             return self._with_members(what, open_watch, writes=False)[0]
         try:
-            return open_watch(self._member, monotonic() + within)
+            return open_watch(self._pool.member, monotonic() + within)
         except Broken as broken:
             raise EtcdError(broken.reason) from broken
 
+    def unwatch(self, watch: Watch) -> None:
+        """Close a watch."""
+        self._pool.close_watch(watch)
+
     def close(self) -> None:
         """Close all connections and wake the threads that wait on them. Idempotent."""
-        self._of_this_process()
-        with self._changed:
-            self._closed = True
-            idle, self._idle = self._idle, []
-            busy, watches = list(self._busy), list(self._watches)
-            self._changed.notify_all()
-        for connection in idle:
-            connection.close()
-        for connection in busy:
-            connection.shut()  # the thread that reads from it closes it
-        for watch in watches:
-            watch.end()
+        self._check_fork()
+        self._pool.close()
 
     def pause(self, seconds: float) -> None:
         """Wait, but return early when the client is closed."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._closed, seconds)
-
-    @property
-    def closed(self) -> bool:
-        """Whether :meth:`close` was called."""
-        return self._closed
+        self._pool.pause(seconds)
 
     # -- one call, on one member after the other
 
@@ -253,7 +210,7 @@ class Gateway(Unpicklable):
         self, what: str, attempt: Callable[[int, float], _T], *, writes: bool, repeatable: bool = True
     ) -> tuple[_T, bool]:
         """Try members until one succeeds. Return its result, and whether an earlier try may have been applied."""
-        self._of_this_process()
+        self._check_fork()
         members = len(self.cluster.members)
         deadline = monotonic() + self.cluster.timeout
         latest = monotonic() + max(_LOGIN_TIMEOUTS * self.cluster.timeout, self._login_wait)
@@ -261,9 +218,8 @@ class Gateway(Unpicklable):
         unsure = False
         pause = _FIRST_PAUSE
         while True:
-            if self._closed:
-                raise self._closed_error()
-            member = self._member
+            self._pool.check_open()
+            member = self._pool.member
             try:
                 if self._login.is_needed(self.cluster):
                     self._wait_for_login(member, min(deadline, monotonic() + self.cluster.share))
@@ -276,7 +232,7 @@ class Gateway(Unpicklable):
                 unsure = unsure or (writes and broken.sent)
                 hopeless = len(failures) == members and all(b.permanent for b in failures.values())
                 wait = pause * _CHANCE.uniform(0.5, 1.5)
-                self._leave(member)
+                self._pool.leave(member, may_be_cut=broken.sent)
                 if hopeless or (unsure and not repeatable) or monotonic() + wait >= deadline:
                     raise self._failed(what, failures, unsure=unsure, permanent=hopeless) from broken
                 if len(failures) == members:
@@ -310,27 +266,10 @@ class Gateway(Unpicklable):
             )
         return EtcdError(said + advice, maybe_applied=unsure, permanent=permanent)
 
-    def _closed_error(self) -> EtcdClosed:
-        return EtcdClosed(f"This client of etcd at {self.cluster} was closed.")
-
     def _refused(self, what: str, refusal: Refusal) -> Refusal:
-        named = refusal_of(refusal.code, refusal.said)
+        named = Refusal(refusal.code, refusal.said)
         named.args = (f"etcd at {self.cluster} refused to {what}: {refusal}",)
         return named
-
-    def _leave(self, member: int) -> None:
-        """Use another member from now on, and end the watches on this one."""
-        with self._changed:
-            if self._member == member:
-                self._member = (member + 1) % len(self.cluster.members)
-            left = [watch for watch in self._watches if watch.member == member]
-            idle = [c for c in self._idle if c.member == member]
-            self._idle = [c for c in self._idle if c.member != member]
-        for connection in idle:
-            connection.close()
-        if len(self.cluster.members) > 1:
-            for watch in left:
-                watch.end()
 
     # -- one try on one member
 
@@ -350,7 +289,8 @@ class Gateway(Unpicklable):
         raise Broken("etcd says that the token it has just issued is invalid", sent=False)
 
     def _wait_for_login(self, member: int, deadline: float) -> None:
-        self._give_back(self._take(member, deadline))  # a member that cannot be reached gets no extra time
+        with self._pool.borrow(member, deadline):
+            pass  # a member that cannot be reached gets no extra time
         self._login.token(self.cluster, member, deadline)
 
     def _authenticate(self, member: int, password: str, deadline: float) -> str:
@@ -364,6 +304,7 @@ class Gateway(Unpicklable):
                 continue
             reply = _understood(answer)
             self._path = path
+            self._pool.end_doubted_watches()
             return reply
         raise Broken(
             "it does not serve etcd's v3 API as JSON. etcd 3.3 and newer do, unless started with "
@@ -373,16 +314,11 @@ class Gateway(Unpicklable):
         )
 
     def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> Answer:
-        connection = self._take(member, min(deadline, monotonic() + self.cluster.share))
-        try:
+        with self._pool.borrow(member, min(deadline, monotonic() + self.cluster.share)) as connection:
             answer = connection.ask(path, data, token, deadline)
-        except BaseException:
-            self._drop(connection)
-            raise
         self.usage.calls += 1
         self.usage.sent += len(data)
         self.usage.received += len(answer.body)
-        self._give_back(connection)
         return answer
 
     def _open_watch(self, data: bytes, member: int, deadline: float) -> Watch:
@@ -390,7 +326,7 @@ class Gateway(Unpicklable):
             self._ask(member, "kv/range", b'{"key":"AA==","count_only":true}', deadline)
 
         def open_with(token: str | None) -> Watch:
-            connection = Connection(member, self.cluster.members[member], self._ssl(), deadline)
+            connection = self._pool.connect(member, deadline)
             watch = Watch(connection)
             try:
                 status = connection.post(f"{self._path}/watch", data, token, deadline)
@@ -405,60 +341,8 @@ class Gateway(Unpicklable):
         watch = self._logged_in(member, deadline, open_with)
         self.usage.calls += 1
         self.usage.sent += len(data)
-        with self._changed:
-            self._watches.add(watch)
-            closed = self._closed
-        if closed:
-            watch.end()
+        self._pool.add_watch(watch)
         return watch
-
-    def unwatch(self, watch: Watch) -> None:
-        """Close a watch."""
-        with self._changed:
-            self._watches.discard(watch)
-        watch.close()
-
-    # -- connections
-
-    def _ssl(self) -> ssl.SSLContext | None:
-        if self.cluster.tls and (version := self.cluster.files_version()) != self._files_version:
-            self._context, self._files_version = self.cluster.ssl_context(), version
-        return self._context
-
-    def _take(self, member: int, deadline: float) -> Connection:
-        self._of_this_process()
-        while True:
-            with self._changed:
-                if self._closed:
-                    raise self._closed_error()
-                idle = next((c for c in reversed(self._idle) if c.member == member), None)
-                if idle is not None:
-                    self._idle.remove(idle)
-                    self._busy.add(idle)
-            if idle is None:
-                break
-            if idle.is_quiet():
-                return idle
-            self._drop(idle)
-        connection = Connection(member, self.cluster.members[member], self._ssl(), deadline)
-        with self._changed:
-            self._busy.add(connection)
-            if self.closed:  # while it connected
-                connection.shut()
-        return connection
-
-    def _give_back(self, connection: Connection) -> None:
-        with self._changed:
-            self._busy.discard(connection)
-            if not self._closed and connection.member == self._member:
-                self._idle.append(connection)
-                return
-        connection.close()
-
-    def _drop(self, connection: Connection) -> None:
-        with self._changed:
-            self._busy.discard(connection)
-        connection.close()
 
 
 class _RepeatedRefusal(EtcdError):
@@ -505,8 +389,8 @@ def _understood(answer: Answer) -> Any:
         error: Mapping[str, Any] = inner if isinstance(inner, dict) else reply
         said = str(error.get("message") or error.get("error") or f"HTTP status {answer.status}")[:_LONGEST_TEXT]
         code = error.get("code", error.get("grpc_code", 2))
-        refusal = refusal_of(int(code) if isinstance(code, int) else 2, said)
-        if refusal.passes_by_itself:
+        refusal = Refusal(int(code) if isinstance(code, int) else 2, said)
+        if refusal.is_temporary:
             advice = f" ({refusal.advice})" if refusal.advice else ""
             raise Broken(f"etcd says: {said}{advice}", sent=refusal.remedy is Remedy.NEXT_MEMBER_UNSURE)
         raise refusal

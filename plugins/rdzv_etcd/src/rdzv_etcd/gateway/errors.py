@@ -17,7 +17,6 @@ __all__ = [
     "Refusal",
     "broken_by",
     "broken_by_page",
-    "refusal_of",
     "reject_grpc",
 ]
 
@@ -52,19 +51,17 @@ class Refusal(EtcdError):
     Attributes:
         code: The gRPC status code.
         said: etcd's message.
+        remedy: What helps.
     """
 
-    def __init__(self, code: int, said: str, *, permanent: bool, advice: str = "") -> None:
-        super().__init__(f"{advice}. It said: {said}" if advice else said, permanent=permanent)
+    def __init__(self, code: int, said: str) -> None:
+        known = look_up(said)
         self.code = code
         self.said = said
-        self.advice = advice
-
-    @property
-    def remedy(self) -> Remedy:
-        """What helps."""
-        known = look_up(self.said)
-        return remedy_by_code(self.code) if known is None else known.remedy
+        self.remedy = known.remedy if known else remedy_by_code(code)
+        self.advice = known.advice if known else ""
+        text = f"{self.advice}. It said: {said}" if self.advice else said
+        super().__init__(text, permanent=self.remedy is Remedy.REPAIR)
 
     @property
     def is_full(self) -> bool:
@@ -92,7 +89,7 @@ class Refusal(EtcdError):
         return self.remedy is Remedy.LOG_IN
 
     @property
-    def passes_by_itself(self) -> bool:
+    def is_temporary(self) -> bool:
         """A retry may succeed, on this member or another."""
         return self.remedy in (Remedy.NEXT_MEMBER, Remedy.NEXT_MEMBER_UNSURE)
 
@@ -120,14 +117,6 @@ def reject_grpc(start: bytes) -> None:
     """Raise an ``OSError`` for :func:`broken_by` if an answer starts as those of a gRPC server do."""
     if _HTTP2_SETTINGS.match(start):
         raise _GrpcOnly("this port speaks gRPC only. Use the port of etcd's --listen-client-http-urls")
-
-
-def refusal_of(code: int, said: str) -> Refusal:
-    """Create the error for a message of etcd."""
-    known = look_up(said)
-    if known is None:
-        return Refusal(code, said, permanent=remedy_by_code(code) is Remedy.REPAIR)
-    return Refusal(code, said, permanent=known.remedy is Remedy.REPAIR, advice=known.advice)
 
 
 def broken_by_page(page: str, status: int | None = None) -> Broken:

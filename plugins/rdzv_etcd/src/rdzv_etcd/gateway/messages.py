@@ -108,6 +108,11 @@ class Range:
     """Skip keys last written before this revision. The count includes them."""
     oldest_first: bool = False
 
+    @classmethod
+    def under(cls, prefix: bytes, **how: Any) -> Range:
+        """Read all keys with this prefix."""
+        return cls(prefix, prefix_end(prefix), **how)
+
     def json(self) -> Json:
         """Return the gateway's JSON."""
         json: dict[str, Any] = {"key": text(self.key)}

@@ -11,7 +11,7 @@ from typing import Any
 from rdzv_core.dialling import LARGEST_ANSWER
 
 from .connection import Connection
-from .errors import Broken, refusal_of
+from .errors import Broken, Refusal
 from .messages import MALFORMED, Change
 
 __all__ = ["Watch", "WatchEnded"]
@@ -47,10 +47,7 @@ class Watch:
         """
         try:
             while (line := self._line(deadline)) is not None:
-                result = self._read(line)
-                if result.get("canceled"):
-                    self._cancelled(result)
-                if result.get("created"):
+                if _result_in(line).get("created"):
                     return
                 if monotonic() > deadline:
                     break
@@ -77,19 +74,15 @@ class Watch:
                 self.connection.close()
 
     def _next(self, deadline: float) -> tuple[Change, ...]:
-        while True:
-            line = self._line(deadline)
-            if line is None:
-                return ()
-            result = self._read(line)
-            if result.get("canceled"):
-                self._cancelled(result)
+        while (line := self._line(deadline)) is not None:
+            result = _result_in(line)
             try:
                 changes = tuple(Change.read(event) for event in result.get("events", ()))
             except MALFORMED as error:
                 raise WatchEnded("the stream is not that of a watch") from error
             if changes or monotonic() > deadline:
                 return changes
+        return ()
 
     def end(self) -> None:
         """End the watch. A thread in :meth:`next` gets :class:`WatchEnded`, and closes the connection."""
@@ -126,25 +119,24 @@ class Watch:
                 return None
         return self._lines.popleft()
 
-    @staticmethod
-    def _read(line: bytearray) -> dict[str, Any]:
-        try:
-            message = json.loads(line)
-        except (ValueError, RecursionError):
-            message = None
-        if not isinstance(message, dict):
-            raise WatchEnded("the stream is not JSON")
-        error = message.get("error")
-        if error is not None:
-            said = error.get("message", "") if isinstance(error, dict) else str(error)
-            raise WatchEnded(said or "the member ended the stream")
-        result = message.get("result", {})
-        return result if isinstance(result, dict) else {}
 
-    @staticmethod
-    def _cancelled(result: dict[str, Any]) -> None:
-        reason = str(result.get("cancel_reason", ""))
-        refusal = refusal_of(_CANCELLED, reason)
-        if not refusal.passes_by_itself:
+def _result_in(line: bytearray) -> dict[str, Any]:
+    """Parse one message. Raises ``WatchEnded`` or ``Refusal`` if it ends the watch."""
+    try:
+        message = json.loads(line)
+    except (ValueError, RecursionError):
+        message = None
+    if not isinstance(message, dict):
+        raise WatchEnded("the stream is not JSON")
+    error, result = message.get("error"), message.get("result")
+    if error is not None:
+        said = error.get("message", "") if isinstance(error, dict) else str(error)
+        raise WatchEnded(said or "the member ended the stream")
+    if not isinstance(result, dict):
+        return {}
+    if result.get("canceled"):
+        refusal = Refusal(_CANCELLED, str(result.get("cancel_reason", "")))
+        if not refusal.is_temporary:
             raise refusal
-        raise WatchEnded(reason or f"compacted up to revision {result.get('compact_revision', '?')}")
+        raise WatchEnded(refusal.said or f"compacted up to revision {result.get('compact_revision', '?')}")
+    return result

@@ -6,7 +6,7 @@ and this module retries. A client that the caller passes is used unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from random import SystemRandom
 from time import monotonic, sleep
 from typing import Any, TypeVar
@@ -17,13 +17,13 @@ from ..gateway.cluster import Cluster
 from ..gateway.errors import Broken, EtcdError, broken_by, broken_by_page
 from ..gateway.messages import MALFORMED
 from ..gateway.refusals import Remedy, look_up
+from ..options import LONGEST_CALL
 from .library import python_etcd
 
 __all__ = ["Access", "Refused", "checked", "clients_of"]
 
 _PAUSE = 0.05
 _LONGEST_PAUSE = 0.4
-_LONGEST_CALL = 6.0
 _CHANCE = SystemRandom()
 _T = TypeVar("_T")
 
@@ -92,28 +92,24 @@ class Access:
     """Calls the client that served the last call, and another one if it fails.
 
     Args:
-        clients: python-etcd clients, one per member of a cluster.
-        timeout: Seconds for one call, retries included, at most 6; None for that of the first client.
+        client: A python-etcd client of the caller's; or a list with one per member, which :meth:`close` closes.
     """
 
-    def __init__(self, clients: Sequence[Any], timeout: float | None = None) -> None:
-        self._clients = list(clients)
+    def __init__(self, client: Any) -> None:
+        self._closes_clients = isinstance(client, list)
+        self._clients = list(client) if self._closes_clients else [client]
         self._present = _CHANCE.randrange(len(self._clients))
-        self._own = clients if isinstance(clients, _Clients) else None
-        if timeout is None and self._own is not None:
-            timeout = self._own.cluster.timeout
-        self.timeout = min(timeout or clients[0].read_timeout or _LONGEST_CALL, _LONGEST_CALL)
-        self.where = ",".join(client.base_uri for client in clients)
+        self._own = client if isinstance(client, _Clients) else None
+        timeout = self._own.cluster.timeout if self._own else self._clients[0].read_timeout
+        self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)
+        """Seconds for one call, with its retries."""
+        self.where = ",".join(each.base_uri for each in self._clients)
 
     def close(self) -> None:
         """Close the idle connections."""
-        for client in self._clients:
-            client.http.clear()
-
-    @property
-    def clients(self) -> list[Any]:
-        """The clients."""
-        return list(self._clients)
+        if self._closes_clients:
+            for client in self._clients:
+                client.http.clear()
 
     def call(self, what: str, call: Callable[[Any], _T], *, writes: bool = False, repeatable: bool = True) -> _T:
         """Make a call, and return its result. If it is ``repeatable``, it must do no harm if it arrives twice.
@@ -156,6 +152,11 @@ class Access:
             return self.call(what, lambda client: checked(client.read(key, quorum=True, **how)))
         except Refused:
             return None
+
+    def read_all(self, what: str, directory: str) -> list[Any]:
+        """Read all keys below a directory."""
+        found = self.read(what, directory, recursive=True)
+        return [] if found is None else [leaf for leaf in found.leaves if not leaf.dir]
 
     def write(self, what: str, key: str, value: str | None, seconds: int | None, **condition: Any) -> Any:
         """Write a key. Return its new state."""

@@ -15,7 +15,6 @@ import math
 import re
 import secrets
 from base64 import b64decode, b64encode
-from binascii import Error as NotBase64
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,7 +34,7 @@ from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
 from ..options import V2_OPTIONS
 from .access import Access, Refused
-from .names import RunNames
+from .names import RunNames, name_in
 from .news import News
 
 __all__ = ["EtcdRendezvousBackend"]
@@ -45,6 +44,7 @@ DEFAULT_TTL = 7200
 
 _MARGIN = 1.25  # TTLs are this much longer than needed, so that not every keep-alive renews them
 _WORD = re.compile(r"[A-Za-z0-9_-]{1,32}")
+_NODE = re.compile(r"(?P<sign>[+-]) (?P<seq>[0-9]{1,20}) ?(?P<record>.*)")
 _TRIES = 10
 _UNKNOWN: Any = object()
 
@@ -56,7 +56,6 @@ class _Node:
     seq: int
     record: bytes | None
     """None for a tombstone."""
-    value: str
     index: int
     """etcd's index of its last write."""
     arrival: int
@@ -75,25 +74,20 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         ValueError: The run id is empty.
     """
 
+    name = "etcd-v2"
     options = V2_OPTIONS
 
     def __init__(self, client: Any, run_id: str, key_prefix: str | None = None, ttl: int | None = None) -> None:
         self._run_id = run_id
         self._names = RunNames(run_id=run_id, prefix=key_prefix or "")
-        self._owns_clients = isinstance(client, list)
-        self._access = Access(client if isinstance(client, list) else [client])
+        self._access = Access(client)
         self._keep = ttl if ttl and ttl > 0 else DEFAULT_TTL
         self._known: dict[str, _Node] = {}
         self._kept_at = 0.0
         self._kept_group = ""
-        self._heard: Any = _UNKNOWN
-        self._news = News(self._access, self._names.small)
-        self._people_news = News(self._access, self._names.nodes)
-
-    @property
-    def name(self) -> str:
-        """``etcd-v2``."""
-        return "etcd-v2"
+        self._reported_lost: Any = _UNKNOWN
+        self._news = News(self._access, self._names.run)
+        self._roster_news = News(self._access, self._names.nodes)
 
     def __repr__(self) -> str:
         return f"<EtcdRendezvousBackend run {self._run_id!r} at {self._access.where}>"
@@ -107,18 +101,9 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
 
     def _register_in(self, found: Any) -> tuple[bytes, Token]:
         word, blank, state = (found.value or "").partition(" ")
-        try:
-            data = b64decode(state, validate=True) if blank and _WORD.fullmatch(word) else None
-        except NotBase64:
-            data = None
-        if data is None:
-            raise RendezvousStateError(
-                f"The register of run {self._run_id!r} at etcd {self._access.where} (key '{self._names.register}') "
-                "was not written by rdzv-etcd. Delete the key, or choose another run id or key_prefix.",
-                run_id=self._run_id,
-                backend=self.name,
-            )
-        return data, word
+        if not blank or not _WORD.fullmatch(word):
+            raise self._foreign(found)
+        return self._decoded(found, state), word
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is ``token``. Two requests; one if it must be empty."""
@@ -158,9 +143,9 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             mark = self._news.mark()
             held = self.get_state()
             present = None if held is None else held[1]
-            if present != token and (held is not None or self._heard != token):
+            if present != token and (held is not None or self._reported_lost != token):
                 # Report a lost register once; the next call waits for the next write.
-                self._heard = token if held is None else _UNKNOWN
+                self._reported_lost = token if held is None else _UNKNOWN
                 return held
             if not self._news.wait(mark, end - monotonic()) or self._news.leader_lost_since(mark):
                 return None
@@ -184,20 +169,13 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             stored = self._node(what, key)
             if stored is not None and (stored.seq > seq or (stored.record is None and stored.seq == seq)):
                 return self._look(node_id, False, ttl, lead=False)
-            try:
-                if stored is not None and stored.record is None:
-                    self._access.delete(
-                        what, key, prevIndex=stored.index
-                    )  # a node that returns gets a new arrival number
+            with suppress(Refused):
+                if stored is not None and stored.record is None:  # a node that returns gets a new arrival number
+                    self._access.delete(what, key, prevIndex=stored.index)
                     stored = None
-                if stored is None:
-                    written = self._access.write(what, key, value, _whole(ttl), prevExist=False)
-                else:
-                    written = self._access.write(what, key, value, _whole(ttl), prevIndex=stored.index)
-            except Refused:
-                continue
-            self._known[node_id] = self._parsed(written)
-            return self._look(node_id, True, ttl, lead=lead)
+                written = self._access.write(what, key, value, _whole(ttl), **_unchanged(stored))
+                self._known[node_id] = self._parsed(written)
+                return self._look(node_id, True, ttl, lead=lead)
         raise self._lost_races(what, key)
 
     def _lost_races(self, what: str, key: str) -> RendezvousConnectionError:
@@ -213,7 +191,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     ) -> KeepAliveAnswer:
         """Renew the node's record, and its lead. Two requests, three for the leader."""
         known = self._renew(node_id, seq, ttl)
-        answer = self._look(node_id, known, ttl, lead=lead and known)
+        answer = self._look(node_id, known, ttl, lead=lead)
         if answer.leads and keep > 0:
             self._keep_run(keep, group)
         return answer
@@ -239,14 +217,14 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def _look(self, node_id: str, known: bool, ttl: float, *, lead: bool) -> KeepAliveAnswer:
         """Read the leader and the register's token. Take, keep or give up the lead."""
         what = "see who leads"
-        leader, register = self._small(what)
+        leader, register = self._leader_and_register(what)
         if known and lead and leader is None:
             try:
                 leader = self._access.write(what, self._names.leader, node_id, _whole(ttl), prevExist=False)
             except Refused:
-                leader, register = self._small(what)
-        elif leader is not None and leader.value == node_id:
-            leader = self._hold(what, node_id, ttl, wanted=known and lead)
+                leader, register = self._leader_and_register(what)
+        elif known and leader is not None and leader.value == node_id:
+            leader = self._hold(what, node_id, ttl, wanted=lead)
         return KeepAliveAnswer(
             known=known,
             leads=known and leader is not None and leader.value == node_id,
@@ -264,9 +242,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             return self._access.read(what, self._names.leader)
         return None
 
-    def _small(self, what: str) -> tuple[Any, Any]:
-        found = self._access.read(what, self._names.small, recursive=True)
-        children = {} if found is None else {child.key: child for child in found.leaves}
+    def _leader_and_register(self, what: str) -> tuple[Any, Any]:
+        children = {child.key: child for child in self._access.read_all(what, self._names.run)}
         return children.get(self._names.leader), children.get(self._names.register)
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
@@ -278,15 +255,12 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             stored = self._node(what, key)
             if stored is not None and stored.seq > seq:
                 return
-            condition: dict[str, Any] = {"prevExist": False} if stored is None else {"prevIndex": stored.index}
-            try:
-                self._access.write(what, key, f"- {seq}", _whole(ttl), **condition)
-            except Refused:
-                continue
-            break
+            with suppress(Refused):
+                self._access.write(what, key, f"- {seq}", _whole(ttl), **_unchanged(stored))
+                break
         else:
             raise self._lost_races(what, key)
-        leader, _ = self._small(what)
+        leader, _ = self._leader_and_register(what)
         if leader is not None and leader.value == node_id:
             self._hold(what, node_id, ttl, wanted=False)
         if keep is not None:
@@ -306,13 +280,10 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         """Let the register and the pages of ``group`` (None: of all groups) expire in ``seconds``."""
         what = "set how long a run is kept"
         directory = self._names.pages if group is None else self._names.group(group)
-        found = self._access.read(what, directory, recursive=True)
-        pages = [] if found is None else [leaf.key for leaf in found.leaves if not leaf.dir]
+        pages = [page.key for page in self._access.read_all(what, directory)]
         for key in (self._names.register, *pages):
-            try:
+            with suppress(Refused):  # it does not exist
                 self._access.write(what, key, None, seconds, refresh=True, prevExist=True)
-            except Refused:
-                continue  # it does not exist
 
     # -- level 2: the roster
 
@@ -320,20 +291,19 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         """Read the live records, all of them. While it blocks: one request per change, and one every 30 s."""
         end = monotonic() + timeout
         waits = seen is not None and timeout > 0
-        while not self._people_news.closed:
-            mark = self._people_news.mark() if waits else (0, 0)
+        while not self._roster_news.closed:
+            mark = self._roster_news.mark() if waits else (0, 0)
             roster = self._read_roster()
             if roster.version != seen:
                 return roster
-            if not waits or not self._people_news.wait(mark, end - monotonic()):
+            if not waits or not self._roster_news.wait(mark, end - monotonic()):
                 return None
         return None
 
     def _read_roster(self) -> Roster:
-        found = self._access.read("read the roster", self._names.nodes, recursive=True)
-        leaves = [] if found is None else [leaf for leaf in found.leaves if not leaf.dir]
-        nodes = {self._names.node_id_of(leaf.key): self._parsed(leaf) for leaf in leaves}
-        content = sorted((node.arrival, node_id, node.value) for node_id, node in nodes.items())
+        leaves = self._access.read_all("read the roster", self._names.nodes)
+        nodes = {name_in(leaf.key): self._parsed(leaf) for leaf in leaves}
+        content = sorted((node.arrival, node_id, node.seq, node.record) for node_id, node in nodes.items())
         entries = [
             RosterEntry(node_id=node_id, arrival=node.arrival, record=node.record)
             for node_id, node in nodes.items()
@@ -350,15 +320,25 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         return None if found is None else self._parsed(found)
 
     def _parsed(self, found: Any) -> _Node:
+        parts = _NODE.fullmatch(found.value or "")
+        if parts is None:
+            raise self._foreign(found)
+        record = self._decoded(found, parts["record"]) if parts["sign"] == "+" else None
+        return _Node(seq=int(parts["seq"]), record=record, index=found.modifiedIndex, arrival=found.createdIndex)
+
+    def _decoded(self, found: Any, text: str) -> bytes:
         try:
-            return _node_in(found)
-        except (ValueError, NotBase64):
-            raise RendezvousStateError(
-                f"The key '{found.key}' at etcd {self._access.where} is among the records of run {self._run_id!r}, "
-                "but was not written by rdzv-etcd. Delete it, or choose another run id or key_prefix.",
-                run_id=self._run_id,
-                backend=self.name,
-            ) from None
+            return b64decode(text, validate=True)
+        except ValueError:
+            raise self._foreign(found) from None
+
+    def _foreign(self, found: Any) -> RendezvousStateError:
+        return RendezvousStateError(
+            f"The key '{found.key}' of run {self._run_id!r} at etcd {self._access.where} was not written by "
+            "rdzv-etcd. Delete it, or choose another run id or key_prefix.",
+            run_id=self._run_id,
+            backend=self.name,
+        )
 
     # -- level 2: pages, and the end
 
@@ -367,15 +347,13 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         self._keep = math.ceil(keep * _MARGIN)
         for index, page in enumerate(pages):
             key, value = self._names.page(group, index), b64encode(bytes(page)).decode()
-            try:
+            with suppress(Refused):  # it exists, and pages never change
                 self._access.write("publish pages", key, value, self._keep, prevExist=False)
-            except Refused:
-                continue  # it exists, and pages never change
 
     def page(self, group: str, index: int) -> bytes | None:
         """Read one page. One request."""
         found = self._access.read("read a page", self._names.page(group, index))
-        return None if found is None else b64decode(found.value or "")
+        return None if found is None else self._decoded(found, found.value or "")
 
     def forget(self) -> None:
         """Delete all keys of the run, unless nodes are alive. Two requests, so not atomic."""
@@ -389,9 +367,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def close(self) -> None:
         """Wake blocked waits, which then return None, and close our own connections."""
         self._news.close()
-        self._people_news.close()
-        if self._owns_clients:
-            self._access.close()
+        self._roster_news.close()
+        self._access.close()
 
 
 def _whole(seconds: float) -> int:
@@ -399,20 +376,6 @@ def _whole(seconds: float) -> int:
     return max(1, math.ceil(seconds))
 
 
-def _node_in(found: Any) -> _Node:
-    """Parse the key of a node.
-
-    Raises:
-        ValueError: rdzv-etcd did not write it.
-    """
-    kind, _, rest = (found.value or "").partition(" ")
-    digits, _, record = rest.partition(" ")
-    if kind not in ("+", "-"):
-        raise ValueError(kind)
-    return _Node(
-        seq=int(digits),
-        record=b64decode(record, validate=True) if kind == "+" else None,
-        value=found.value,
-        index=found.modifiedIndex,
-        arrival=found.createdIndex,
-    )
+def _unchanged(stored: _Node | None) -> dict[str, Any]:
+    """The condition that the key of a node is still as it was read."""
+    return {"prevExist": False} if stored is None else {"prevIndex": stored.index}

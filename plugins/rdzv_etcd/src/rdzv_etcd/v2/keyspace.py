@@ -12,7 +12,7 @@ from rdzv_core.errors import RendezvousConnectionError
 
 from ..keyspace import WORD, Overtaken, QueueHead
 from .access import Access, Refused, checked
-from .names import RunNames, encode
+from .names import encode, name_in
 
 __all__ = ["V2Keyspace"]
 
@@ -30,8 +30,7 @@ class V2Keyspace:
     """
 
     def __init__(self, client: Any, prefix: str, seconds: int) -> None:
-        self._owns_clients = isinstance(client, list)
-        self._access = Access(client if isinstance(client, list) else [client])
+        self._access = Access(client)
         self._prefix = "/" + prefix.strip("/")
         self._seconds = seconds
 
@@ -90,8 +89,7 @@ class V2Keyspace:
 
     def names(self) -> list[str]:
         """See :class:`rdzv_etcd.keyspace.Keyspace`."""
-        found = self._access.read("list keys", self._prefix, recursive=True)
-        return [] if found is None else [RunNames.node_id_of(leaf.key) for leaf in found.leaves if not leaf.dir]
+        return [name_in(leaf.key) for leaf in self._access.read_all("list keys", self._prefix)]
 
     def push(self, queue: str, value: bytes) -> None:
         """See :class:`rdzv_etcd.keyspace.Keyspace`."""
@@ -147,5 +145,4 @@ class V2Keyspace:
 
     def close(self) -> None:
         """Close the connections, unless the caller passed a client of its own."""
-        if self._owns_clients:
-            self._access.close()
+        self._access.close()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -96,19 +97,14 @@ class News:
             except RendezvousConnectionError:
                 with self._changed:
                     self._changed.wait_for(lambda: self._closed, _PAUSE)
-                index = self._index_again(index)
+                with suppress(RendezvousConnectionError):
+                    index = self._present_index()
                 self._happened()
             else:
                 if event is not None:
                     index = event.modifiedIndex
                     gone = event.action in ("delete", "expire", "compareAndDelete")
                     self._happened(leader_lost=gone and event.key.endswith("/leader"))
-
-    def _index_again(self, index: int) -> int:
-        try:
-            return self._present_index()
-        except RendezvousConnectionError:
-            return index
 
     def _next(self, index: int, client: Any) -> Any:
         import etcd

@@ -1,0 +1,124 @@
+"""The connections and watches of one client, and the member that it uses."""
+
+from __future__ import annotations
+
+import ssl
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import SystemRandom
+
+from .cluster import Cluster
+from .connection import Connection
+from .errors import EtcdClosed
+from .watch import Watch
+
+__all__ = ["Pool"]
+
+
+class Pool:
+    """Lends connections, and keeps those to the member in use for later calls. Thread-safe."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.member = SystemRandom().randrange(len(cluster.members))  # spreads nodes over members
+        self.is_closed = False
+        self._changed = threading.Condition()
+        self._idle: list[Connection] = []
+        self._busy: set[Connection] = set()
+        self._watches: set[Watch] = set()
+        self._doubted: set[Watch] = set()
+        self._context: ssl.SSLContext | None = None
+        self._files_version: object = None
+
+    def connect(self, member: int, deadline: float) -> Connection:
+        """Open a connection that the caller owns, with the present certificates."""
+        if self._cluster.tls and (version := self._cluster.files_version()) != self._files_version:
+            self._context, self._files_version = self._cluster.ssl_context(), version
+        return Connection(member, self._cluster.members[member], self._context, deadline)
+
+    @contextmanager
+    def borrow(self, member: int, deadline: float) -> Iterator[Connection]:
+        """Use an idle connection, or a new one. An error closes it."""
+        connection, has_worked = self._take_idle(member) or self.connect(member, deadline), False
+        try:
+            with self._changed:
+                self.check_open()
+                self._busy.add(connection)
+            yield connection
+            has_worked = True
+        finally:
+            with self._changed:
+                self._busy.discard(connection)
+                if has_worked and not self.is_closed and member == self.member:
+                    self._idle.append(connection)
+                else:
+                    connection.close()
+
+    def _take_idle(self, member: int) -> Connection | None:
+        with self._changed:
+            while member == self.member and self._idle:
+                if (connection := self._idle.pop()).is_quiet():
+                    return connection
+                connection.close()
+        return None
+
+    def add_watch(self, watch: Watch) -> None:
+        """From now on, this watch ends with the pool, or when its member fails."""
+        with self._changed:
+            self._watches.add(watch)
+            if self.is_closed:
+                watch.end()
+
+    def close_watch(self, watch: Watch) -> None:
+        """Close a watch."""
+        with self._changed:
+            self._watches.discard(watch)
+        watch.close()
+
+    def leave(self, member: int, *, may_be_cut: bool) -> None:
+        """After a failed call: use another member, and end the watches on this one.
+
+        The only member keeps its watches, since new ones would add to an overload. But if the connection
+        ``may_be_cut`` by a firewall, so may theirs: they are doubted.
+        """
+        with self._changed:
+            if self.member == member:
+                self.member = (member + 1) % len(self._cluster.members)
+                self._close_idle()
+            for watch in (watch for watch in self._watches if watch.member == member):
+                if len(self._cluster.members) > 1:
+                    watch.end()
+                elif may_be_cut:
+                    self._doubted.add(watch)
+
+    def end_doubted_watches(self) -> None:
+        """Call it when the member answers again. The readers of these watches then open new ones."""
+        with self._changed:
+            while self._doubted:
+                self._doubted.pop().end()
+
+    def pause(self, seconds: float) -> None:
+        """Wait, but return early when the pool is closed."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.is_closed, seconds)
+
+    def check_open(self) -> None:
+        """Raise ``EtcdClosed`` after :meth:`close`."""
+        if self.is_closed:
+            raise EtcdClosed(f"This client of etcd at {self._cluster} was closed.")
+
+    def close(self) -> None:
+        """Close all connections and wake the threads that wait on them."""
+        with self._changed:
+            self.is_closed = True
+            self._changed.notify_all()
+            self._close_idle()
+            for connection in self._busy:
+                connection.shut()  # the thread that reads from it closes it
+            for watch in self._watches:
+                watch.end()
+
+    def _close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
