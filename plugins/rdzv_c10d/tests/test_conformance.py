@@ -45,6 +45,8 @@ class TCPStoreLaws(CoordinationConformance):
 
     powers = frozenset(Power)
     connections = 3  # one for all calls, and one for each thread that waits
+    reconnect = 2.0
+    late_notice = None  # a TCPStore has no clock: each client must watch a record for a TTL
 
     @pytest.fixture
     def server(self):

@@ -267,7 +267,7 @@ def test_if_a_writer_dies_before_it_wakes_waiters_the_next_writer_does(open_back
     writer = open_backend()
     _, token, _ = writer.set_state(b"one")
     with monkeypatch.context() as dying:
-        dying.setattr(writer, "_follow_up", lambda *args: None)
+        dying.setattr(writer._state, "_follow_up", lambda *args: None)
         _, token, _ = writer.set_state(b"two", token)
     assert not store.check([keys.change(2)])
     writer.set_state(b"three", token)

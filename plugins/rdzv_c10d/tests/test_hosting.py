@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from types import SimpleNamespace
 
 import pytest
-from rdzv_c10d import C10dServer, create_backend, create_handler, hosting, server
+from rdzv_c10d import C10dServer, create_backend, create_handler, hosted, hosting, server
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.detection import Machine
 from rdzv_c10d.hosting import EndpointSource, connect
@@ -226,15 +226,15 @@ def test_a_torch_without_libuv_works(open_source, here, monkeypatch, caplog):
 def test_a_forked_child_does_not_wait_for_the_store(open_source, here, monkeypatch):
     source = open_source(here, is_host=True)
     source.open()
-    source._exit_delay = 60.0
+    source.keep_hosting(60.0)
     asked = []
     with monkeypatch.context() as patch:
-        patch.setattr(source, "_await_departures", asked.append)
+        patch.setattr(source._hosted, "_await_departures", asked.append)
         parent = os.getpid()
         patch.setattr(os, "getpid", lambda: parent + 1)
-        source._at_exit()
+        source._hosted._at_exit()
     assert not asked
-    assert not source._exiting.is_set()
+    assert not source._hosted._exiting.is_set()
 
 
 def test_the_exit_survives_that_the_hosting_thread_drops_the_store(open_source, here, monkeypatch):
@@ -243,20 +243,20 @@ def test_the_exit_survives_that_the_hosting_thread_drops_the_store(open_source, 
 
     def read(_, server):
         looks.append(server.get("key"))
-        source._server = None
+        source._hosted.server = None
         return SimpleNamespace(records={"n1": b""} if len(looks) == 1 else {})
 
     source.open()[0].set("key", b"value")
     source.keep_hosting(60.0)
-    monkeypatch.setattr(hosting.MembershipReader, "read", read)
-    source._at_exit()
+    monkeypatch.setattr(hosted.MembershipReader, "read", read)
+    source._hosted._at_exit()
     assert looks == [b"value"] * 2
 
 
 def test_libuv_can_be_switched_off(open_source, here):
     source = open_source(here, is_host=True, use_libuv=False)
     source.open()
-    assert not source._server.libuvBackend
+    assert not source._hosted.server.libuvBackend
 
 
 # --- several addresses
@@ -456,7 +456,7 @@ def test_the_address_of_the_server(arguments, endpoint):
 
 @pytest.mark.parametrize("host", ["::", "0.0.0.0", "known-to-others.invalid"])
 def test_a_store_on_all_interfaces_takes_ipv4(host):
-    store, address, own_host = hosting.host_store(Address(host=host, port=0))
+    store, address, own_host = hosted.host_store(Address(host=host, port=0))
     assert (store.port, own_host) == (address.port, "127.0.0.1")
     socket.create_connection(("127.0.0.1", address.port), timeout=60).close()
 
@@ -478,7 +478,7 @@ def test_the_server_reports_other_errors_of_the_system(here, capsys, monkeypatch
     def refuse(*_: object, **__: object) -> socket.socket:
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    monkeypatch.setattr(hosting, "_listen", refuse)
+    monkeypatch.setattr(hosted, "_listen", refuse)
     assert server.main([here]) == 1
     assert capsys.readouterr().err == f"Cannot host a store at {here}: Permission denied. Choose another port.\n"
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import suppress
 from datetime import timedelta
@@ -156,6 +157,18 @@ class StoreConnection:
             maybe_applied=maybe_applied,
             backend="c10d",
         )
+
+    def attempts(self) -> Iterator[int]:
+        """Count the attempts at a compare-and-set, from 0. Raises ``RendezvousConnectionError`` after the timeout."""
+        deadline = monotonic() + self.call_timeout
+        for attempt in itertools.count():
+            yield attempt
+            if monotonic() > deadline:
+                raise RendezvousConnectionError(
+                    f"This node lost every race to write to {self.source.where} for {self.call_timeout:g} s. Too many "
+                    "nodes write at once: raise call_timeout, or use another backend.",
+                    backend="c10d",
+                )
 
     def key_waiter(self) -> KeyWaiter:
         """A new waiter; it connects at its first wait."""

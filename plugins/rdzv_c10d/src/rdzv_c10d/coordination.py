@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
 from time import monotonic, time
 from typing import Any
 
@@ -29,28 +28,18 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.limits import MORE_FILES, raise_file_limit
 
 from .connection import Closed, StoreConnection
-from .hosting import files_of_host
+from .hosted import files_of_host
 from .keys import RunKeys
 from .options import C10D_OPTIONS
 from .reader import MembershipReader, read_many
 from .source import GivenStore, Source, is_cloneable
+from .state import StateCache
 from .stores import check_size, compare_and_set, peek
-from .values import LogEntry, NodeState, RunState, first_seen, random_word
+from .values import LogEntry, NodeState, RunState, random_word
 
 __all__ = ["C10dCoordinationBackend"]
 
 _PAGE = b"page "  # before each page, since no value may be empty
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Read:
-    """The run's state as last read."""
-
-    stored: bytes | None
-    full: RunState
-    """With what has expired."""
-    valid: RunState
-    """Without it."""
 
 
 class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
@@ -76,10 +65,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._connection = StoreConnection(source, call_timeout)
         self._state_waiter = self._connection.key_waiter()
         self._roster_waiter = self._connection.key_waiter()
-        self._lock = threading.Lock()  # for what was read of the run's state
-        self._last_read = _Read(stored=None, full=RunState(write_id=""), valid=RunState(write_id=""))
-        self._seen: dict[str, tuple[str, float]] = {}  # the stamps of "lease" and "keep"
-        self._silent_leader: tuple[str, str, float] | None = None
+        self._state = StateCache(run_id, self._connection)
         self._nodes: dict[str, tuple[NodeState, bytes]] = {}  # the nodes that this process announced
         self._kept_alive_at: dict[str, float] = {}
         self._reader_lock = threading.Lock()
@@ -92,7 +78,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register. One command."""
-        return _register(self._connection.call("read the register", self._read_state).valid)
+        return _register(self._connection.call("read the register", self._state.read).valid)
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if it still carries ``token``. One command, or more if others write at the same time."""
@@ -101,14 +87,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         def edit(run: RunState) -> RunState | None:
             return run.with_register(bytes(state), new_token) if run.token == token else None
 
-        run = self._connection.call("write the register", lambda client: self._update(client, edit), writes=True)
+        run = self._connection.call("write the register", lambda client: self._state.update(client, edit), writes=True)
         held = _register(run)
         return None if held is None else (*held, run.token == new_token)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs. Two commands per wake-up."""
         end = monotonic() + timeout
-        run = self._connection.call("wait for the register", self._read_state).valid
+        run = self._connection.call("wait for the register", self._state.read).valid
         given_up = run.leases_given_up
         woken = False
         while run.token == token:
@@ -116,7 +102,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                 return None
             key = self._keys.change(run.changes + 1)
             try:
-                read = self._state_waiter.wait(key, end - monotonic(), self._read_state, poll_first=woken)
+                read = self._state_waiter.wait(key, end - monotonic(), self._state.read, poll_first=woken)
             except Closed:
                 return None
             if read is None:
@@ -191,7 +177,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                     edited = edited.with_keep(keep)
                 return None if edited is run else edited
 
-            self._update(client, edit)
+            self._state.update(client, edit)
 
         self._connection.call("withdraw a node", withdraw, writes=True)
         if keep is not None:
@@ -215,13 +201,13 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             if not lead or not (holds or run.lease is None):
                 return None
             led = run.with_lease(node_id, ttl, node.stamp)
-            return led.with_keep(keep) if run.token is not None and self._remaining_keep(run) < keep else led
+            return led.with_keep(keep) if run.token is not None and self._state.remaining_keep(run) < keep else led
 
-        run = self._update(client, edit)
+        run = self._state.update(client, edit)
         return KeepAliveAnswer(
             known=node is not None,
             leads=node is not None and run.lease is not None and run.lease.owner == node_id,
-            lease_remaining=0.0 if run.lease is None else self._remaining("lease", run.lease.ttl),
+            lease_remaining=0.0 if run.lease is None else self._state.remaining("lease", run.lease.ttl),
             token=run.token,
         )
 
@@ -238,10 +224,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         The first try assumes that the state is as this process left it, which saves a read.
         """
         key = self._keys.node(node_id)
-        deadline = monotonic() + self._connection.call_timeout
         node, stored = self._nodes.get(node_id, (None, None))
-        is_fresh = False
-        while True:
+        for attempt in self._connection.attempts():
             edited = edit(node)
             if edited is not None:
                 began = monotonic()
@@ -250,17 +234,16 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                     self._nodes[node_id] = edited, edited.encode()
                     self._kept_alive_at[node_id] = began
                     return edited
-            elif is_fresh:
-                return None
+            elif attempt:
+                break
             else:
                 stored = peek(client, key)
-            is_fresh = True
             node = None if stored is None else NodeState.decode(stored, key)
             if stored is None or node is None:
                 self._nodes.pop(node_id, None)
             else:
                 self._nodes[node_id] = node, stored
-            self._check_deadline(deadline)
+        return None
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live nodes: one command if nothing has changed, and at times the keep-alives of all nodes."""
@@ -278,8 +261,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             return None
 
     def _read_roster(self, *, shorten: bool) -> tuple[Roster, str, float]:
-        with self._lock:
-            leader, self._silent_leader = self._silent_leader, None
+        leader = self._state.take_silent_leader()
         with self._reader_lock:
             reader = self._reader
             try:
@@ -299,14 +281,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
         def edit(run: RunState) -> RunState | None:
             edited = run if (group, len(pages)) in run.groups else run.with_group(group, len(pages))
-            if run.keep is not None and self._remaining_keep(run) < keep:
+            if run.keep is not None and self._state.remaining_keep(run) < keep:
                 edited = edited.with_keep(keep)
             return None if edited is run else edited
 
         def publish(client: Any) -> None:
             for index, page in enumerate(stored):
                 compare_and_set(client, self._keys.page(group, index), None, page)
-            self._update(client, edit)
+            self._state.update(client, edit)
 
         self._connection.call("publish the members of a round", publish, writes=True)
 
@@ -314,9 +296,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Read one page, or None. One command."""
 
         def read(client: Any) -> bytes | None:
-            run = self._last_read.full
-            may_be_expired = run.keep is not None and self._remaining_keep(run) <= 0
-            if may_be_expired and group not in dict(self._read_state(client).valid.groups):
+            run = self._state.last_read.full
+            may_be_expired = run.keep is not None and self._state.remaining_keep(run) <= 0
+            if may_be_expired and group not in dict(self._state.read(client).valid.groups):
                 return None
             return peek(client, self._keys.page(group, index))
 
@@ -366,7 +348,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
     def expires_in(self) -> float | None:
         """Seconds until the register expires, if the leader's clock agrees with ours; below 0 if that is overdue."""
-        until = self._connection.call("read the register", self._read_state).valid.kept_until
+        until = self._connection.call("read the register", self._state.read).valid.kept_until
         return None if until is None else until - time()
 
     def forget(self) -> None:
@@ -382,7 +364,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         reader.read(client)
         if live := reader.membership.live:
             raise live_run_error(sorted(live), run_id=self._run_id, backend=self.name)
-        run = self._read_state(client).full
+        run = self._state.read(client).full
         for key in (
             *(keys.page(group, index) for group, size in run.groups for index in range(size)),
             *(keys.node(node_id) for node_id in reader.membership.node_ids),
@@ -403,95 +385,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         def edit(run: RunState) -> RunState | None:
             return replace(run, changes=run.changes + 1) if self._state_waiter.is_blocked and run.write_id else None
 
-        self._update(client, edit)
+        self._state.update(client, edit)
         if self._roster_waiter.is_blocked:
             self._write_entry(client, client.add(self._keys.log, 1), "", None)
-
-    # --- the run's state
-
-    def _read_state(self, client: Any) -> _Read:
-        began = monotonic()
-        return self._note_state(peek(client, self._keys.state), began, monotonic())
-
-    def _note_state(self, stored: bytes | None, began: float, ended: float) -> _Read:
-        """Remember what a command between ``began`` and ``ended`` showed."""
-        with self._lock:
-            if stored is None:
-                full = RunState(write_id="")
-            elif stored == self._last_read.stored:
-                full = self._last_read.full
-            else:
-                full = RunState.decode(stored, self._keys.state)
-            self._last_read = _Read(stored=stored, full=full, valid=self._without_expired(full, began, ended))
-            return self._last_read
-
-    def _without_expired(self, run: RunState, began: float, ended: float) -> RunState:
-        """Drop what had expired at ``began``. A stamp that is new was certainly seen at ``ended``."""
-        if run.keep is not None and began - first_seen(self._seen, "keep", run.keep_stamp, ended) >= run.keep:
-            run = run.without_content()
-        lease = run.lease
-        if lease is not None:
-            since = first_seen(self._seen, "lease", lease.stamp, ended)
-            if began - since >= lease.ttl:
-                self._silent_leader = lease.owner, lease.stamp, since
-                run = replace(run, lease=None)
-        return run
-
-    def _remaining(self, what: str, lifetime: float) -> float:
-        """Seconds until the lease expires, or what is kept."""
-        return max(0.0, lifetime - (monotonic() - self._seen[what][1]))
-
-    def _remaining_keep(self, run: RunState) -> float:
-        return 0.0 if run.keep is None else self._remaining("keep", run.keep)
-
-    def _update(self, client: Any, edit: Callable[[RunState], RunState | None]) -> RunState:
-        """Change the run's state by compare-and-set; returns the result. ``edit`` returns None to change nothing.
-
-        The first try assumes that the state is as last read, which saves a read. Only a fresh state is left unchanged.
-        """
-        deadline = monotonic() + self._connection.call_timeout
-        with self._lock:
-            read, now = self._last_read, monotonic()
-            valid = self._without_expired(read.full, now, now)
-        is_fresh = False
-        while True:
-            edited = edit(valid)
-            if edited is not None:
-                new = replace(edited, write_id=random_word()).encode()
-                began = monotonic()
-                before = read.full
-                stored, written = compare_and_set(
-                    client, self._keys.state, read.stored, check_size(new, f"The state of run {self._run_id!r}")
-                )
-                read = self._note_state(stored, began, began if written else monotonic())
-                if written:
-                    self._follow_up(client, before, read.full)
-                    return read.valid
-            elif is_fresh:
-                return valid
-            else:
-                read = self._read_state(client)
-            valid, is_fresh = read.valid, True
-            self._check_deadline(deadline)
-
-    def _follow_up(self, client: Any, before: RunState, after: RunState) -> None:
-        """Wake waiters, and delete pages that are no longer listed."""
-        if after.changes != before.changes:
-            # The key of the previous change too: its writer may have died before it wrote that.
-            keys = [self._keys.change(before.changes), self._keys.change(after.changes)]
-            client.multi_set(keys, [b"!", b"!"])
-        for group, size in set(before.groups) - set(after.groups):
-            if group not in dict(after.groups):
-                for index in range(size):
-                    client.delete_key(self._keys.page(group, index))
-
-    def _check_deadline(self, deadline: float) -> None:
-        if monotonic() > deadline:
-            raise RendezvousConnectionError(
-                f"This node lost every race to write to {self._source.where} for {self._connection.call_timeout:g} s. "
-                "Too many nodes write at once: raise call_timeout, or use another backend.",
-                backend="c10d",
-            )
 
 
 def _register(run: RunState) -> tuple[bytes, Token] | None:

@@ -11,43 +11,37 @@ established always wins.
 
 from __future__ import annotations
 
-import atexit
 import errno
 import logging
 import math
-import os
 import socket
 import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from ipaddress import ip_address
 from time import monotonic
 from typing import Any
 
 from rdzv_core.endpoint import Address, Endpoint
-from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.interfaces import outer_address
-from rdzv_core.limits import MORE_FILES, files_of_rank_0, raise_file_limit
+from rdzv_core.limits import MORE_FILES, raise_file_limit
 from rdzv_core.store_tls import StoreTLS, check_store, describe_refusal, wants_tls
-from rdzv_core.tcp_store import PORT_TAKEN, listen, listen_everywhere, serve_tcp_store
 
 from .client_socket import ClientSocket, create_with_socket
 from .detection import HostCheck, Machine, check_host
-from .keys import RunKeys
-from .reader import MembershipReader
+from .hosted import STORE_TIMEOUT, HostedStore, files_of_host, host_store
+from .source import Source
 from .stores import peek
-from .target import Target, is_localhost
+from .target import Target
 
-__all__ = ["EndpointSource", "connect", "files_of_host", "host_store"]
+__all__ = ["EndpointSource", "connect"]
 
 logger = logging.getLogger("rdzv_core.c10d")  # torchrun shows what is logged below rdzv_core
 
 PROBE_TIMEOUT = 1.0
 """Seconds to connect to one address."""
-STORE_TIMEOUT = timedelta(seconds=10)
-"""torch's timeout for our clients; they never wait in ``get``."""
 ESTABLISHED = "rdzv/established"
 """The key that marks a store as established."""
 TLS_PURPOSE = "endpoint"
@@ -58,13 +52,9 @@ PROBE_INTERVAL = 1.0
 """Seconds for which an address that answered is not probed again."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 1.0
 """Seconds between attempts to connect."""
-DEPARTURE_INTERVAL = 0.1
-"""Seconds between two checks whether other nodes still use the store."""
-LONGEST_EXIT_DELAY = 10.0
-"""Seconds by which a process delays its exit for other nodes."""
 
 
-class EndpointSource:
+class EndpointSource(Source):
     """Opens clients of the store at an endpoint, and hosts the store if need be.
 
     Args:
@@ -89,13 +79,7 @@ class EndpointSource:
         self._answered_at = -math.inf
         self._had_failure = False
         self._has_checked_tls = False
-        self._server: Any = None
-        self._own_host = ""
-        """Where this process reaches the store that it hosts."""
-        self._hosting_pid = 0
-        self._exit_delay = 0.0
-        self._hosting_thread: threading.Thread | None = None
-        self._exiting = threading.Event()
+        self._hosted: HostedStore | None = None
         self._closed = False
 
     @property
@@ -116,7 +100,7 @@ class EndpointSource:
     @property
     def hosts(self) -> bool:
         """Whether this process hosts the store."""
-        return self._server is not None
+        return self._hosted is not None and self._hosted.server is not None
 
     def open(self) -> tuple[Any, ClientSocket | None]:
         """Connect a client; hosts the store first if this process should.
@@ -127,13 +111,13 @@ class EndpointSource:
         with self._lock:
             if self._closed:
                 raise RendezvousConnectionError(f"The connection to {self.where} was closed.", backend="c10d")
-            if self._server is None and monotonic() - self._answered_at > PROBE_INTERVAL:
+            if self._hosted is None and monotonic() - self._answered_at > PROBE_INTERVAL:
                 if len(self._target.addresses) == 1:
                     self._find_single(self._target.addresses[0])
                 else:
                     self._find_in_list()
-            address, hosted = self._address, self._server is not None
-        host = self._own_host if hosted else address.host
+            address, hosted = self._address, self._hosted
+        host = hosted.own_host if hosted else address.host
         try:
             return create_with_socket(lambda: self._client(host, address.port))
         except RuntimeError as error:
@@ -206,15 +190,17 @@ class EndpointSource:
 
     def _establish(self, own: Address) -> bool:
         """Mark the new store as established, or close it if another one wins."""
+        assert self._hosted is not None
         before_own = True
         for address in self._target.addresses:
             if address == own:
                 before_own = False
             elif _probe(address, detect_reset=True) is None and (before_own or not self._is_new(address)):
                 logger.info("run '%s': stops hosting, since there is a store at %s", self._run_id, address)
-                self._server = None
+                self._hosted.stop()
+                self._hosted = None
                 return False
-        self._server.set(ESTABLISHED, b"yes")
+        self._hosted.server.set(ESTABLISHED, b"yes")
         return True
 
     # --- connecting and hosting
@@ -231,7 +217,7 @@ class EndpointSource:
             self._tls.do_without(self.where)
         tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
         try:
-            self._server, self._address, self._own_host = host_store(
+            server, self._address, own_host = host_store(
                 address, use_libuv=self._target.use_libuv, everywhere=self.opens_localhost, tls=tls
             )
         except OSError as error:
@@ -239,8 +225,7 @@ class EndpointSource:
                 return False
             raise self._cannot_host(address, error) from error
         self._had_store, self._lost_since = True, None
-        self._hosting_pid = os.getpid()
-        atexit.register(self._at_exit)
+        self._hosted = HostedStore(server, own_host, self._run_id)
         reason = self._checks[address].reason
         logger.info("run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
         if self._target.max_nodes > 1:
@@ -346,67 +331,14 @@ class EndpointSource:
 
     def keep_hosting(self, seconds: float) -> None:
         """The run has ended: if this process exits, it first waits up to ``seconds`` for the other nodes to leave."""
-        self._exit_delay = min(seconds, LONGEST_EXIT_DELAY)
+        if self._hosted is not None:
+            self._hosted.exit_delay = seconds
 
     def close(self) -> None:
         """Open no more clients. A store that is hosted here stays until all nodes have left, or the process exits."""
-        if self._closed:
-            return
-        self._closed = True
-        if self._server is not None and self._hosting_pid == os.getpid() and not self._exiting.is_set():
-            self._hosting_thread = threading.Thread(target=self._host_until_unused, name="rdzv-c10d-host", daemon=True)
-            self._hosting_thread.start()
-
-    def _host_until_unused(self) -> None:
-        self._await_departures(math.inf)
-        if not self._exiting.is_set():
-            atexit.unregister(self._at_exit)
-            self._server = None
-
-    def _at_exit(self) -> None:
-        """Give the other nodes time to learn that the run has ended, and end the thread."""
-        if os.getpid() != self._hosting_pid:
-            return  # after fork(): the store belongs to the parent
-        if self._server is not None and self._exit_delay > 0:
-            self._await_departures(self._exit_delay)
-        self._exiting.set()
-        if self._hosting_thread is not None:
-            self._hosting_thread.join()
-
-    def _await_departures(self, timeout: float) -> None:
-        """Wait until no node of the run is alive."""
-        server = self._server  # another thread may drop it meanwhile
-        if server is None:
-            return
-        reader, deadline = MembershipReader(RunKeys(self._run_id)), monotonic() + timeout
-        with suppress(RuntimeError, RendezvousError):
-            while reader.read(server).records and monotonic() < deadline:
-                if self._exiting.wait(DEPARTURE_INTERVAL):
-                    return
-
-
-def files_of_host(nodes: int) -> int:
-    """The open files of a launcher that hosts the store and is rank 0 too. Each node has two clients of the store."""
-    return files_of_rank_0(nodes) + 2 * nodes
-
-
-def host_store(
-    address: Address, *, use_libuv: bool | None = None, everywhere: bool = False, tls: dict[str, str] | None = None
-) -> tuple[Any, Address, str]:
-    """Host a store. Return it, its address with the port that it got, and the host where this process reaches it.
-
-    Raises:
-        OSError: This machine cannot listen there.
-    """
-    raise_file_limit()
-    listener = listen_everywhere(address.port) if everywhere else _listen(address)
-    own_host, port = listener.getsockname()[:2]
-    if ip_address(own_host).is_unspecified:
-        own_host = "127.0.0.1"
-    store = serve_tcp_store(
-        own_host, listener, timeout=STORE_TIMEOUT, use_libuv=use_libuv, tls=tls or StoreTLS().unsecured()
-    )
-    return store, Address(host=address.host, port=port), own_host
+        was_closed, self._closed = self._closed, True
+        if self._hosted is not None and not was_closed:
+            self._hosted.stop_when_unused()
 
 
 def connect(source: EndpointSource, timeout: float) -> Any:
@@ -435,19 +367,6 @@ def connect(source: EndpointSource, timeout: float) -> Any:
                 ) from error
         time.sleep(min(pause, left))
         pause = min(2 * pause, LONGEST_PAUSE)
-
-
-def _listen(address: Address) -> socket.socket:
-    """Listen at this address only, as :func:`listen` does; everywhere if it is translated to this machine's."""
-    if address.host == "::":
-        return listen_everywhere(address.port)  # with IPv4
-    host = "127.0.0.1" if is_localhost(address.host) else address.host
-    try:
-        return listen(host, address.port)
-    except OSError as error:
-        if error.errno in PORT_TAKEN:
-            raise
-    return listen_everywhere(address.port)
 
 
 def _probe(address: Address, *, detect_reset: bool) -> OSError | None:

@@ -16,7 +16,7 @@ from rdzv_core.servers import ProgramServer
 from rdzv_core.text import clean
 
 from .detection import Machine, check_host
-from .hosting import host_store
+from .hosted import host_store
 from .target import DEFAULT_PORT, without_scheme
 
 __all__ = ["C10dServer", "main"]

@@ -18,7 +18,7 @@ from rdzv_core.options import read_options
 
 from .options import STATIC_OPTIONS
 
-__all__ = ["StaticTCPRendezvous", "create_rdzv_handler"]
+__all__ = ["StaticTCPRendezvous", "create_rdzv_handler", "create_static_handler"]
 
 
 class StaticTCPRendezvous(RendezvousHandler):
@@ -135,7 +135,7 @@ class StaticTCPRendezvous(RendezvousHandler):
         return True
 
 
-def create_rdzv_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
+def create_static_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
     """Create a static handler from a launcher's parameters.
 
     Raises:
@@ -153,3 +153,6 @@ def create_rdzv_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
     return StaticTCPRendezvous(
         endpoint.host, endpoint.port, options["rank"], params.max_nodes, params.run_id, options["timeout"]
     )
+
+
+create_rdzv_handler = create_static_handler  # its name in torch

@@ -1,0 +1,127 @@
+"""A store that this process hosts: where it listens, and how long it stays."""
+
+from __future__ import annotations
+
+import atexit
+import math
+import os
+import socket
+import threading
+from contextlib import suppress
+from datetime import timedelta
+from ipaddress import ip_address
+from time import monotonic
+from typing import Any
+
+from rdzv_core.endpoint import Address
+from rdzv_core.errors import RendezvousError
+from rdzv_core.limits import files_of_rank_0, raise_file_limit
+from rdzv_core.store_tls import StoreTLS
+from rdzv_core.tcp_store import PORT_TAKEN, listen, listen_everywhere, serve_tcp_store
+
+from .keys import RunKeys
+from .reader import MembershipReader
+from .target import is_localhost
+
+__all__ = ["STORE_TIMEOUT", "HostedStore", "files_of_host", "host_store"]
+
+STORE_TIMEOUT = timedelta(seconds=10)
+"""torch's timeout for our clients; they never wait in ``get``."""
+DEPARTURE_INTERVAL = 0.1
+"""Seconds between two checks whether other nodes still use the store."""
+LONGEST_EXIT_DELAY = 10.0
+"""Seconds by which a process delays its exit for other nodes."""
+
+
+class HostedStore:
+    """Keeps a store open while the nodes of a run need it.
+
+    Attributes:
+        server: The TCPStore; None when it has stopped.
+        own_host: Where this process reaches it.
+        exit_delay: Seconds that this process waits at its exit for the other nodes to leave.
+    """
+
+    def __init__(self, server: Any, own_host: str, run_id: str) -> None:
+        self.server = server
+        self.own_host = own_host
+        self.exit_delay = 0.0
+        self._run_id = run_id
+        self._pid = os.getpid()
+        self._thread: threading.Thread | None = None
+        self._exiting = threading.Event()
+        atexit.register(self._at_exit)
+
+    def stop(self) -> None:
+        """Stop the store now."""
+        atexit.unregister(self._at_exit)
+        self.server = None
+
+    def stop_when_unused(self) -> None:
+        """Stop the store when all nodes have left. Returns at once."""
+        if self._pid == os.getpid() and not self._exiting.is_set():
+            self._thread = threading.Thread(target=self._host_until_unused, name="rdzv-c10d-host", daemon=True)
+            self._thread.start()
+
+    def _host_until_unused(self) -> None:
+        self._await_departures(math.inf)
+        if not self._exiting.is_set():
+            self.stop()
+
+    def _at_exit(self) -> None:
+        """Give the other nodes time to learn that the run has ended, and end the thread."""
+        if os.getpid() != self._pid:
+            return  # after fork(): the store belongs to the parent
+        if self.exit_delay > 0:
+            self._await_departures(min(self.exit_delay, LONGEST_EXIT_DELAY))
+        self._exiting.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _await_departures(self, timeout: float) -> None:
+        """Wait until no node of the run is alive."""
+        server = self.server  # another thread may drop it meanwhile
+        if server is None:
+            return
+        reader, deadline = MembershipReader(RunKeys(self._run_id)), monotonic() + timeout
+        with suppress(RuntimeError, RendezvousError):
+            while reader.read(server).records and monotonic() < deadline:
+                if self._exiting.wait(DEPARTURE_INTERVAL):
+                    return
+
+
+def files_of_host(nodes: int) -> int:
+    """The open files of a launcher that hosts the store and is rank 0 too. Each node has two clients of the store."""
+    return files_of_rank_0(nodes) + 2 * nodes
+
+
+def host_store(
+    address: Address, *, use_libuv: bool | None = None, everywhere: bool = False, tls: dict[str, str] | None = None
+) -> tuple[Any, Address, str]:
+    """Host a store. Return it, its address with the port that it got, and the host where this process reaches it.
+
+    Raises:
+        OSError: This machine cannot listen there.
+    """
+    raise_file_limit()
+    listener = listen_everywhere(address.port) if everywhere else _listen(address)
+    own_host, port = listener.getsockname()[:2]
+    if ip_address(own_host).is_unspecified:
+        own_host = "127.0.0.1"
+    store = serve_tcp_store(
+        own_host, listener, timeout=STORE_TIMEOUT, use_libuv=use_libuv, tls=tls or StoreTLS().unsecured()
+    )
+    return store, Address(host=address.host, port=port), own_host
+
+
+def _listen(address: Address) -> socket.socket:
+    """Listen at this address only, as :func:`listen` does; everywhere if it is translated to this machine's."""
+    if address.host == "::":
+        return listen_everywhere(address.port)  # with IPv4
+    host = "127.0.0.1" if is_localhost(address.host) else address.host
+    try:
+        return listen(host, address.port)
+    except OSError as error:
+        if error.errno in PORT_TAKEN:
+            raise
+    return listen_everywhere(address.port)
