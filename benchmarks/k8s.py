@@ -5,18 +5,22 @@
 It needs the Kubernetes programs that `make test-all` installs. Rounds are of handlers in one process; the two stores
 take turns. The job is examples/kubernetes/job.yaml, whose pods run as processes. Their workers are forks, so the time
 to import torch is not included. All figures are medians.
+
+The floor is the least that any rendezvous asks of the server: each node writes one small Lease, and one more write
+reaches all by their watches. One thread sends prepared bytes on open connections, and parses no answer.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import socket
 import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median
 
@@ -33,8 +37,54 @@ from tests.torchrun.fork_server import ForkServer
 Samples = Iterator[tuple[str, float]]
 
 
+@contextmanager
+def bare_clients(namespace: Namespace, tokens: list[str]) -> Iterator[Callable[[], float]]:
+    """Yield a function that measures the floor, in seconds."""
+    server, names = namespace.server, [f"bare-{n}" for n in range(len(tokens))]
+
+    def request(method: str, path: str, token: str, body: str = "") -> bytes:
+        return (
+            f"{method} {namespace.leases}{path} HTTP/1.1\r\nHost: {server.endpoint}\r\nAuthorization: Bearer {token}\r\n"
+            f"Content-Type: application/json-patch+json\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+        ).encode()
+
+    def connect() -> socket.socket:
+        plain = socket.create_connection((server.host, server.port), timeout=60)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return stack.enter_context(server.trust.wrap_socket(plain, server_hostname=server.host))
+
+    def receive(connections: list[socket.socket], word: str) -> None:
+        for connection in connections:
+            received = b""
+            while word.encode() not in received:
+                if not (more := connection.recv(65536)):
+                    raise ConnectionError(received)
+                received += more
+
+    def floor() -> float:
+        word = str(time.time_ns())
+        patch = json.dumps([{"op": "add", "path": "/spec/holderIdentity", "value": word}])
+        writes = [request("PATCH", f"/{name}", token, patch) for name, token in zip(names, tokens, strict=True)]
+        began = time.perf_counter()
+        for writer, write in zip(writers, writes, strict=True):
+            writer.sendall(write)
+        receive(writers, word)
+        writers[0].sendall(request("PATCH", "/bare-run", tokens[0], patch))
+        receive([writers[0], *watches], word)
+        return time.perf_counter() - began
+
+    for name in (*names, "bare-run"):
+        namespace.ask("POST", namespace.leases, {"metadata": {"name": name}})
+    with ExitStack() as stack:
+        writers, watches = [connect() for _ in tokens], [connect() for _ in tokens]
+        for watch, token in zip(watches, tokens, strict=True):
+            watch.sendall(request("GET", "?watch=1&resourceVersion=0&fieldSelector=metadata.name%3Dbare-run", token))
+        receive(watches, "bare-run")
+        yield floor
+
+
 def rounds(namespace: Namespace, nodes: int, repeat: int) -> Samples:
-    """Later rounds on both stores."""
+    """Rounds on both stores, and the floor."""
 
     def handler(backend: CoordinationBackend) -> DynamicRendezvousHandler:
         options = {"lock_files": False, "keep_alive_interval": 3600}  # no keep-alive falls into a round
@@ -42,21 +92,27 @@ def rounds(namespace: Namespace, nodes: int, repeat: int) -> Samples:
             "run", None, backend, nodes, nodes, stores=NoStores(), options=options
         )
 
-    with RedisServer() as redis:
-        pods = [namespace.backend("run", namespace.pod(f"pod-{n}")) for n in range(nodes)]
+    def rested(seconds: float) -> float:
+        time.sleep(0.3)  # what follows a round, such as its history, must not slow the other store
+        return seconds
+
+    pods = [namespace.backend("run", namespace.pod(f"pod-{n}")) for n in range(nodes)]
+    with RedisServer() as redis, bare_clients(namespace, [pod.api.target.token() for pod in pods]) as floor:
         ours = [handler(backend) for backend in pods]
         theirs = [handler(RedisRendezvousBackend.connect(redis.endpoint, "run")) for _ in pods]
-        meet(ours)
-        meet(theirs)
+        rested(meet(ours))
+        rested(meet(theirs))
         sent = sum(pod.api.requests for pod in pods)
         yield "requests per node, first round", sent / nodes
         for _ in range(repeat):
-            on_k8s, on_redis = meet(ours), meet(theirs)
+            on_k8s, on_redis, bare = rested(meet(ours)), rested(meet(theirs)), rested(floor())
             before, sent = sent, sum(pod.api.requests for pod in pods)
             yield "requests per node, later round", (sent - before) / nodes
             yield "seconds of a later round, k8s", on_k8s
             yield "seconds of a later round, Redis", on_redis
+            yield "seconds of the floor", bare
             yield "k8s / Redis", on_k8s / on_redis
+            yield "floor / Redis", bare / on_redis
         for each in (*ours, *theirs):
             each.leave("the benchmark is over")
 

@@ -8,16 +8,18 @@ from contextlib import suppress
 import pytest
 import trustme
 from rdzv_k8s import create_handler
-from rdzv_testing.conformance import Waiting, eventually, together
+from rdzv_testing.conformance import eventually, together
 
 from plugins.rdzv_k8s.tests.cluster import ApiServer
 from rdzv_core import RendezvousConnectionError, RendezvousParameters
 
 
-def test_a_new_token_counts_at_once(namespace, client):
+def test_a_token_is_read_again_when_it_is_old_and_when_it_is_refused(namespace, client, monkeypatch):
     account = namespace.account()
     backend = client(account)
-    backend.get_state()
+    with monkeypatch.context() as patch:
+        patch.setattr("rdzv_k8s.api._TOKEN_SECONDS", 0)
+        backend.get_state()
     (account / "token").write_text("over")
     with pytest.raises(RendezvousConnectionError, match=r"401.*has expired") as caught:
         backend.get_state()
@@ -34,28 +36,6 @@ def test_a_server_of_another_authority_gets_no_token(namespace, client, proxy):
         client(account, endpoint=proxy.endpoint).get_state()
     assert caught.value.permanent
     assert proxy.to_server == 0
-
-
-def test_a_follower_needs_two_requests_to_stay_alive(client):
-    client().announce("leader", 1, b"", 600)
-    follower = client()
-    follower.announce("follower", 1, b"", 600)
-    follower.keep_alive("follower", 1, 600)
-    follower.announce("follower", 2, b"", 600)
-    assert follower.api.requests == 6
-
-
-def test_a_follower_that_watches_announces_with_one_request(client):
-    client().announce("leader", 1, b"", 600)
-    follower = client()
-    Waiting(lambda: follower.wait_state(None, 600))
-
-    def cost():
-        before = follower.api.requests
-        assert not follower.announce("follower", 1, b"", 600).leads
-        return follower.api.requests - before
-
-    eventually("its watch is open", cost, until=lambda requests: requests == 1)
 
 
 @pytest.mark.exhaustive

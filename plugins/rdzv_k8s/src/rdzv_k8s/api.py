@@ -28,6 +28,8 @@ METHODS = {"get": "GET", "list": "GET", "watch": "GET", "create": "POST", "patch
 _LONGEST_PAUSE = 60
 """The most seconds of a ``Retry-After`` that count."""
 _ATTEMPTS = 20
+_TOKEN_SECONDS = 60.0
+"""How long to use a token before its file is read again. The kubelet replaces it minutes before its end."""
 _ADVICE = {
     401: "The token has expired, belongs to another cluster, or its pod was deleted.",
     403: f"The pod's serviceAccountName needs a Role for leases in coordination.k8s.io: {', '.join(METHODS)}.",
@@ -74,6 +76,8 @@ class Api:
         self._lock = threading.Lock()
         self._idle: list[Connection] = []
         self._paused_until = 0.0
+        self._token: str | None = None
+        self._token_due = 0.0
         self._accepted: set[str] = set()
         """The verbs that have worked. A server that is starting refuses them too, for a moment."""
 
@@ -83,13 +87,16 @@ class Api:
         Raises:
             RendezvousConnectionError: The server did not answer, or refused for another reason.
         """
-        deadline = monotonic() + self.timeout
+        deadline, data = monotonic() + self.timeout, b"" if body is None else msgspec.json.encode(body)
         while True:
             if self._paused_until >= deadline:
                 raise self.error(f"is overloaded, and asks to wait for {self._paused_until - monotonic():.0f} s.")
             if self.closed.wait(max(0.0, self._paused_until - monotonic())):
                 raise self.error("cannot be asked: this client is closed.")
-            answer = self._exchange(verb, path, b"" if body is None else msgspec.json.encode(body), deadline)
+            answer = self._exchange(verb, path, data, deadline)
+            if answer.status == 401:
+                self._token_due = 0.0
+                answer = self._exchange(verb, path, data, deadline)
             pause = answer.headers.get(b"retry-after", b"")
             if answer.status == 429 or pause:
                 self._paused_until = monotonic() + (min(max(float(pause), 1), _LONGEST_PAUSE) if pause.isdigit() else 1)
@@ -170,8 +177,9 @@ class Api:
     def _headers(self, verb: str) -> dict[str, str]:
         kind = "application/json-patch+json" if verb == "patch" else "application/json"
         headers = {"Accept": "application/json", "Content-Type": kind, "User-Agent": "rdzv-k8s"}
-        token = self.target.token()
-        return {**headers, "Authorization": f"Bearer {token}"} if token else headers
+        if monotonic() >= self._token_due:
+            self._token, self._token_due = self.target.token(), monotonic() + _TOKEN_SECONDS
+        return {**headers, "Authorization": f"Bearer {self._token}"} if self._token else headers
 
     def _take(self, deadline: float) -> Connection:
         with self._lock:

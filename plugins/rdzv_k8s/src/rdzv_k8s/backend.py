@@ -19,8 +19,8 @@ from .pages import Pages
 from .pod import Identity
 from .run import Run, answer_for, register_of, term_left
 
-_MANY = 32
-"""From so many nodes on, :meth:`K8sRendezvousBackend.count` trusts the leader instead of listing them."""
+_COUNTED = range(8, 101)
+"""Numbers of nodes that the leader publishes soon. Fewer are cheap to list; more wait for its next keep-alive."""
 
 
 class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
@@ -48,7 +48,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register with a patch that tests the token."""
-        return self._run.write(state, token)
+        return self._run.write(state, token, *self._pages.take_copy())
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Watch the run's Lease."""
@@ -86,13 +86,19 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
                 self._leases.find(self._leases.by_kind(all_runs=True))
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """List or watch the Leases of the nodes."""
+        """List or watch the Leases of the nodes. A leader that watches also publishes their number."""
+        count = self._nodes.count
+        if count in _COUNTED and (pause := self._run.count_due_in(count)) < timeout:
+            if pause and (roster := self._nodes.roster(seen, pause)):
+                return roster
+            self._run.publish_count(count)
+            timeout -= pause
         return self._nodes.roster(seen, timeout)
 
     def count(self) -> int:
-        """Return the number of nodes; of a large run, as of the leader's last keep-alive."""
+        """Return the number of nodes as the leader has published it, or list them if they are few."""
         run = self._run.watched() or self._run.get()
-        return run.notes.count if run and run.notes.count >= _MANY and term_left(run) else super().count()
+        return run.notes.count if run and run.notes.count >= _COUNTED.start and term_left(run) else super().count()
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages, and which pods there are."""
@@ -100,8 +106,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._nodes.take_census(keep)
 
     def page(self, group: str, index: int) -> bytes | None:
-        """Read one page: one request."""
-        return self._pages.page(group, index)
+        """Read one page: no request for a small round that the watch has just shown, else one."""
+        return self._pages.page(group, index, self._run.last_seen())
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the history."""

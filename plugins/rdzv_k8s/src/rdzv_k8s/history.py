@@ -14,7 +14,7 @@ def remember(leases: Leases, entry: bytes, keep: float) -> None:
     added = [entry] if entry and len(pack([entry])) <= LARGEST_DATA else []
     for _ in leases.api.attempts():
         held = leases.get(name)
-        entries = ((held.unpack() if held else []) + added)[-HISTORY_LENGTH:]
+        entries = ((held.unpack(held.notes.data) if held else []) + added)[-HISTORY_LENGTH:]
         if not entries:
             return
         while len(data := pack(entries)) > LARGEST_DATA:
@@ -27,4 +27,4 @@ def remember(leases: Leases, entry: bytes, keep: float) -> None:
 def read_history(leases: Leases) -> tuple[bytes, ...]:
     """Return the entries, oldest first."""
     held = leases.get(f"{leases.prefix}-history")
-    return tuple(held.unpack()) if held else ()
+    return tuple(held.unpack(held.notes.data)) if held else ()

@@ -45,6 +45,10 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Run: when a leader last gave up its lease."""
     count: int = 0
     """Run: how many nodes the leader sees."""
+    group: str = ""
+    """Run: the round of ``pages``; empty if there are none."""
+    pages: bytes = b""
+    """Run: a packed copy of a new round's pages, so that the watch brings them with the register."""
     state: Literal["", "live", "withdrawn", "silent"] = ""
     """Node: whether it has a record, a tombstone, or neither."""
     seq: int = 0
@@ -78,12 +82,10 @@ class Lease:
         """Whether this is a record that the garbage collector deletes with its pod."""
         return self.notes.state == "live" and any(owner.kind == "Pod" for owner in self.owners)
 
-    def unpack(self) -> list[bytes]:
-        """Return the list that :func:`pack` has made the data of."""
+    def unpack(self, data: bytes) -> list[bytes]:
+        """Return the list that :func:`pack` has made one of this object's annotations of."""
         try:
-            return msgspec.msgpack.decode(
-                zlib.decompressobj().decompress(self.notes.data, LARGEST_ANSWER), type=list[bytes]
-            )
+            return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, LARGEST_ANSWER), type=list[bytes])
         except (zlib.error, msgspec.DecodeError) as error:
             raise self.unreadable(self.damage or str(error)) from error
 

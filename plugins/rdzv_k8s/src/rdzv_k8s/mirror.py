@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from time import monotonic, thread_time
+from typing import Literal, TypeAlias
 
 from .api import ForbiddenError
 from .lease import Lease
@@ -14,10 +15,14 @@ from .watch import Watch
 
 logger = logging.getLogger(__name__)
 
+_State: TypeAlias = Literal["idle", "listing", "following"]
+
 _LAG = 2.0
 """Seconds that a watch may owe a change which a request has shown. After that, its connection counts as lost."""
 _TICK = 0.5
 """Seconds between two checks for lag and expiry, and the least time between two lists of one wait."""
+_MANY = 100
+"""More objects change many times a second. A wait then pauses, so that it takes at most a tenth of a core."""
 _FORBIDDEN_SECONDS = 30.0
 """How long to poll before a forbidden watch is tried again."""
 
@@ -29,7 +34,7 @@ class Mirror:
         self._leases = leases
         self._path = path
         self._closed = leases.api.closed
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()
         self._items: dict[str, Lease] = {}
         self._version = 0
         self._newest = 0
@@ -38,7 +43,8 @@ class Mirror:
         """A version that the watch must reach, and by when."""
         self._watch: Watch | None = None
         self._open_at = self._watch_at = 0.0
-        self._is_reading = False
+        self._state: _State = "idle"
+        """Only while a thread is ``following`` the watch is the copy up to date."""
 
     def read(self) -> Mapping[str, Lease]:
         """Ask the server for the objects."""
@@ -55,13 +61,33 @@ class Mirror:
             self._newest = max(self._newest, lease.version if lease else 0)
         return lease
 
-    def watched(self, name: str) -> Lease | None:
-        """Return an object without a request; None unless a thread reads the watch, and that is not behind."""
+    def last_seen(self, name: str) -> Lease | None:
+        """Return an object as it was last listed or watched."""
+        return self._items.get(name)
+
+    def watched(self, name: str, patience: float) -> Lease | None:
+        """Return an object without a request; None unless a thread reads the watch, and that is not behind.
+
+        Wait for a list that is under way, and then up to ``patience`` seconds for the object to exist.
+        """
         with self._lock:
-            return self._items.get(name) if self._is_reading and self._version >= self._newest else None
+            self._lock.wait_for(lambda: self._state != "listing", _TICK)
+            self._lock.wait_for(lambda: self._state != "following" or name in self._items, patience)
+            return self._items.get(name) if self._state == "following" and self._version >= self._newest else None
 
     def wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
         """Return the objects as soon as ``is_news`` accepts them; None after ``timeout`` seconds, or when closed."""
+        try:
+            return self._wait(is_news, timeout)
+        finally:
+            self._become("idle")
+
+    def close(self) -> None:
+        """End the watch, and so wake the thread that waits."""
+        if self._watch:
+            self._watch.close()
+
+    def _wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
         end, pause = monotonic() + timeout, 0.0
         while not self._closed.is_set():
             self._update(pause)
@@ -74,24 +100,23 @@ class Mirror:
                 self._watch.close()  # only a new list tells a silent node from a silent watch
             if monotonic() >= end:
                 break
-            self._closed.wait(min(_TICK, 10 * (thread_time() - began)))  # a large run has hundreds of changes a second
+            self._become("following" if self._watch and self._watch.is_open else "idle")
+            if len(items) > _MANY:
+                self._closed.wait(min(_TICK, 10 * (thread_time() - began)))
             pause = min(_TICK, end - monotonic())
         return None
 
-    def close(self) -> None:
-        """End the watch, and so wake the thread that waits."""
-        if self._watch:
-            self._watch.close()
+    def _become(self, state: _State) -> None:
+        with self._lock:
+            self._state = state
+            self._lock.notify_all()
 
     def _update(self, seconds: float) -> None:
         if self._watch is None or not self._watch.is_open:
             if not self._closed.wait(max(0.0, self._open_at - monotonic())):
                 self._open()
             return
-        self._is_reading = seconds > 0  # the first read of a wait only catches up
-        changes = self._watch.read(seconds)
-        self._is_reading = False
-        for change in changes:
+        for change in self._watch.read(seconds):
             with self._lock:
                 if change.object.metadata.resource_version > self._version:
                     lease = self._leases.parse(change.object)
@@ -110,6 +135,7 @@ class Mirror:
         self._open_at, self._owed = monotonic() + _TICK, (0, 0.0)
         with self._lock:
             self._version = self._newest = 0  # a restored server counts from a lower version
+        self._become("listing")
         self.read()
         if monotonic() < self._watch_at:
             return

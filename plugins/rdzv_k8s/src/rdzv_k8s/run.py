@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
+from math import inf
+from random import SystemRandom
 from time import monotonic
 
 from rdzv_core.backend import KeepAliveAnswer, Token
@@ -14,6 +16,12 @@ from .mirror import Mirror
 from .objects import Owner
 
 _HOLDER = "/spec/holderIdentity"
+_NO_PAGES = note(group="", pages=b"")
+"""Drops the copy of the pages. Each later change of the object would send it to all nodes again."""
+_COUNT_SECONDS = 0.5
+"""The least time between two writes of the number of nodes."""
+_ELECTION_SECONDS = 0.1
+"""How long a node may wait for another to lead, before it tries itself."""
 
 
 def register_of(run: Lease | None) -> tuple[bytes, str] | None:
@@ -46,21 +54,31 @@ class Run:
         """The node of this client that led at its last call."""
         self._vacancy: tuple[str, str] | None = None
         """How the last leader went, as the last wait saw it."""
+        self._patience = SystemRandom().uniform(0, _ELECTION_SECONDS)
+        self._counted = (0, 0.0)
+        """The number of nodes that this client last published, and when."""
         self.mirror = Mirror(leases, leases.by_name(self._name))
 
     def get(self) -> Lease | None:
         """Read the object."""
         return self.mirror.saw(self._leases.get(self._name))
 
+    def last_seen(self) -> Lease | None:
+        """Return the object as the last wait saw it."""
+        return self.mirror.last_seen(self._name)
+
     def watched(self) -> Lease | None:
-        """Return the object as the watch shows it, if it has a leader. That needs no request."""
-        run = self.mirror.watched(self._name)
+        """Return the object as the watch shows it, if it has a leader. That needs no request.
+
+        If the run is new, wait for a random moment. Otherwise nodes that start together would all try to create it.
+        """
+        run = self.mirror.watched(self._name, self._patience)
         return run if term_left(run) else None
 
-    def write(self, state: bytes, token: Token | None) -> tuple[bytes, Token, bool] | None:
+    def write(self, state: bytes, token: Token | None, *more: Step) -> tuple[bytes, Token, bool] | None:
         """Write the register if it still has this token."""
         new = secrets.token_hex(8)
-        steps = note(token=new, data=state)
+        steps = [*note(token=new, data=state), *more]
         if isinstance(token, str) and self._patch(expect("/metadata/annotations/token", token), *steps):
             return state, new, True
         for _ in self._leases.api.attempts():
@@ -89,18 +107,31 @@ class Run:
 
     def lead(self, node_id: str, ttl: float, keep: float, count: int) -> Lease | None:
         """Take the leader's lease if it is free, or renew it. Return the object, whichever node leads."""
-        steps = [renew(), *note(term=ttl, count=count), *(note(ttl=keep) if keep > 0 else ())]
+        steps = [renew(), *_NO_PAGES, *note(term=ttl, count=count), *(note(ttl=keep) if keep > 0 else ())]
         if self._leads == node_id and (run := self._patch(expect(_HOLDER, node_id), *steps)):
             return run
         self._leads = None
         for _ in self._leases.api.attempts():
-            run = self.get() or self._create()
+            if (run := self.get()) is None and (run := self._create_as_leader(node_id, ttl, keep)):
+                self._leads = node_id
+                break
             if run and run.holder != node_id and term_left(run):
                 break
             if run and (run := self._hand_over(run, node_id, self._pod, *steps)):
                 self._leads = node_id
                 break
         return run
+
+    def count_due_in(self, count: int) -> float:
+        """Return the seconds until this number of nodes is to be published; infinity if it need not be."""
+        published, at = self._counted
+        return max(0.0, at + _COUNT_SECONDS - monotonic()) if self._leads and count != published else inf
+
+    def publish_count(self, count: int) -> None:
+        """Say how many nodes there are. Otherwise each waiting node would list them all."""
+        self._counted = count, monotonic()
+        if leader := self._leads:
+            self._patch(expect(_HOLDER, leader), *note(count=count))
 
     def resign(self, node_id: str) -> Lease | None:
         """Give up the leader's lease, if this node has it. Return the object."""
@@ -116,7 +147,7 @@ class Run:
 
     def keep(self, seconds: float) -> None:
         """Let the register expire in so many seconds, and leave the leader's lease as it is."""
-        self._patch(*note(ttl=seconds, kept=timestamp()))
+        self._patch(*note(ttl=seconds, kept=timestamp()), *_NO_PAGES)
 
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
         keepers = self._leases.keepers or tuple(owner for owner in run.owners if owner.kind != "Pod")
@@ -130,6 +161,11 @@ class Run:
 
     def _create(self) -> Lease | None:
         return self._leases.create(self._name, "run", Notes(ttl=FIRST_KEEP, run=self._leases.run_id))
+
+    def _create_as_leader(self, node_id: str, ttl: float, keep: float) -> Lease | None:
+        leases, pod = self._leases, self._pod
+        notes = Notes(ttl=keep or FIRST_KEEP, run=leases.run_id, term=ttl, pod=pod.uid if pod else "")
+        return self.mirror.saw(leases.create(self._name, "run", notes, node_id, (*leases.keepers, pod) if pod else ()))
 
     def _patch(self, *steps: Step) -> Lease | None:
         return self.mirror.saw(self._leases.patch(self._name, *steps))
