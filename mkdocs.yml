@@ -16,7 +16,12 @@ theme:
 
 markdown_extensions:
   - pymdownx.highlight
-  - pymdownx.superfences: { relaxed_headers: true }
+  - pymdownx.superfences:
+      relaxed_headers: true
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
   - toc: { permalink: true }
 
 validation:

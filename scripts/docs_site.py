@@ -5,9 +5,11 @@ A source file or folder that a page links to gets a page too. The build fails if
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import subprocess
+import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +17,16 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
+from mkdocs.utils import get_relative_url
 
 ROOT = Path(__file__).resolve().parents[1]
 SHOWN_AS_THEY_ARE = (".md", ".png", ".svg", ".css")
 RELATIVE_TARGET = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+")
 FOREIGN_RESOURCE = re.compile(r"""<(?:link\b[^>]*\bhref|\w+\b[^>]*\bsrc)=["']((?:https?:)?//[^"']*)""")
 NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
+MERMAID_VERSION = "11.12.0"
+MERMAID_SCRIPT = "assets/javascripts/mermaid.js"
+DIAGRAM = '<pre class="mermaid">'
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -64,7 +70,32 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             include(path)
     for style in config.extra_css:
         include(ROOT / style)
+    if script := fetch_mermaid():
+        site.append(File.generated(config, MERMAID_SCRIPT, content=script))
     return site
+
+
+def fetch_mermaid() -> bytes | None:
+    """Return the script that draws diagrams, with its licence. npm downloads it once; None if that fails."""
+    package = ROOT / "build" / f"mermaid-js-tiny-{MERMAID_VERSION}.tgz"
+    if not package.exists():
+        package.parent.mkdir(exist_ok=True)
+        command = ["npm", "pack", "--loglevel=error", f"@mermaid-js/tiny@{MERMAID_VERSION}"]
+        try:
+            subprocess.run(command, cwd=package.parent, stdout=subprocess.DEVNULL, check=True, timeout=120)
+        except (OSError, subprocess.SubprocessError) as error:
+            logging.getLogger("mkdocs").info("Diagrams stay text, because npm could not fetch Mermaid: %s", error)
+            return None
+    with tarfile.open(package) as archive:
+        licence, script = (archive.extractfile(f"package/{name}") for name in ("LICENSE", "dist/mermaid.tiny.js"))
+        return licence and script and b"/*\n%s*/\n%s" % (licence.read(), script.read())
+
+
+def on_page_content(html: str, page: Page, files: Files, **_: Any) -> str:
+    """Give a page with a diagram the site's copy of Mermaid. Without one, the theme would fetch it from elsewhere."""
+    if DIAGRAM in html and files.get_file_from_path(MERMAID_SCRIPT):
+        return f'{html}<script src="{get_relative_url(MERMAID_SCRIPT, page.url)}"></script>'
+    return html.replace(DIAGRAM, "<pre>")
 
 
 def on_post_page(output: str, page: Page, **_: Any) -> None:
