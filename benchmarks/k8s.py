@@ -44,7 +44,8 @@ def bare_clients(namespace: Namespace, tokens: list[str]) -> Iterator[Callable[[
 
     def request(method: str, path: str, token: str, body: str = "") -> bytes:
         return (
-            f"{method} {namespace.leases}{path} HTTP/1.1\r\nHost: {server.endpoint}\r\nAuthorization: Bearer {token}\r\n"
+            f"{method} {namespace.leases}{path} HTTP/1.1\r\nHost: {server.endpoint}\r\n"
+            f"Authorization: Bearer {token}\r\n"
             f"Content-Type: application/json-patch+json\r\nContent-Length: {len(body)}\r\n\r\n{body}"
         ).encode()
 

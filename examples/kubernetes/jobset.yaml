@@ -4,7 +4,7 @@ kind: JobSet
 metadata:
   name: train-set
 spec:
-  failurePolicy: {maxRestarts: 3}  # of the whole set, when the Job has reached its backoffLimit
+  failurePolicy: {maxRestarts: 3}  # of the whole set, when the Job has failed
   replicatedJobs:
     - name: node
       replicas: 1
@@ -15,14 +15,16 @@ spec:
           parallelism: 3
           successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
             rules: [{succeededCount: 2}]
-          backoffLimit: 100  # lost pods count
+          backoffLimitPerIndex: 20  # lost and drained pods count
+          maxFailedIndexes: 1
           template:
             metadata:
               labels: {app: train-set}
             spec:
               serviceAccountName: rdzv
-              restartPolicy: OnFailure
+              restartPolicy: Never  # a launcher that fails or is drained gets a new pod
               terminationGracePeriodSeconds: 30
+              shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
               securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
               containers:
                 - name: train
@@ -52,10 +54,6 @@ spec:
                   resources:
                     requests: {cpu: 500m, memory: 1Gi}
                   securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                  volumeMounts:
-                    - {name: tmp, mountPath: /tmp}  # outlives the container: the next one sees that the last is dead
-              volumes:
-                - {name: tmp, emptyDir: {}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -16,14 +16,16 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
-              backoffLimit: 100  # lost pods count
+              backoffLimitPerIndex: 20  # lost and drained pods count
+              maxFailedIndexes: 0
               template:
                 metadata:
                   labels: {app: torch-rdzv}
                 spec:
                   serviceAccountName: rdzv
-                  restartPolicy: OnFailure
+                  restartPolicy: Never  # a launcher that fails or is drained gets a new pod
                   terminationGracePeriodSeconds: 30
+                  shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
                   securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
                   containers:
                     - name: node
@@ -50,10 +52,6 @@ spec:
                       resources:
                         requests: {cpu: 500m, memory: 1Gi}
                       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-                      volumeMounts:
-                        - {name: tmp, mountPath: /tmp}  # outlives the container: the next one sees that the last is dead
-                  volumes:
-                    - {name: tmp, emptyDir: {}}
 ---
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob

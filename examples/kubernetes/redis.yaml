@@ -10,14 +10,16 @@ spec:
   parallelism: 3
   successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
     rules: [{succeededCount: 2}]
-  backoffLimit: 100  # lost pods count
+  backoffLimitPerIndex: 20  # lost and drained pods count
+  maxFailedIndexes: 1
   template:
     metadata:
       labels: {app: train-redis}
     spec:
       automountServiceAccountToken: false
-      restartPolicy: OnFailure
+      restartPolicy: Never  # a launcher that fails or is drained gets a new pod
       terminationGracePeriodSeconds: 30
+      shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: train
@@ -36,6 +38,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
             - name: RDZV_REDIS_PASSWORD
               valueFrom: {secretKeyRef: {name: redis, key: password}}
+            - {name: RDZV_FAIL_WHEN_DRAINED, value: "true"}  # a Job replaces no pod that has succeeded
             - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
             - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it if your program does not call worker.saved()
             - {name: RDZV_STALL_TIMEOUT, value: 5m}  # instead of a liveness probe
@@ -45,10 +48,6 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 1Gi}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          volumeMounts:
-            - {name: tmp, mountPath: /tmp}  # outlives the container: the next one sees that the last is dead
-      volumes:
-        - {name: tmp, emptyDir: {}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

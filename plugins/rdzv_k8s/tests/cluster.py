@@ -6,6 +6,7 @@ Every program gets its address and credentials from here, and none from this mac
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import ssl
 import subprocess
@@ -29,10 +30,17 @@ from rdzv_core.servers import ProgramServer, spawn
 from tests.conda import conda_program
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "kubernetes"
+SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def manifest(name: str) -> list[Any]:
     return list(yaml.safe_load_all((EXAMPLES / name).read_text()))
+
+
+def readme_commands(registry: str, namespace: str) -> list[str]:
+    """The commands of the examples' README, with the replacements that it asks for."""
+    found = re.findall(r"(?:^\$ |`(?=kubectl))([^`\n]+)", (EXAMPLES / "README.md").read_text(), flags=re.MULTILINE)
+    return [command.replace("REGISTRY", registry).replace("training", namespace) for command in found]
 
 
 class ApiServer(ProgramServer):
@@ -44,8 +52,8 @@ class ApiServer(ProgramServer):
     authority = trustme.CA()
     certificate = authority.issue_cert("127.0.0.1")
 
-    def __init__(self, etcd: EtcdServer, home: Path) -> None:
-        super().__init__(binary=Path(conda_program("kubernetes", "kube-apiserver")))
+    def __init__(self, etcd: EtcdServer, home: Path, port: int = 0) -> None:
+        super().__init__(binary=Path(conda_program("kubernetes", "kube-apiserver")), port=port)
         self.etcd, self.home = etcd, home
         self.trust = ssl.create_default_context(cadata=self.authority.cert_pem.bytes().decode())
         self.authority.cert_pem.write_to_path(home / "ca.crt")
@@ -107,6 +115,22 @@ class ApiServer(ProgramServer):
             path.write_text(json.dumps(config))
         return f"--kubeconfig={path}"
 
+    def start_shell(self, command: str) -> subprocess.Popen[str]:
+        """Start a command as the administrator types it in the folder of the examples."""
+        environment = {
+            "HOME": str(self.home),
+            "KUBECONFIG": self.kubeconfig().partition("=")[2],
+            "PATH": f"{self.home}/bin:{conda_program('kubernetes', '')}:{SYSTEM_PATH}",
+        }
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.Popen(["bash", "-o", "pipefail", "-c", command], cwd=EXAMPLES, env=environment, **output)
+
+    def shell(self, command: str) -> str:
+        process = self.start_shell(command)
+        output, _ = process.communicate()
+        assert process.returncode == 0, output
+        return output
+
     def proxy(self) -> FaultProxy:
         serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.certificate.configure_cert(serving)
@@ -114,15 +138,26 @@ class ApiServer(ProgramServer):
 
 
 @contextmanager
+def running(home: Path, program: str, *arguments: Any) -> Iterator[None]:
+    with (
+        (home / f"{Path(program).name}.log").open("wb") as log,
+        spawn([program, *arguments], directory=home, output=log, environment={"PATH": SYSTEM_PATH}) as process,
+    ):
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+@contextmanager
 def control_plane(home: Path) -> Iterator[ApiServer]:
-    with EtcdServer(durable=False) as etcd, ApiServer(etcd, home) as server, (home / "manager.log").open("wb") as log:
-        command = [conda_program("kubernetes", "kube-controller-manager"), server.kubeconfig()]
-        command += ["--controllers=garbagecollector,job", "--leader-elect=false", "--secure-port=0"]
-        with spawn(command, directory=home, output=log, environment={}) as manager:
-            try:
-                yield server
-            finally:
-                manager.kill()
+    options = "--controllers=garbagecollector,job", "--leader-elect=false", "--secure-port=0"
+    with (
+        EtcdServer(durable=False) as etcd,
+        ApiServer(etcd, home) as server,
+        running(home, conda_program("kubernetes", "kube-controller-manager"), server.kubeconfig(), *options),
+    ):
+        yield server
 
 
 class Namespace:
@@ -174,9 +209,9 @@ class Namespace:
         (folder / "ca.crt").symlink_to(self.server.home / "ca.crt")
         return folder
 
-    def backend(self, run_id: str, account: Path, endpoint: str = "") -> K8sRendezvousBackend:
+    def backend(self, run_id: str, account: Path, endpoint: str = "", **environ: str) -> K8sRendezvousBackend:
         target = find_target(endpoint or self.server.endpoint, str(account), {})
-        return K8sRendezvousBackend(Api(target, 20.0), run_id, identify(target, {}))
+        return K8sRendezvousBackend(Api(target, 20.0), run_id, identify(target, environ))
 
     def lease_names(self) -> list[str]:
         return [lease["metadata"]["name"] for lease in self.ask("GET", self.leases)["items"]]

@@ -48,7 +48,8 @@ def client(namespace):
     """Makes backends, and closes them."""
     with ExitStack() as stack:
 
-        def make(account=None, *, run="run", endpoint=""):
-            return stack.enter_context(closing(namespace.backend(run, account or namespace.account(), endpoint)))
+        def make(account=None, *, run="run", endpoint="", **environ):
+            backend = namespace.backend(run, account or namespace.account(), endpoint, **environ)
+            return stack.enter_context(closing(backend))
 
         yield make

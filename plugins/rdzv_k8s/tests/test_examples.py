@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
+import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 import yaml
 from rdzv_redis import RedisServer
 from rdzv_testing.conformance import eventually
 
-from plugins.rdzv_k8s.tests.cluster import manifest
+from plugins.rdzv_k8s.tests.cluster import manifest, readme_commands
 from plugins.rdzv_k8s.tests.kubelet import Kubelet
 from tests.torchrun.fork_server import ForkServer
 
@@ -44,7 +47,8 @@ def job_of(jobset, name, **spec):
 
 
 def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
-    namespace.kubectl("apply", "-f", "role.yaml", "-f", "job.yaml")
+    _build, apply, delete_pod, _logs, delete_job = readme_commands("registry.invalid", namespace.name)
+    namespace.server.shell(apply)
     first, second, _ = pods = kubelet.start(3, **PATIENT)
     for index, pod in enumerate(pods):
         pod.says(f"rank {index} of 3 starts after step 0")
@@ -53,7 +57,8 @@ def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
     for folder, status in ((first.folder, 0), (kubelet.folder, 1)):
         assert subprocess.run(probe, env={"PATH": os.defpath, "TMPDIR": folder}).returncode == status
 
-    kubelet.delete(first)
+    assert first.name in namespace.server.shell(f"{delete_pod} --wait=false")
+    first.process.send_signal(signal.SIGTERM)
     saved = second.says(r"rank 0 of 2 starts after step (\d+)")[1]
     assert f"step {saved} on 3 workers" in first.log
     assert first.process.wait(60) != 0
@@ -61,7 +66,7 @@ def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
     replacement.says(r"rank 0 of 3 starts after step [1-9]")
 
     assert namespace.lease_names()
-    namespace.kubectl("delete", "-f", "job.yaml")
+    namespace.server.shell(delete_job)
     kubelet.close()
     namespace.ask("DELETE", f"{namespace.pods}?gracePeriodSeconds=0")
     eventually("no Lease is left", lambda: not namespace.lease_names(), every=0.2)
@@ -90,11 +95,15 @@ def test_the_runtime_for_kubeflow_trains(namespace, kubelet):
         pod.says("step 10 on 3 workers")
 
 
-def test_the_job_with_redis_trains(namespace, kubelet):
+def test_the_job_with_redis_trains_and_a_drained_pod_fails(namespace, kubelet):
     namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
     namespace.kubectl("apply", "-f", "redis.yaml")
     with RedisServer(password="sesame") as redis:
         kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
         for pod in kubelet.start(3, **PATIENT):
             pod.says("step 10 on 3 workers")
+        drain = [Path(sys.executable).with_name("rdzv"), "drain", "train-redis", pod.says(r"node (\S+) has rank")[1]]
+        store = ["--backend=redis", f"--endpoint={redis.host}:{redis.port}"]
+        subprocess.run([*drain, *store, "--yes"], env={"RDZV_REDIS_PASSWORD": "sesame"}, check=True)
+        assert pod.process.wait(120) == 69
     assert not namespace.lease_names()

@@ -12,7 +12,7 @@ import pytest
 from rdzv_k8s import create_handler
 from rdzv_testing.conformance import Waiting, eventually, together
 
-from plugins.rdzv_k8s.tests.cluster import EXAMPLES, Namespace
+from plugins.rdzv_k8s.tests.cluster import EXAMPLES, Namespace, manifest
 from rdzv_core import RendezvousConnectionError, RendezvousParameters, RendezvousStateError
 from rdzv_core.errors import RendezvousVetoError
 from rdzv_core.wire import decode_record
@@ -64,7 +64,24 @@ def test_neither_silence_nor_lost_data_proves_a_death(namespace, client):
         assert not reader.roster().withdrawn
 
 
-def test_the_end_of_a_run_deletes_what_has_expired_and_nothing_else(namespace, client):
+def test_a_silent_pod_is_dead_when_another_has_its_index(namespace, client):
+    uid, reader = namespace.create(manifest("job.yaml")[0])["metadata"]["uid"], client()
+
+    def announce(node_id, account, index, ttl=LONG):
+        client(account, JOB_NAME="train", JOB_UID=uid, JOB_COMPLETION_INDEX=index).announce(node_id, 1, b"", ttl)
+
+    announce("failed", namespace.pod("a"), "0", ttl=0.1)
+    announce("still saving", namespace.pod("b"), "1")
+    announce("silent", namespace.pod("c"), "2", ttl=0.1)
+    announce("in the same pod", namespace.account("c"), "2")
+    eventually("two expire", lambda: len(reader.roster().records) == 2)
+    assert not reader.roster().withdrawn
+    for index in "01":
+        announce(f"new {index}", namespace.pod(f"new-{index}"), index)
+    assert reader.roster().withdrawn == {"failed"}
+
+
+def test_a_leader_that_leaves_deletes_what_has_expired_and_nothing_else(namespace, client):
     foreign = {"name": "foreign", "annotations": {"ttl": "0"}}
     namespace.ask("POST", namespace.leases, {"metadata": foreign})
     ending, old = client(), client(run="old")
@@ -76,8 +93,26 @@ def test_the_end_of_a_run_deletes_what_has_expired_and_nothing_else(namespace, c
     old.remember(b"entry", 0)
     old.withdraw("a", 2, 0, keep=0)
     assert len(namespace.lease_names()) == len(kept) + 4
-    ending.withdraw("a", 2, LONG, keep=LONG)
+    ending.withdraw("a", 2, LONG)
+    ending.after_leaving()
     assert namespace.lease_names() == kept
+
+
+def test_the_last_node_of_an_ended_run_leaves_only_register_and_history(namespace, client):
+    a, b, early = (client(namespace.pod(name)) for name in "abc")
+    for name, each in zip("abc", (a, b, early), strict=True):
+        each.announce(name, 1, b"", LONG)
+    form_round(a)
+    a.remember(b"entry", LONG)
+    early.withdraw("c", 2, LONG)
+    early.after_leaving()
+    a.withdraw("a", 2, LONG, keep=LONG)
+    a.after_leaving()
+    assert b.page("round", 0) == b"page"
+    b.withdraw("b", 2, LONG, keep=LONG)
+    b.after_leaving()
+    assert len(namespace.lease_names()) == 2
+    assert (b.get_state()[0], b.history()) == (b"state", (b"entry",))
 
 
 def test_a_damaged_lease_is_named_and_can_be_forgotten(namespace, client):
@@ -166,6 +201,14 @@ def test_a_pod_gives_notice_and_then_fails_so_that_it_is_replaced(namespace, nod
     with pytest.raises(RendezvousVetoError, match=reason):
         b.next_rendezvous()
     assert a.next_rendezvous().world_size == 1
+
+
+@pytest.mark.needs_torch
+def test_nodes_that_end_together_clean_up(namespace, node):
+    nodes = [node(name) for name in "ab"]
+    together([each.next_rendezvous for each in nodes])
+    together([each.shutdown for each in nodes])
+    eventually("two Leases are left", lambda: len(namespace.lease_names()) == 2, every=0.2)
 
 
 def test_a_pod_on_a_tainted_node_does_not_join(namespace, node):

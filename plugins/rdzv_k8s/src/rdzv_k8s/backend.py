@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
-from contextlib import suppress
 
 from rdzv_core.backend import CoordinationBackend, Finding, KeepAliveAnswer, Roster, Token, Unpicklable, live_run_error
-from rdzv_core.errors import RendezvousError
 
 from .api import Api
 from .examination import examine
@@ -33,9 +31,11 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._identity = identity
         self._leases = Leases(api, run_id, identity.keeper)
         self._run = Run(self._leases, identity.pod)
-        self._nodes = Nodes(self._leases, identity.pod)
+        self._nodes = Nodes(self._leases, identity)
         self._pages = Pages(self._leases)
         self._has_led = False
+        self._has_ended = False
+        """The last withdrawal was from a run that has ended."""
 
     @property
     def name(self) -> str:
@@ -71,19 +71,25 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return answer
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Leave a tombstone. At the end of a run, a leader also deletes what has expired of all runs."""
+        """Leave a tombstone."""
         if not self._nodes.withdraw(node_id, seq, ttl):
             return
         run = self._run.resign(node_id)
+        self._has_ended = keep is not None
         if keep is None:
             return
         # Each write of the run's Lease goes to all nodes. When they leave together, only a few must write.
         if run is None or run.notes.ttl != keep or run.remaining < 0.95 * keep:
             self._run.keep(keep)
             self._pages.expire(keep)
+
+    def after_leaving(self) -> None:
+        """Of an ended run, leave only register and history. A leader also deletes what has expired of all runs."""
+        if self._has_ended:
+            self._nodes.delete_tombstone()
+            self._leases.delete_if_deserted()
         if self._has_led:
-            with suppress(RendezvousError):
-                self._leases.find(self._leases.by_kind(all_runs=True))
+            self._leases.find(self._leases.by_kind(all_runs=True))
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """List or watch the Leases of the nodes. A leader that watches also publishes their number."""

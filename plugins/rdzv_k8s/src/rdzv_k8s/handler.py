@@ -9,16 +9,14 @@ from collections.abc import Callable, Mapping
 
 from rdzv_core import DynamicRendezvousHandler, open_handler
 from rdzv_core.api import Observers, RendezvousInfo, RendezvousParameters
-from rdzv_core.errors import RendezvousGracefulExitError, RendezvousVetoError
 from rdzv_core.options import HANDLER_OPTIONS, OptionValues, read_options
-from rdzv_core.text import clean
 
 from .api import Api
 from .backend import K8sRendezvousBackend
 from .lookout import Lookout
 from .objects import Object
 from .options import K8S_OPTIONS
-from .pod import Identity, identify
+from .pod import Identity, identify, job_index
 from .target import find_target
 
 
@@ -32,19 +30,21 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
         lambda _: (K8sRendezvousBackend(api, params.run_id, identity), target.endpoint),
         options=K8S_OPTIONS,
         kind=PodHandler,
-        defaults=_defaults(params.max_nodes, os.environ),
+        defaults=_defaults(params.max_nodes, identity, os.environ),
         node_id=f"{identity.pod.name[-55:]}-{secrets.token_hex(4)}" if identity.pod else None,
     )
     handler.attach(api, identity, values)
     return handler
 
 
-def _defaults(max_nodes: int, environ: Mapping[str, str]) -> dict[str, object]:
+def _defaults(max_nodes: int, identity: Identity, environ: Mapping[str, str]) -> dict[str, object]:
     defaults: dict[str, object] = {}
+    if identity.pod:
+        defaults["fail_when_drained"] = True  # a Job replaces no pod that has succeeded
     if max_nodes > 1000:
         defaults["keep_alive_interval"] = 10.0  # as kubelets do
-    if (index := clean(environ.get("JOB_COMPLETION_INDEX", ""))).isdecimal():
-        defaults |= {"rank_hint": int(index), "placement": "hint"}
+    if (index := job_index(environ)) is not None:
+        defaults |= {"rank_hint": index, "placement": "hint"}
     return defaults
 
 
@@ -55,7 +55,7 @@ class PodHandler(DynamicRendezvousHandler):
         """Say which pod this is. Call it before the first join."""
         self._domain_label: str = values["domain_label"]
         self._leave_taints: list[str] = values["leave_taints"].replace(",", " ").split()
-        self._why_leaving = ""
+        self._is_leaving = False
         self._patience = api.timeout
         self._unstarted: list[Lookout] = []
         if identity.pod:
@@ -66,22 +66,12 @@ class PodHandler(DynamicRendezvousHandler):
             self._unstarted.append(Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine)))
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
-        """Join a round.
-
-        Raises:
-            RendezvousVetoError: The cluster is about to end this pod. A Job would not replace it after a graceful exit.
-        """
+        """Join a round. The first call looks at the pod and its Node before."""
         while self._unstarted:
             lookout = self._unstarted.pop(0)
             lookout.start()
             lookout.has_looked.wait(self._patience)
-        try:
-            return super().next_rendezvous(timeout)
-        except RendezvousGracefulExitError:
-            if not self._why_leaving:
-                raise
-        text = f"This node has left run '{self.get_run_id()}': {self._why_leaving}."
-        raise RendezvousVetoError(text, run_id=self.get_run_id(), node_id=self.node_id, backend="k8s")
+        return super().next_rendezvous(timeout)
 
     def _saw_pod(self, pod: Object) -> None:
         self._take_domain(pod)
@@ -103,8 +93,8 @@ class PodHandler(DynamicRendezvousHandler):
             self.observe(Observers(attributes={"domain": domain}))
 
     def _leave_within(self, seconds: float, reason: str) -> None:
-        if not self._why_leaving:
-            self._why_leaving = reason
+        if not self._is_leaving:
+            self._is_leaving = True
             self.give_notice(seconds, reason)
 
 

@@ -53,6 +53,8 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Node: whether it has a record, a tombstone, or neither."""
     seq: int = 0
     """Node: orders its writes."""
+    slot: str = ""
+    """Node: its pod's Job and index. A pod that replaces it has the same."""
     arrival: int = 0
     """Node: the version of its first write; 0 in that write."""
 

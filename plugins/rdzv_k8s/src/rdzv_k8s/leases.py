@@ -95,6 +95,17 @@ class Leases:
         condition = {"preconditions": {"resourceVersion": str(lease.version)}}
         return self.api.call("delete", f"{self._path}/{lease.name}", condition) is not None
 
+    def delete_if_deserted(self) -> None:
+        """Delete tombstones, census and pages, unless a node is alive."""
+        # All nodes of a run ask at its end. For most, a short list is enough.
+        for path in (f"{self.by_kind('node')}&limit=16", self.by_kind("node", "census", "pages")):
+            found, _ = self.find(path)
+            if any(lease.notes.state == "live" for lease in found.values()):
+                return
+        for lease in found.values():
+            if not self.delete(lease) and lease.notes.state == "":
+                return  # another node is doing the same
+
     def parse(self, found: Object, server_time: datetime | None = None) -> Lease:
         """Read an object that has just arrived."""
         meta, age, now = found.metadata, least_age(found, server_time, time()), monotonic()
@@ -120,7 +131,8 @@ class Leases:
         """Return what is left of an object. The removal is conditional: either it or a late keep-alive succeeds."""
         if lease.remaining > 0:
             return lease
+        silent = msgspec.structs.replace(_SILENT, slot=lease.notes.slot)
         with suppress(ForbiddenError):  # a reader needs no right to write
-            if remove and not (self.rewrite(lease, _SILENT) if lease.is_of_live_pod else self.delete(lease)):
+            if remove and not (self.rewrite(lease, silent) if lease.is_of_live_pod else self.delete(lease)):
                 return self._answered(self.api.call("get", f"{self._path}/{lease.name}"))
-        return replace(lease, notes=_SILENT, written_at=monotonic()) if lease.is_of_live_pod else None
+        return replace(lease, notes=silent, written_at=monotonic()) if lease.is_of_live_pod else None

@@ -24,6 +24,8 @@ class Identity:
     """The owner of the run's objects: the Job, or else the service account."""
     machine: str = ""
     """The name of the pod's Node."""
+    slot: str = ""
+    """The uid of an Indexed Job, and the pod's index in it."""
 
 
 class _Named(msgspec.Struct):
@@ -51,11 +53,19 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
         return Identity()  # an owner in another namespace counts as deleted
     claims = _claims_of(target.token() or "")
     pod, job = claims.pod or _from_variables("POD", environ), _from_variables("JOB", environ)
+    index = job_index(environ)
     return Identity(
         pod=_owner("v1", "Pod", pod),
         keeper=_owner("batch/v1", "Job", job) or _owner("v1", "ServiceAccount", claims.serviceaccount),
         machine=claims.node.name if claims.node else clean(environ.get("NODE_NAME", "")),
+        slot=f"{job.uid}/{index}" if job and index is not None else "",
     )
+
+
+def job_index(environ: Mapping[str, str]) -> int | None:
+    """Return the pod's index, if it belongs to an Indexed Job."""
+    text = clean(environ.get("JOB_COMPLETION_INDEX", ""))
+    return int(text) if text.isdecimal() else None
 
 
 def _claims_of(token: str) -> _Claims:
