@@ -1,4 +1,4 @@
-# Everything is a verb; `make` alone lists them. Only test-hosts needs root, and .venv/ holds all that is installed.
+# Everything is a verb; `make` alone lists them. Only test-hosts and test-cluster need root.
 #
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
 # TORCH=yes|no        fetch torch whatever its size, or do without (default: auto, see CONTRIBUTING.md)
@@ -21,7 +21,7 @@ EXAMPLES ?= 1000000
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	chaos bench servers conda docs dist clean FORCE
+	test-cluster chaos bench servers conda docs dist clean FORCE
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -63,6 +63,9 @@ test-all: docs simulate servers conda ## The rest of what CI runs, after `make t
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part of `make test-all`, needs root
 	$(PYTEST) tests/torchrun/test_hosts.py $(ARGS)
+
+test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
+	@sh scripts/cluster.sh $(RUN) $(ARGS)
 
 test-torch: venv servers ## Not in CI: torchrun of torch VERSION, installed into build/ (several GB)
 	test -d build/torch-$(VERSION) || $(RUN) -m pip install --no-compile --target build/torch-$(VERSION) torch==$(VERSION)
