@@ -10,7 +10,6 @@ import secrets
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 from typing import Any
 
 from rdzv_core.backend import (
@@ -20,7 +19,6 @@ from rdzv_core.backend import (
     Finding,
     KeepAliveAnswer,
     Roster,
-    RosterEntry,
     Token,
     Unpicklable,
     live_run_error,
@@ -34,13 +32,13 @@ from .link import Link
 from .options import REDIS_OPTIONS
 from .register import RegisterReader, is_token
 from .resp import Refusal, Word
-from .subscription import Channels, Closed, Subscription
+from .roster import RosterReader
+from .subscription import Channels
 from .tools import find_runs
 
 __all__ = ["RedisRendezvousBackend"]
 
 _NO_TOKEN = "?"  # noqa: S105 - matches no register, so an invalid token loses
-_EXPIRY_MARGIN = 0.005  # the server counts whole milliseconds
 
 
 class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
@@ -62,7 +60,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         self._link = Link(target, self._keys.register)
         self._channels = Channels(self._link)
         self._register = RegisterReader(self._channels, self._keys)
-        self._roster_news = Subscription(self._channels, self._keys.live)
+        self._roster = RosterReader(self._channels, self._keys)
 
     @classmethod
     def connect(
@@ -200,34 +198,11 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records, or what changed. While it blocks: one command per change or expected expiry."""
-        end = monotonic() + timeout
-        waits = seen is not None and timeout > 0
-        try:
-            while True:
-                if waits:
-                    self._roster_news.open()
-                    self._roster_news.last()
-                answer, next_expiry = self._read_roster(seen)
-                left = end - monotonic()
-                if answer is not None or not waits or left <= 0:
-                    return answer
-                longest = left if next_expiry is None else min(left, next_expiry + _EXPIRY_MARGIN)
-                self._roster_news.next(longest, timeout - left)
-        except Closed:
-            return None
+        return self._roster.read(seen, timeout)
 
     def count(self) -> int:
         """How many nodes are alive, or have died since a leader last looked. One command."""
         return int(self._link.command("count the nodes", "ZCARD", self._keys.live, read=int))
-
-    def _read_roster(self, seen: Hashable | None) -> tuple[Roster | None, float | None]:
-        """The roster unless its version is ``seen``, and the seconds until a record may expire."""
-        k = self._keys
-        version_seen = seen if isinstance(seen, str) and seen.isdecimal() else ""
-        reply, attempt = self._link.run(
-            "read the roster", "roster", (k.live, k.nodes, k.tombstones, k.log), (version_seen,), writes=False
-        )
-        return attempt.understand(partial(_roster_in, version_seen), reply)
 
     # -- level 2: pages, and the end
 
@@ -296,9 +271,6 @@ def _ms(seconds: float) -> int:
     return max(1, round(seconds * 1000))
 
 
-# What the answers of the server mean. Any exception in these functions says that an answer has another form.
-
-
 def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
     """The answer, why the script could not send a message, and the register's bytes if they were asked for."""
     known, leads, left, token, *more = reply
@@ -310,27 +282,3 @@ def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
         token=None if token is None else data_in(token).decode("ascii", "replace"),
     )
     return answer, (data_or_none(unsent) or b"").decode(), data_or_none(state)
-
-
-def _roster_in(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
-    wait = int(reply[1])
-    next_expiry = None if wait < 0 else wait / 1000
-    if len(reply) == 2:
-        return None, next_expiry
-    version, _, base, records, gone, withdrawn = reply
-    if base not in (b"", seen.encode()):
-        raise ValueError("the changes are those since another version")
-    entries = (_entry(node_id, stored) for node_id, stored in zip(records[::2], records[1::2], strict=True))
-    roster = Roster(
-        version=data_in(version).decode(),
-        records=tuple(sorted(entries, key=lambda entry: entry.arrival)),
-        withdrawn=frozenset(names_in(withdrawn)),
-        base=base.decode() or None,
-        gone=frozenset(names_in(gone)),
-    )
-    return roster, next_expiry
-
-
-def _entry(node_id: Any, stored: Any) -> RosterEntry:
-    _, arrival, record = data_in(stored).split(b" ", 2)
-    return RosterEntry(node_id=data_in(node_id).decode(), arrival=int(arrival), record=record)

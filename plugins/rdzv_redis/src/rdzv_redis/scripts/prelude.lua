@@ -77,33 +77,41 @@ local function tombstone(tombstones, id)
   return seq
 end
 
--- A node or a record has changed: set a new version, and notify the leader. `keep` sets the expiry of a key.
+local function version_after(before)
+  return text(math.max(tonumber(before or '0') + 1, clock[1] * 1000000 + clock[2]))
+end
+
+-- With a longer log, the complete roster would be the shorter answer.
+local function shorten(log, live)
+  redis.call('ZREMRANGEBYRANK', log, '0', text(-(redis.call('ZCARD', live) + 65)))
+end
+
+-- Nodes have gone: set a new version, and notify the leader. `keep` sets the expiry of a key.
 local function changed(live, nodes, log, what, ids, keep)
-  local before = tonumber(redis.call('HGET', nodes, 'version') or '0')
-  if before == 0 then redis.call('DEL', log) end -- it belongs to a roster that was lost
-  local version = math.max(before + 1, clock[1] * 1000000 + clock[2])
-  local name = text(version)
-  redis.call('HSET', nodes, 'version', name)
-  if before == 0 then keep(nodes) end
+  local before = redis.call('HGET', nodes, 'version')
+  if not before then redis.call('DEL', log) end -- it belongs to a roster that was lost
+  local version = version_after(before)
+  redis.call('HSET', nodes, 'version', version)
+  if not before then keep(nodes) end
   for _, id in ipairs(ids) do
-    redis.call('ZADD', log, name, name .. ' ' .. what .. id)
+    redis.call('ZADD', log, version, version .. ' ' .. what .. id)
   end
   keep(log)
-  -- With a longer log, the complete roster would be the shorter answer.
-  redis.call('ZREMRANGEBYRANK', log, 0, -(redis.call('ZCARD', live) + 65))
-  notify(live, name)
+  shorten(log, live)
+  notify(live, version)
 end
 
 -- Returns a function that keeps a key of the roster for about four TTLs. Of many nodes, only a few write that.
 local function keeper(ttl)
-  return function(key)
-    if redis.call('PTTL', key) < 3.9 * ttl then expire(key, 4 * ttl) end
+  return function(key, left)
+    if (left or redis.call('PTTL', key)) < 3.9 * ttl then expire(key, 4 * ttl) end
   end
 end
 
 -- Takes, keeps or gives up the leader lease. Returns whether `id` leads, and how many milliseconds remain.
-local function lease(nodes, register, id, ttl, lead)
-  local held = redis.call('HMGET', nodes, 'leader', 'lease')
+-- `held` is {leader, lease}, if the caller has read them.
+local function lease(nodes, register, id, ttl, lead, held)
+  held = held or redis.call('HMGET', nodes, 'leader', 'lease')
   local ends = tonumber(held[2] or '0')
   local vacant = ends <= now
   local mine = held[1] == id and not vacant
