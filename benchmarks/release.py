@@ -3,9 +3,10 @@
     python benchmarks/release.py --nodes 16 64 256 1000 [--processes 2] [--json]
 
 All nodes but one wait at the barrier; the last one's call starts the clock, and the last return stops it. Nodes are
-handlers in a few processes of this machine, over one server. Beside them runs the floor, in the same processes: as
-many clients at a bare barrier of the same server, of two commands each (count yourself in; be woken). Compare rows of
-one run only, by their ratio. Lock files are off: on a cluster, each host has one launcher.
+handlers in a few processes of this machine, over one server. Beside them runs the floor, in as many processes: as
+many clients at a bare barrier of the same server, of two commands each (count yourself in; be woken). Both take
+turns, so that a change in the machine's speed hits both.
+Lock files are off: on a cluster, each host has one launcher.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import statistics
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from multiprocessing.connection import Connection
 from typing import Any
@@ -56,6 +57,7 @@ class Ours:
             nodes,
             nodes,
             local_addr=f"node{index:05}",
+            keep_alive_interval=60,
             stores=NoStores(),
             options={"lock_files": False},
         )
@@ -126,8 +128,10 @@ def serve(pipe: Connection, make: Callable[..., Any], endpoint: str, run_id: str
         member.close()
 
 
-def measure(what: str, make: Callable[..., Any], endpoint: str, nodes: int, processes: int, rounds: int) -> Row:
-    """Rounds in which all come at once, then rounds in which one comes last."""
+def measure(
+    what: str, make: Callable[..., Any], endpoint: str, nodes: int, processes: int, rounds: int
+) -> Iterator[Row | None]:
+    """One round in which all come at once, then rounds in which one comes last. Pauses after each, with None."""
     context = multiprocessing.get_context("spawn")
     processes = min(processes, nodes)
     shares = [list(range(nodes))[p::processes] for p in range(processes)]
@@ -161,15 +165,17 @@ def measure(what: str, make: Callable[..., Any], endpoint: str, nodes: int, proc
     start(list(range(nodes)))
     storm = collect(began)
     releases = []
+    yield None
     for _ in range(rounds):
         start(list(range(nodes - 1)))
         time.sleep(1.2 + nodes / 500)  # until all wait, and have logged that: they do after a second
         began = time.monotonic()
         start([nodes - 1])
         releases.append(collect(began))
+        yield None
     for pipe in pipes:
         pipe.send(None)
-    return Row(
+    yield Row(
         what=what,
         nodes=nodes,
         release_ms=statistics.median(releases),
@@ -184,22 +190,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--nodes", type=int, nargs="+", default=[16, 64, 256, 1000])
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     arguments = parser.parse_args()
     os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
     rows = []
     with RedisServer() as server:
         for nodes in arguments.nodes:
-            for what, make in (("bare barrier", Bare), ("rdzv-core", Ours)):
-                rows.append(measure(what, make, server.endpoint, nodes, arguments.processes, arguments.rounds))
+            given = server.endpoint, nodes, arguments.processes, arguments.rounds
+            *_, both = zip(measure("bare barrier", Bare, *given), measure("rdzv-core", Ours, *given), strict=True)
+            rows += both
+            for process in multiprocessing.active_children():
+                process.join()
     if arguments.json:
         print(json.dumps([asdict(row) for row in rows]))
         return
-    print(f"{'':14} {'nodes':>6} {'release ms':>11} {'worst ms':>9} {'all at once ms':>15} {'CPU us per node':>16}")
+    print(f"{'':14} {'nodes':>6} {'release ms':>11} {'worst ms':>9} {'all at once ms':>15} {'CPU us':>7}  ratio")
+    floors = {row.nodes: row.release_ms for row in rows[::2]}
     for row in rows:
-        times = f"{row.release_ms:11.1f} {row.worst_ms:9.1f} {row.storm_ms:15.1f} {row.cpu_us:16.0f}"
-        print(f"{row.what:14} {row.nodes:6} {times}")
+        times = f"{row.release_ms:11.1f} {row.worst_ms:9.1f} {row.storm_ms:15.1f} {row.cpu_us:7.0f}"
+        print(f"{row.what:14} {row.nodes:6} {times} {row.release_ms / floors[row.nodes]:6.1f}")
 
 
 if __name__ == "__main__":

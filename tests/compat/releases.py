@@ -14,6 +14,8 @@ ROOT = Path(__file__).parents[2]
 RELEASES = ("46339aa", "a95d3d4")
 """Oldest first, as in docs/compatibility.md."""
 FIRST, LATEST = RELEASES[0], RELEASES[-1]
+MINOR_1 = "7804fb3"
+"""Not a release, but its nodes must meet ours too: it has the format of today, and no channel for each node."""
 
 MARKS = [
     pytest.mark.needs_history,
@@ -33,7 +35,7 @@ class Release:
 
 
 def are_in_history() -> bool:
-    return subprocess.run(["git", "show", "-s", *RELEASES], cwd=ROOT, capture_output=True).returncode == 0
+    return subprocess.run(["git", "show", "-s", *RELEASES, MINOR_1], cwd=ROOT, capture_output=True).returncode == 0
 
 
 def run(*command: str | Path, cwd: Path) -> str:

@@ -12,11 +12,12 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import redis
 
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.runs import open_run
 from rdzv_core.servers import free_port
-from tests.compat.releases import LATEST, MARKS, RELEASES, run
+from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import FEWER_AT_FIRST, Job, Node
 from tests.torchrun.looking import leader, rounds, wait_for_world, work_in_one_round
@@ -79,14 +80,15 @@ def end_well(job: Job, *nodes: Node) -> None:
 
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize(("first", "signed"), [(0, False), (1, True), exhaustive(0, True), exhaustive(1, False)])
-def test_nodes_are_upgraded_one_after_the_other_and_rolled_back(start, job, first, signed):
+@pytest.mark.parametrize("old", [LATEST, exhaustive(MINOR_1)])
+def test_nodes_are_upgraded_one_after_the_other_and_rolled_back(start, job, old, first, signed):
     """The node that stays leads, so each release leads the other. ``first`` is the rank that is replaced first."""
     job.conf = {**job.conf, "placement": "hint", "keep_alive_interval": 5}
     job.environment = {"RDZV_RUN_KEY": os.urandom(16).hex()} if signed else {}
-    nodes = [start(job, LATEST, RDZV_RANK_HINT=str(rank)) for rank in (0, 1)]
+    nodes = [start(job, old, RDZV_RANK_HINT=str(rank)) for rank in (0, 1)]
     train_together(job, *nodes)
 
-    for commit, rank in ((TODAY, first), (TODAY, 1 - first), (LATEST, first)):
+    for commit, rank in ((TODAY, first), (TODAY, 1 - first), (old, first)):
         staying = nodes[1 - rank]
         nodes[rank].signal(signal.SIGTERM)
         job.statuses(nodes[rank].name)
@@ -150,3 +152,15 @@ def test_the_command_shows_and_restarts_a_run_of_the_other_release(start, releas
     rdzv("restart", "--yes")
     job.wait(lambda: node.lives() > 1, "a restart")
     end_well(job, node)
+
+
+@pytest.mark.parametrize("store", ["redis"])
+@pytest.mark.parametrize("commit", [LATEST, exhaustive(MINOR_1)])
+def test_nodes_meet_on_the_functions_that_a_release_has_installed(start, release, job, commit):
+    run(release(commit).python, "-m", "rdzv_redis.functions", job.endpoint, cwd=job.folder)
+    with redis.Redis.from_url(f"redis://{job.endpoint}") as admin:
+        admin.execute_command("ACL", "SETUSER", "default", "-eval", "-evalsha")
+    job.conf = {**job.conf, "keep_alive_interval": 100}
+    nodes = start(job, TODAY), start(job, TODAY)
+    train_together(job, *nodes)
+    end_well(job, *nodes)

@@ -620,6 +620,13 @@ class RosterNeverWaits(MemoryBackend):
         return super().roster(seen)
 
 
+@breaks("test_a_new_round_wakes_rank_0_and_its_write_wakes_all")
+class EveryRoundWins(MemoryBackend):
+    def set_state_for(self, state, token, audience):
+        held = self.get_state()
+        return self.set_state(state, held and held[1])
+
+
 @breaks("test_an_announce_wakes_the_roster")
 class SleepsThroughAnnounces(MemoryBackend):
     def roster(self, seen=None, timeout=0.0):

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("backend", "nodes", "commands", "size"),
     [
-        ("redis", 1000, 6, 2500),  # the aim is 2,000
+        ("redis", 1000, 5, 2100),
         ("etcd", 500, 6, 6000),  # bodies alone: JSON and base64, see the plugin's README
     ],
 )

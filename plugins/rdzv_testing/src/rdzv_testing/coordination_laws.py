@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from rdzv_core.backend import CoordinationBackend, KeepAliveAnswer, Roster
+from rdzv_core.backend import Audience, CoordinationBackend, KeepAliveAnswer, Roster
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_testing import compat
 from rdzv_testing.register_laws import LONG, RegisterConformance, lost_answer, token_of, written
@@ -439,6 +439,23 @@ class CoordinationConformance(RegisterConformance):
             _, token, _ = written(writer.set_state(state, token))
             for reader, waiter in zip(readers, waiting, strict=True):
                 assert waiter.result(within=self.soon) == (state, token_of(reader))
+
+    def test_a_new_round_wakes_rank_0_and_its_write_wakes_all(self, open_backend: MakeBackend, run_id: str) -> None:
+        """``set_state_for`` compares the token and wakes the first node. After the next write, all have their pages."""
+        leader, first, second = (open_backend(run_id) for _ in range(3))
+        first.announce("first", 1, b"", LONG, lead=False)
+        second.announce("second", 1, b"", LONG, lead=False)
+        waiting = Waiting(lambda: first.wait_state(None, LONG))
+        assert waiting.blocks(), "the call did not wait"
+        leader.publish("g", [b"zero", b"one"], LONG)
+        audience = Audience(first="first", group="g", readers=[["first"], ["second"]])
+        written(leader.set_state_for(b"round", None, audience))
+        assert waiting.result(within=self.soon) == (b"round", token_of(first))
+        assert leader.set_state_for(b"rival", None, audience) == (b"round", token_of(leader), False)
+        waiting = Waiting(functools.partial(second.wait_state, token_of(second), LONG))
+        written(first.set_state(b"address", token_of(first)))
+        assert waiting.result(within=self.soon) == (b"address", token_of(second))
+        assert [second.page("g", n) for n in (0, 1, 1)] == [b"zero", b"one", b"one"]
 
     def test_giving_up_the_lease_wakes_the_waiters(
         self, backend: CoordinationBackend, other: CoordinationBackend
