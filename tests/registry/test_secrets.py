@@ -30,6 +30,8 @@ NOWHERE = "127.0.0.1:1"
         ("redis", f"redis://:{SECRET}/x@{NOWHERE}", {}),
         ("redis", f"redis://{NOWHERE}?password={SECRET}", {}),
         ("redis", f"redis://{NOWHERE}?pasword={SECRET}", {}),
+        ("redis", f"redis://localhost:12/{SECRET}", {}),
+        ("redis", f"redis://localhost:12,{SECRET}", {}),
         ("etcd-v3", f"http://user:{SECRET}@{NOWHERE}", {}),
         ("redis", f"redis://:12/{SECRET}", {}),
         ("redis", f"redis://localhost:/{SECRET}", {}),

@@ -65,9 +65,9 @@ def test_the_url_of_another_library(text, ours):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("redis://db/one", "names the database 'one'"),
+        ("redis://db/one", "database that is not a number"),
         ("redis://db/1?db=2", "names two databases"),
-        ("redis://db/1/2", "names the database '1/2'"),
+        ("redis://db/1/2", "database that is not a number"),
         ("http://db", "not one of redis://, rediss://, unix://"),
         ("a:1,b:2", "several addresses. Write redis+sentinel://"),
         ("sentinel://a/1;sentinel://b/1", "Write redis+sentinel://a:26379,b:26379/SERVICE/1."),

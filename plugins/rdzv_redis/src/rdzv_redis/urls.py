@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import Literal, NoReturn, TypeAlias
 
-from rdzv_core.endpoint import Endpoint, parse_endpoint
+from rdzv_core.endpoint import Endpoint, mask_endpoint, parse_endpoint
 from rdzv_core.text import clean
 
 __all__ = ["Mode", "Url", "read_url"]
@@ -63,14 +63,14 @@ def read_url(text: str) -> Url:
     mode: Mode = "sentinel" if "sentinel" in where.scheme else "cluster" if "cluster" in where.scheme else "single"
     if mode == "single" and len(where.addresses) > 1:
         _refuse(
-            where,
+            text,
             "lists several addresses. Write redis+sentinel://HOST,HOST/SERVICE for Sentinels, or "
             "redis+cluster://HOST,HOST for a cluster",
         )
     options = {_OTHER_KEYS.get(key, key): value for key, value in where.parameters}
     if options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_") not in ("required", "optional"):
         _refuse(
-            where,
+            text,
             "turns off the check of the server's certificate, but it is always checked. Leave out ssl_cert_reqs, and "
             "name the certificate or its authority with ssl_ca_certs",
         )
@@ -81,13 +81,13 @@ def read_url(text: str) -> Url:
             service, _, path = path.partition("/")
         if not service:
             _refuse(
-                where,
+                text,
                 f"does not say which primary the Sentinels are to name (Celery's master_name). Write {where.scheme}://"
                 f"{','.join(map(str, where.addresses))}/SERVICE{'/' if path else ''}{path}",
             )
         others = tuple(pair for pair in where.parameters if _OTHER_KEYS.get(pair[0], pair[0]) != "service")
         where = replace(where, path=f"/{service}/{path}".rstrip("/"), parameters=others)
-    database = _database(where, {path, options.pop("db", "")} - {""})
+    database = _database(text, {path, options.pop("db", "")} - {""})
     return Url(endpoint=where, mode=mode, service=service, database=database, options=options)
 
 
@@ -113,14 +113,14 @@ def _parse(text: str) -> Endpoint:
     )
 
 
-def _database(where: Endpoint, named: set[str]) -> int:
+def _database(text: str, named: set[str]) -> int:
     if len(named) > 1:
-        _refuse(where, "names two databases; leave out the path or '?db='")
-    text = next(iter(named), "0")
-    if not re.fullmatch(r"[0-9]{1,10}", text) or int(text) > _LARGEST_DATABASE:
-        _refuse(where, f"names the database '{text}'; expected a number, as in /0")
-    return int(text)
+        _refuse(text, "names two databases; leave out the path or '?db='")
+    number = next(iter(named), "0")
+    if not re.fullmatch(r"[0-9]{1,10}", number) or int(number) > _LARGEST_DATABASE:
+        _refuse(text, "has a database that is not a number, as in /0. A password needs @HOST after it")
+    return int(number)
 
 
-def _refuse(where: Endpoint, why: str) -> NoReturn:
-    raise ValueError(f"The rendezvous endpoint '{where}' {why}.")
+def _refuse(text: str, why: str) -> NoReturn:
+    raise ValueError(f"The rendezvous endpoint {mask_endpoint(clean(text))!r} {why}.")
