@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from rdzv_core.endpoint import Address
-from rdzv_core.engine.journal import Reporter
+from rdzv_core.endpoint import is_loopback
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.events import (
     HintShared,
@@ -73,7 +73,7 @@ class Bulletin:
         if self._has_told_of_crowd or len(view.records) <= most:
             return
         host, launchers = Counter(record.addr for record in view.records).most_common(1)[0]
-        if launchers > 1 and not Address(host=host, port=0).is_loopback:
+        if launchers > 1 and not is_loopback(host):
             self._has_told_of_crowd = True
             self._tell(HostCrowded, host=host, launchers=launchers, max_nodes=most)
 

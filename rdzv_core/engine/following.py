@@ -9,7 +9,6 @@ from dataclasses import replace
 from random import Random
 
 from rdzv_core.engine.clock import Clock
-from rdzv_core.engine.journal import Reporter
 from rdzv_core.engine.leading import word
 from rdzv_core.engine.lease import Lease
 from rdzv_core.engine.lists import publish, read_page, read_roster, readable_records
@@ -27,6 +26,7 @@ from rdzv_core.engine.orders import (
 )
 from rdzv_core.engine.presence import Presence
 from rdzv_core.engine.replica import GRACE, Replica
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.engine.stage import Joining, Stage
 from rdzv_core.engine.workers import Workers, storable
@@ -186,14 +186,14 @@ class Follower:
         if self._fatal is not None:
             yield from self._report_and_fail(self._fatal)
         for _ in range(16):
-            self._turn_page()
+            self._note_new_round()
             answer = self._ask()
             if not isinstance(answer, Republish):
                 self._replica.remember()
             if not (yield from self._act(answer)):
                 return
 
-    def _turn_page(self) -> None:
+    def _note_new_round(self) -> None:
         """Begin anew if the register names another round than before."""
         stored, stage = self._replica.stored, self.stage
         if stored is None:
@@ -335,7 +335,7 @@ class Follower:
 
     def has_rank(self, rank: int | None) -> None:
         """The page was read, or written by this node as leader; None: it does not list this node."""
-        self._turn_page()
+        self._note_new_round()
         self._page = self._page.found(rank)
 
     # --- on the way into a round -------------------------------------------------------------------------
@@ -514,7 +514,7 @@ class Follower:
         if members.round_id == register.round_id:
             yield from publish(members, self._settings.keep)
             self._lease.forget_members()  # only once: rollcall stays set until the round ends
-            self._reporter.note(f"published the members of round {register.round} once more: it has led")
+            self._reporter.note(f"published the members of round {register.round} again, as the former leader")
 
     def _republish(self, answer: Republish) -> Steps[bool]:
         known, members = self._replica.known, self._lease.members

@@ -12,16 +12,13 @@ from random import Random
 from rdzv_core.backend import Audience, CoordinationBackend, Roster
 from rdzv_core.engine.bulletin import Bulletin
 from rdzv_core.engine.clock import Clock
-from rdzv_core.engine.journal import Reporter
 from rdzv_core.engine.lists import publish, read_hosts, read_members, readable_record
 from rdzv_core.engine.orders import Place, Steps, WatchRoster, ask
 from rdzv_core.engine.replica import Replica
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.errors import RendezvousStateError, visible
-from rdzv_core.events import (
-    PlacementFailed,
-    RecordIgnored,
-)
+from rdzv_core.events import PlacementFailed, RecordIgnored
 from rdzv_core.machine.decide import Decision, Fresh, Timers, decide
 from rdzv_core.machine.placement import place
 from rdzv_core.machine.record import Record
@@ -43,13 +40,7 @@ class Tenure:
     """A leader's memory and work, from when it takes the lease until it loses it."""
 
     def __init__(
-        self,
-        settings: SessionSettings,
-        *,
-        clock: Clock,
-        chance: Random,
-        reporter: Reporter,
-        held: Page | None,
+        self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter, held: Page | None
     ) -> None:
         self._settings = settings
         self._node_id = reporter.node_id

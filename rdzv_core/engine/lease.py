@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from rdzv_core.engine.clock import Clock
-from rdzv_core.engine.journal import Reporter
 from rdzv_core.engine.leading import Tenure
 from rdzv_core.engine.orders import Steps, WatchRoster
 from rdzv_core.engine.replica import Replica
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_core.events import LeaderChanged
@@ -62,7 +62,7 @@ class Lease:
         if leads and self.tenure is None:
             self._begin()
         elif not leads:
-            yield from self.end("the lease has passed on")
+            yield from self.end("another node has the lease")
         self._has_news = True
 
     def _begin(self) -> None:
@@ -73,12 +73,12 @@ class Lease:
         )
 
     def end(self, why: str) -> Steps[None]:
-        """This node leads no more, if it does."""
+        """Stop leading, if this node leads."""
         if self.tenure is None:
             return
         yield WatchRoster(on=False)
         self._members, self.tenure = self.tenure.held, None
-        self._reporter.note(f"leads no more: {why}")
+        self._reporter.note(f"stops leading: {why}")
         self._reporter.tell(LeaderChanged, leads=False)
 
     def roster_changed(self) -> None:
@@ -125,7 +125,7 @@ class Lease:
         return seats
 
     def resign(self, replica: Replica, *, fit: bool) -> Steps[None]:
-        """Decide once more as if this node had left, and lead no more (rule 9)."""
+        """Decide once more as if this node had left, and stop leading (rule 9)."""
         tenure, self.tenure = self.tenure, None
         assert tenure is not None
         try:

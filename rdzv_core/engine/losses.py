@@ -15,11 +15,11 @@ from msgspec import Struct
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.engine.clock import Clock
 from rdzv_core.engine.contact import Contact
-from rdzv_core.engine.journal import Reporter
 from rdzv_core.engine.leading import word
 from rdzv_core.engine.lists import read_roster, readable_records
 from rdzv_core.engine.orders import FindDead, FromPeers, PeerDied, PeerHeard, PeerSilent, Steps, ask
 from rdzv_core.engine.replica import Replica
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import HostSilent, LauncherDied

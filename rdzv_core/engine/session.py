@@ -20,14 +20,12 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
-from difflib import get_close_matches
 from random import Random
 
-from rdzv_core.backend import CoordinationBackend, KeepAliveAnswer
+from rdzv_core.backend import KeepAliveAnswer
 from rdzv_core.engine.clock import Clock
-from rdzv_core.engine.contact import FIRST_RETRY, REMINDER, SLOWEST_RETRY, Contact
+from rdzv_core.engine.contact import FIRST_RETRY, SLOWEST_RETRY, Contact
 from rdzv_core.engine.following import Follower
-from rdzv_core.engine.journal import Reporter
 from rdzv_core.engine.leading import word
 from rdzv_core.engine.lease import Lease
 from rdzv_core.engine.lists import read_page, read_view
@@ -55,32 +53,26 @@ from rdzv_core.engine.orders import (
     WorkersPaced,
     WorkersSaved,
     WorkersStalled,
-    ask,
     reject,
     resolve,
 )
 from rdzv_core.engine.presence import Presence
 from rdzv_core.engine.replica import GRACE, Replica
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.engine.trace import Trace
+from rdzv_core.engine.waiting import WaitReports
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
     RendezvousError,
     RendezvousStateError,
     RendezvousTimeoutError,
-    visible,
 )
-from rdzv_core.events import EventSink, NodeJoining, NodeLeft, RoundAwaited, StoreBack, StoreLost
-from rdzv_core.machine.attendance import attendance
-from rdzv_core.machine.reach import UNREACHABLE
-from rdzv_core.machine.record import Record, split_by_nnodes
+from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreLost
+from rdzv_core.machine.record import Record
 from rdzv_core.machine.register import Closed, Register, closing
 from rdzv_core.machine.report import Notice
-from rdzv_core.machine.standing import View
-
-COUNTED_WORLD = 100
-"""The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""
 
 NAMED_WORLD = 256
 """Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
@@ -123,14 +115,15 @@ class Session:
         """The request that this node leaves, if there is one."""
         self.leave_by = 0.0
         """When this node stops trying to withdraw."""
-        self.took_leave = False
+        self.has_withdrawn = False
         """This node has withdrawn, and the store knows."""
         self.failure: RendezvousError | None = None
         """What the next call of a user is to raise: the store was away for too long, or this session has broken."""
         self._has_closed = False
-        """This node has closed the run, and is to say how long the news is kept."""
-        self._report_at: float | None = None
-        """When to say next what this node waits for."""
+        """This node has closed the run, and sets how long the closed register is kept."""
+        self._waiting = WaitReports(
+            settings, follower=self.follower, lease=self.lease, clock=clock, reporter=self.reporter
+        )
         self._is_over = False
         self._faulty_since: float | None = None
         """Since when no turn has gone well, by a fault of our own."""
@@ -186,7 +179,7 @@ class Session:
 
     def _turn(self) -> Steps[None]:
         if self.leaving is not None:
-            yield from self._say_goodbye(self.leaving)
+            yield from self._leave(self.leaving)
             return
         yield from self._be_present()
         if self.replica.is_due:
@@ -203,31 +196,7 @@ class Session:
         if self.losses.has_work:
             yield from self.losses.act()
         self.presence.answer_if_asked(self.replica.stored)
-        yield from self._report_waiting()
-
-    def _report_waiting(self) -> Steps[None]:
-        """Say what this node waits for: after a second, and then each minute."""
-        joining, now = self.follower.stage.join, self._clock.monotonic()
-        if joining is None or self.follower.stage.seat is not None or joining.spare_since is not None:
-            self._report_at = None
-        elif self._report_at is None:
-            self._report_at = now + 1.0
-        elif now >= self._report_at:
-            self._report_at = now + REMINDER
-            records, rules = self.lease.tenure.records if self.lease.tenure is not None else (), self._settings.rules
-            present, others = split_by_nnodes(records, rules)
-            here = len(present)
-            if not records and rules.max_nodes <= COUNTED_WORLD:
-                with suppress(RendezvousError):  # the next call will tell
-                    here = yield from ask(CoordinationBackend.count)
-            self.reporter.tell(
-                RoundAwaited,
-                min_nodes=rules.min_nodes,
-                here=here,
-                present=tuple(record.addr for record in present),
-                others=tuple(record.addr for record in others),
-                patience=joining.due(now) - now,
-            )
+        yield from self._waiting.report()
 
     def _wake_at(self) -> float | None:
         now = self._clock.monotonic()
@@ -235,7 +204,12 @@ class Session:
             return self.contact.retry_at
         if self.presence.is_outdated(self.follower.stage) or self._must_give_up_lease:
             return now  # found out in this turn; the next one begins with it
-        times = [self._report_at, self.replica.read_at, self.lease.wake_at(self.replica), *self.follower.wake_at()]
+        times = [
+            self._waiting.report_at,
+            self.replica.read_at,
+            self.lease.wake_at(self.replica),
+            *self.follower.wake_at(),
+        ]
         if self.presence.is_there:
             times.append(self.presence.keep_alive_at)
         if self.losses.has_work:
@@ -345,7 +319,7 @@ class Session:
 
     def _withdraw(self) -> Steps[None]:
         yield from self.lease.end("it withdraws")
-        # Only a node of the closed run has a say in how long the news is kept, not one that was refused.
+        # Only a node of the closed run sets how long its register is kept, not one that was refused.
         known, stored = self.replica.known, self.replica.stored
         ended = known is not None and known.closed is not None and (stored is None or stored.life == known.life)
         keep = self._settings.closed_ttl if ended else None
@@ -353,14 +327,14 @@ class Session:
         self.contact.break_off()
         self._has_closed = False
 
-    def _say_goodbye(self, leave: Leave) -> Steps[None]:
+    def _leave(self, leave: Leave) -> Steps[None]:
         """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
         if self.lease.tenure is not None and self.replica.is_read:
             yield from self.lease.resign(self.replica, fit=self._is_fit())
         if self.presence.is_there or self._has_closed:
             yield from self._withdraw()
         self.reporter.tell(NodeLeft, reason=leave.reason)
-        self._is_over = self.took_leave = True
+        self._is_over = self.has_withdrawn = True
 
     # --- leading -----------------------------------------------------------------------------------------
 
@@ -432,8 +406,7 @@ class Session:
         if self.presence.is_there:
             yield from self._withdraw()
         if not (yield from self._find_seat()):
-            others = yield from self._similar_runs(view)
-            self.follower.fail(RendezvousTimeoutError(self._timeout_text(view) + others))
+            self.follower.fail(RendezvousTimeoutError((yield from self._waiting.explain_timeout(view))))
 
     def _find_seat(self) -> Steps[bool]:
         """Look whether a round lists this node by now; if so, give it the time to go into it."""
@@ -450,32 +423,6 @@ class Session:
         self.follower.extend(self._settings.bootstrap_timeout)
         yield from self.follower.react()
         return True
-
-    def _similar_runs(self, view: View) -> Steps[str]:
-        """Name the runs that missing nodes may have joined by mistake."""
-        run_id, near = self._settings.run_id, []
-        if len(view.records) < self._settings.rules.min_nodes:
-            with suppress(RendezvousError):  # a user of the store may not be allowed to list them
-                runs = (yield from ask(CoordinationBackend.runs)) or ()
-                near = [visible(run) for run in get_close_matches(run_id, [run for run in runs if run != run_id])]
-        return f" This store also has runs with a similar id: {', '.join(near)}." if near else ""
-
-    def _timeout_text(self, view: View) -> str:
-        settings, register, stage = self._settings, view.register, self.follower.stage
-        assert stage.join is not None
-        number = 1 + max(stage.last_round, register.round if register is not None else 0)
-        waited = self._clock.monotonic() - stage.join.since
-        trouble = self.follower.last_trouble
-        if stage.report.attempts:
-            cause = stage.report.unreachable
-        elif UNREACHABLE in trouble:
-            cause = f"{trouble}."
-        else:
-            cause = attendance(view, settings.rules, settings.policy.segment)
-        return (
-            f"Round {number} of run '{settings.run_id}' (backend '{settings.backend}') did not complete in "
-            f"{waited:.0f} s: {cause}"
-        )
 
     # --- what goes wrong ---------------------------------------------------------------------------------
 
@@ -514,7 +461,7 @@ class Session:
         self.reporter.tell(StoreLost, error=error.message, at_work=at_work, patience=max(0.0, patience))
 
     def _refuse(self, error: RendezvousStateError) -> None:
-        """What is stored is unreadable or contradicts us: whoever waits for an answer is told."""
+        """What is stored is unreadable or contradicts us: fail all pending calls."""
         self.reporter.note(error.message)
         self._fail_all(error)
         if self.leaving is not None and not self.presence.is_there:
@@ -551,10 +498,10 @@ class Session:
             reject(request.promise, self.reporter.sign(error))
         self.requests.clear()
 
-    def bear_fault(self, error: Exception, package: str = "rdzv_core") -> None:
+    def handle_fault(self, error: Exception, package: str = "rdzv_core") -> None:
         """Tell everybody who waits of a fault in a package's code; :meth:`run` may be begun anew after a while.
 
-        Running workers are left alone, and the node stays known if it can. It leads no more; and if no turn has gone
+        Running workers are left alone, and the node stays known if it can. It stops leading; and if no turn has gone
         well for a TTL, it ends, so that the others can do without it.
         """
         now = self._clock.monotonic()
@@ -568,7 +515,7 @@ class Session:
         if now - self._faulty_since > self._settings.rules.ttl:
             self.failure, self._is_over = self.reporter.sign(fault), True
 
-    def refuse_mail(self) -> None:
+    def reject_pending(self) -> None:
         """Refuse the messages that came too late: the session is over."""
         text = f"This node has left run '{self._settings.run_id}'; make a new handler to join again."
         with suppress(IndexError):

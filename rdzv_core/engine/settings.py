@@ -1,4 +1,4 @@
-"""What a session is told to do."""
+"""The settings of a session."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rdzv_core.machine.rules import Policy, Rules
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionSettings:
-    """What a session is told to do; all times in seconds."""
+    """The settings of a session; all times in seconds."""
 
     run_id: str
     backend: str

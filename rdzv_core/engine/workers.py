@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rdzv_core.engine.clock import Clock
-from rdzv_core.engine.journal import Reporter
 from rdzv_core.engine.orders import WorkerNews, WorkersEnded, WorkersPaced, WorkersSaved, WorkersStalled
 from rdzv_core.engine.replica import GRACE
+from rdzv_core.engine.reporter import Reporter
 from rdzv_core.engine.stage import Stage
 from rdzv_core.errors import visible
 from rdzv_core.events import NoticeReceived

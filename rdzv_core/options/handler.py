@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from rdzv_core.machine.rules import PLACEMENTS, RESTARTS
-from rdzv_core.options.reading import Derived, Option, OptionValues
+from rdzv_core.options.option import Derived, Option
+from rdzv_core.options.reading import OptionValues
 
 _MINIMUM_INTERVALS = 3  # a node that missed fewer keep-alives may only be slow
 

@@ -6,10 +6,8 @@ import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from rdzv_core.options.option import LONGEST, Derived, Option, environment_name
+from rdzv_core.options.option import Derived, Option, environment_name
 from rdzv_core.text import clean, clean_secret, decode_percent, show
-
-__all__ = ["LONGEST", "Derived", "Option", "OptionError", "OptionValues", "describe", "read_options"]
 
 OF_TORCHS_BACKENDS = frozenset(
     {"ca_cert", "cacert", "cert", "etcd_prefix", "is_host", "key", "protocol", "rank", "read_timeout", "ssl_cert"}

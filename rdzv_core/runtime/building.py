@@ -14,11 +14,7 @@ from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.events import fan_out
 from rdzv_core.machine.record import LONGEST_DOMAIN, Record
 from rdzv_core.machine.rules import Policy, Rules
-from rdzv_core.options import (
-    OptionError,
-    OptionValues,
-    ttl_of,
-)
+from rdzv_core.options import OptionError, OptionValues, ttl_of
 from rdzv_core.runtime.bootstrap import TCPBootstrap, ports_of_stores
 from rdzv_core.runtime.clock import Clock
 from rdzv_core.runtime.history import History
@@ -105,10 +101,7 @@ def _session_settings(
         run_id=run_id,
         backend=backend,
         rules=Rules(
-            min_nodes=min_nodes,
-            max_nodes=max_nodes,
-            interval=values["keep_alive_interval"],
-            ttl=ttl_of(values),
+            min_nodes=min_nodes, max_nodes=max_nodes, interval=values["keep_alive_interval"], ttl=ttl_of(values)
         ),
         policy=Policy(
             last_call=values["last_call_timeout"],

@@ -1,6 +1,6 @@
 """The rendezvous handler that users and agents call: API calls become messages to the session.
 
-No method here does I/O. The session's thread does; the caller waits for a promise, so that an exception raised by a
+No method here does I/O. The runner's threads do; the caller waits for a promise, so that an exception raised by a
 signal handler can come out of any line without leaving a half-read answer or a held lock behind.
 """
 
@@ -60,7 +60,7 @@ from rdzv_core.options import (
     join_timeout_of,
     read_options,
 )
-from rdzv_core.options.reading import LONGEST
+from rdzv_core.options.option import LONGEST
 from rdzv_core.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_core.runtime.building import build_runner
 from rdzv_core.runtime.promises import Reply
@@ -141,7 +141,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
             keep_alive_interval: Seconds between keep-alives.
             keep_alive_max_attempt: Missed keep-alives after which a node counts as dead; at least 3.
             options: More of :data:`rdzv_core.options.HANDLER_OPTIONS`, by name.
-            endpoint: Where the store is, to find the local address by; None if it is nowhere.
+            endpoint: Where the store is, to find the local address by; None if it has no address.
             stores: Opens and connects the stores of rounds; None for TCPStores.
 
         Raises:
@@ -212,7 +212,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     @property
     def settings(self) -> RendezvousSettings:
-        """What this handler was told."""
+        """The settings of this handler."""
         return self._settings
 
     @property
@@ -306,12 +306,12 @@ class DynamicRendezvousHandler(RendezvousHandler):
     def end(self, outcome: str, reason: str, *, close: bool = True, timeout: float | None = None) -> bool:
         """Leave, and before that close the run as :meth:`shutdown` does, unless ``close`` is False.
 
-        A node whose round was re-formed by others after it had finished does not close their run, nor one whose last
+        A node does not close the run if others have formed a new round after it finished, or if its last
         ``next_rendezvous()`` raised. Never raises.
         """
         timeout = self.options["close_timeout"] if timeout is None else timeout
         well = True
-        if close and self._runner.hears and self._joined_well and self._session.follower.left_behind is None:
+        if close and self._runner.is_running and self._joined_well and self._session.follower.left_behind is None:
             try:
                 self._ask(partial(Close, outcome, reason, True, timeout), timeout)
             except RendezvousError:
@@ -320,13 +320,13 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     def leave(self, reason: str, timeout: float = LEAVE_SECONDS) -> bool:
         """Withdraw this node, and end the session; the run goes on. Returns whether the store was told in time."""
-        if not self._runner.started or not self._runner.here:
+        if not self._runner.started or not self._runner.is_in_this_process:
             return True
         self.post_leave(reason, timeout)
         ended = self._runner.join(timeout + SLACK_SECONDS)
         self._finalizer.detach()
         self._runner.stores.close()
-        return ended and self._session.took_leave
+        return ended and self._session.has_withdrawn
 
     def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS) -> None:
         """Ask the session to leave, and return at once. Safe in a signal handler."""
@@ -418,7 +418,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
     def _ask(self, message: Callable[[Promise[T]], Message], timeout: float = math.inf) -> T:
         reporter = self._session.reporter
         self._runner.start()
-        if not self._runner.here:
+        if not self._runner.is_in_this_process:
             child = RendezvousError(
                 f"This handler of run '{reporter.run_id}' lives in the process that made it, not in this child "
                 f"of fork(). Make a new handler here, or pass the parent's rank and store address to the child."
@@ -552,14 +552,14 @@ _runners: weakref.WeakSet[Runner] = weakref.WeakSet()
 
 
 def _withdraw_at_exit(runner: Runner) -> None:
-    """Withdraw a node whose handler is gone. In a child of fork() there is nobody of ours to withdraw."""
-    if runner.hears:
+    """Withdraw a node whose handler is gone. Does nothing in a forked child."""
+    if runner.is_running:
         runner.post(Leave("its handler was dropped", LEAVE_SECONDS))
 
 
 @atexit.register
 def _withdraw_all() -> None:
-    waiting = [runner for runner in _runners if runner.hears]
+    waiting = [runner for runner in _runners if runner.is_running]
     for runner in waiting:
         runner.post(Leave("its process ended", LEAVE_SECONDS))
     for runner in waiting:

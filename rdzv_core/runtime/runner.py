@@ -114,14 +114,14 @@ class Runner:
         self._place = place
 
     @property
-    def here(self) -> bool:
+    def is_in_this_process(self) -> bool:
         """The threads are in this process, or will be. A child that fork() made has none of them."""
         return not self.started or os.getpid() == self._pid
 
     @property
-    def hears(self) -> bool:
+    def is_running(self) -> bool:
         """The session has begun in this process, and is not over."""
-        return self.started and self.here and not self.ended
+        return self.started and self.is_in_this_process and not self.ended
 
     def post(self, message: Message) -> None:
         """Hand a message to the session. Safe from any thread and from a signal handler.
@@ -193,7 +193,7 @@ class Runner:
         except StopIteration:
             self.ended = True
         except Exception as error:
-            self._bear_fault(error)
+            self._handle_fault(error)
 
     def _step(self, order: Order) -> Order:
         """Obey an order, and return the next."""
@@ -230,20 +230,20 @@ class Runner:
             while self._mail:
                 self.session.inbox.append(self._mail.popleft())
 
-    def _bear_fault(self, error: Exception) -> None:
+    def _handle_fault(self, error: Exception) -> None:
         package = _package_at_fault(error)
         if repr(error) not in self._logged_faults:
             self._logged_faults.add(repr(error))
             logger.exception("A fault in the code of %s interrupted the rendezvous; it goes on", package)
             logger.warning("The last messages of this node, oldest first:\n%s", self.session.trace)
-        self.session.bear_fault(error, package)
+        self.session.handle_fault(error, package)
         time.sleep(FAULT_PAUSE)
         self._steps, self._due_at = self.session.run(), -math.inf
 
     def _return_mail(self) -> None:
         """Let the session refuse what it can no longer do."""
         self._hand_mail_over()
-        self.session.refuse_mail()
+        self.session.reject_pending()
 
     def _close(self) -> None:
         self.ended = True
@@ -251,14 +251,14 @@ class Runner:
         self._watchers.close()
         self._side_tasks.close()
         if self._peers is not None:
-            self._peers.close(left=self.session.took_leave)
+            self._peers.close(left=self.session.has_withdrawn)
         if self._lock_files is not None:
-            self._lock_files.close(left=self.session.took_leave)
+            self._lock_files.close(left=self.session.has_withdrawn)
         if self._history is not None:
             self._history.close()
         try:
             with closing(self.backend), suppress(RendezvousError):
-                if self.session.took_leave:
+                if self.session.has_withdrawn:
                     self.backend.after_leaving()
         finally:
             self._gone.set()

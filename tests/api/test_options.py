@@ -69,6 +69,7 @@ def test_defaults():
         "max_rounds_without_progress": 0,
         "failure_window": 3600.0,
         "drain_stragglers": False,
+        "fail_when_drained": False,
         "leave_notice": 0.0,
         "notice_command": None,
         "store_tls": "auto",

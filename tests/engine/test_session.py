@@ -266,7 +266,7 @@ def test_a_node_that_leaves_withdraws_although_it_cannot_read_the_register(hall:
     nodes[1].tell(StateSeen(b"what is this?", "a token"))
     hall.settle()
     hall.advance(0.2)
-    assert nodes[1].session.took_leave
+    assert nodes[1].session.has_withdrawn
     assert nodes[1].over
     assert [entry.node_id for entry in hall.back_door.roster().records] == ["a"]
 
@@ -347,7 +347,7 @@ def test_a_leader_that_leaves_decides_once_more_and_takes_lease_and_record_along
     began = hall.now
     a.leave()
     hall.settle()
-    assert a.session.took_leave
+    assert a.session.has_withdrawn
     assert a.over
     assert [call.name for call in a.calls][-2:] == ["set_state", "withdraw"]
     assert hall.register.lost == 1
@@ -360,7 +360,7 @@ def test_a_leader_that_leaves_decides_once_more_and_takes_lease_and_record_along
 def test_a_leader_that_met_a_fault_gives_the_lease_up_at_once(hall: Hall):
     a, b = in_a_round(hall, "a", "b")
     assert a.watches
-    a.session.bear_fault(ZeroDivisionError())
+    a.session.handle_fault(ZeroDivisionError())
     a.steps, a.sleeps_until = a.session.run(), hall.now
     hall.advance(0.3)
     assert b.watches
@@ -639,7 +639,7 @@ def test_a_register_that_cannot_be_read_is_told_to_whoever_asks(hall: Hall):
     assert a.session.follower.waiting == 0, "its workers go on"
     a.leave()
     hall.advance(3.0)
-    assert a.session.took_leave
+    assert a.session.has_withdrawn
     assert a.over
 
 

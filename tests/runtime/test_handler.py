@@ -12,7 +12,7 @@ from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import RendezvousParameters, RendezvousTimeout
 from rdzv_core.endpoint import Endpoint, parse_endpoint
-from rdzv_core.engine.journal import LENGTH, Reporter
+from rdzv_core.engine.reporter import LENGTH, Reporter
 from rdzv_core.errors import RendezvousError
 from rdzv_core.options import Option, OptionError
 from rdzv_core.runtime.clock import Clock

@@ -35,7 +35,8 @@ def test_the_thread_that_brings_news_runs_the_session_and_a_users_thread_never_d
     get_state, readers = guest.line.get_state, set()
     guest.line.get_state = lambda: readers.add(threading.current_thread()) or get_state()
     guest.handler.is_closed()
-    assert readers and threading.current_thread() not in readers
+    assert readers
+    assert threading.current_thread() not in readers
     party.until(
         "this thread reads", lambda: runner._deliver(Look(SOON, Reply())) or threading.current_thread() in readers
     )

@@ -234,7 +234,7 @@ MUTATIONS = {
     "a leader leaves without a word": Mutation(
         rule="9",
         says="a leader that leaves decides once without itself",
-        changes=lambda: (without(Session, "_say_goodbye", ("if self.lease.tenure is not None and", "if False and")),),
+        changes=lambda: (without(Session, "_leave", ("if self.lease.tenure is not None and", "if False and")),),
         kinds=("leaving",),
         laws=frozenset({"I7"}),
     ),

@@ -150,7 +150,7 @@ class Node:
             self.alive = False
             self.state_watcher.stop()
             self.roster_watcher.stop()
-            if closes_connections and not self.session.took_leave:
+            if closes_connections and not self.session.has_withdrawn:
                 self.world.bootstrap.lose_connections(self)
             self.world.forget(self)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import rdzv_redis
-from rdzv_redis import REDIS_OPTIONS, create_backend
+from rdzv_redis import create_backend
 from rdzv_redis.lua import script
 from rdzv_redis.urls import OTHER_SCHEMES, SCHEMES
 
@@ -117,13 +117,6 @@ def test_the_environment_is_heard(monkeypatch):
     backend, _ = create_backend(parameters(""))
     assert str(backend._link.target) == "redis://ann:***@db:7000/1"
     assert "s3cret" not in repr(backend)
-
-
-def test_the_readme_lists_the_options():
-    from rdzv_core.options import option_table
-
-    readme = (ROOT / "README.md").read_text()
-    assert option_table(REDIS_OPTIONS) in readme
 
 
 def test_the_example_in_the_readme_runs(monkeypatch, valkey):

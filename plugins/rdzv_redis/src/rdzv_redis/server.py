@@ -12,7 +12,7 @@ from pathlib import Path
 from secrets import token_urlsafe
 from urllib.parse import quote
 
-from rdzv_core.endpoint import Address
+from rdzv_core.endpoint import is_loopback
 from rdzv_core.servers import ProgramServer, serve
 from rdzv_core.text import clean
 
@@ -107,7 +107,7 @@ class RedisServer(ProgramServer):
         tls = [os.fspath(path) for path in (tls_cert, tls_key, tls_ca) if path is not None]
         if len(tls) not in (0, 3):
             raise ValueError("TLS needs three files: tls_cert, tls_key and tls_ca.")
-        if password is None and acl_file is None and not Address(host=host, port=port).is_loopback:
+        if password is None and acl_file is None and not is_loopback(host):
             password = token_urlsafe(16)
         super().__init__(binary=find_binary(binary), host=host, port=port, secrets=[password])
         self._password = password
