@@ -368,7 +368,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
     real, known = socket.getaddrinfo, {HERE: HERE, "127.0.0.9": "127.0.0.9", "localhost": HERE}
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    monkeypatch.setattr("rdzv_core.interfaces._interface_addresses", list)
+    monkeypatch.setattr("rdzv_core.interfaces._ipv4_interfaces", dict)
     return known
 
 
@@ -431,7 +431,7 @@ def test_a_name_that_means_this_machine_alone_is_no_address_for_others(dns):
 @pytest.mark.parametrize(("interfaces", "found"), [(["10.0.0.7"], "10.0.0.7"), (["10.0.0.7", "172.17.0.1"], None)])
 def test_without_a_default_route_the_only_interface_has_the_own_address(dns, monkeypatch, interfaces, found):
     dns["node-0"] = "127.0.1.1"
-    monkeypatch.setattr("rdzv_core.interfaces._interface_addresses", lambda: interfaces)
+    monkeypatch.setattr("rdzv_core.interfaces._ipv4_interfaces", lambda: dict.fromkeys(interfaces, "eth0"))
     if found is not None:
         assert own_address(at("node-0:29400"), shared=True) == found
     else:
