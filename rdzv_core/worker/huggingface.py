@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from transformers import TrainerCallback
@@ -23,6 +24,13 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
     def __init__(self, *, pause: float = PAUSE, notice_every: int = 1) -> None:
         self._training = Training(pause, notice_every)
         self._saves_for_notice = False
+        self._hook: Any = None
+
+    def on_step_begin(self, args: Any, *_: Any, model: Any, **__: Any) -> None:
+        """Time the first forward pass of the step. The trainer has no event for its end."""
+        with suppress(RuntimeError):  # TorchScript takes no hooks
+            self._hook = self._hook or model.register_forward_hook(self._training.forward.stop)
+        self._training.forward.start(args.device)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Report the step. After a notice, ask for a checkpoint."""
@@ -41,6 +49,9 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Stop counting the time."""
         self._training.end()
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
 
     def _pause(self, *_: Any, **__: Any) -> None:
         self._training.pause()

@@ -36,8 +36,13 @@ class RendezvousCallback(Callback):  # type: ignore[misc] # Lightning has no typ
         self._step_before = 0
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Remember the step: with gradient accumulation, not every batch ends one."""
+        """Begin to time the forward pass. Remember the step: with gradient accumulation, not every batch ends one."""
         self._step_before = trainer.global_step
+        self._training.forward.start(trainer.strategy.root_device)
+
+    def on_before_backward(self, *_: Any) -> None:
+        """The forward pass is over."""
+        self._training.forward.stop()
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Report the step. After a notice, save and wait for the restart."""

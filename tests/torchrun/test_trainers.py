@@ -18,7 +18,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.servers import free_port
 from tests.torchrun import launcher
 from tests.torchrun.launcher import CONF
-from tests.torchrun.looking import wait_for_world
+from tests.torchrun.looking import last_to_say, wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_trainers, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
@@ -58,6 +58,17 @@ def test_a_callback_allows_an_evaluation_ends_a_hang_and_saves_at_a_notice(
     steps = [line["step"] for line in staying.progress("step")][13:]
     assert steps == list(range(1, len(steps) + 1))
     assert job.statuses("b") == {"b": 143}
+
+
+@pytest.mark.parametrize("package", ["lightning", "transformers"])
+def test_a_callback_shows_a_slow_node(make_job, endpoint, tmp_path, monkeypatch, package):
+    monkeypatch.setattr(launcher, "PATIENCE", 240.0)
+    conf, arguments = {**CONF, "keep_alive_interval": 20}, [package, str(tmp_path), "0"]
+    job = make_job("3", backend="redis", endpoint=endpoint, worker="trainer", arguments=arguments, conf=conf)
+    for number, seconds in enumerate(["0.2", "0.2", "0.6"], 1):
+        job.local_addr = f"127.0.0.{number}"
+        job.start(str(number), FORWARD_SECONDS=seconds, HANG_AFTER="-1")
+    job.wait(lambda: last_to_say(job, "127.0.0.3 is slow"), "the leader's verdict")
 
 
 @pytest.mark.parametrize(("heading", "commands"), [("Accelerate", 2), ("Lightning", 2), ("TorchX", 1)])

@@ -14,6 +14,8 @@ from progress import Progress
 PACKAGE, FOLDER, FIRST_EVALUATION_SECONDS = sys.argv[1], Path(sys.argv[2]), float(sys.argv[3])
 DATA = [{"labels": torch.ones(1)}] * 20_000
 EVALUATE_EVERY = 5
+FORWARD_SECONDS = float(os.environ.get("FORWARD_SECONDS", 0.05))
+HANG_AFTER = int(os.environ.get("HANG_AFTER", 12))
 progress = Progress()
 
 
@@ -22,8 +24,8 @@ def compute(layer: torch.nn.Module, labels: torch.Tensor, steps_done: int) -> to
     if layer.training:
         progress.say("step", step=steps_done + 1)
     is_slow = not layer.training and steps_done == EVALUATE_EVERY and progress.life == 0
-    time.sleep(FIRST_EVALUATION_SECONDS if is_slow else 0.05)
-    while layer.training and steps_done == 12 and progress.life == 0 and os.environ["RANK"] == "1":
+    time.sleep(FIRST_EVALUATION_SECONDS if is_slow else FORWARD_SECONDS)
+    while layer.training and steps_done == HANG_AFTER and progress.life == 0 and os.environ["RANK"] == "1":
         time.sleep(1)  # hangs
     return layer(labels).sum()
 
