@@ -22,9 +22,10 @@ PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
 
 
 class StepTimes:
-    """The steps of one node's workers in one round."""
+    """The steps of one node's workers in one round, as a check sees them every ``check_interval`` seconds."""
 
-    def __init__(self, stall_timeout: float | Literal["auto"] | None) -> None:
+    def __init__(self, stall_timeout: float | Literal["auto"] | None, check_interval: float = 0.1) -> None:
+        self._check_interval = check_interval
         self._stall_timeout = stall_timeout
         self._slots: Mapping[int, Slot] = {}
         self._intervals: deque[float] = deque(maxlen=SAMPLES)
@@ -43,6 +44,8 @@ class StepTimes:
                 self._intervals.append(interval)
                 self._longest = max(self._longest, interval)
                 self._work[rank].append(slot.work if 0 < slot.work < math.inf else interval)
+            elif slot.calls > 2 > before.calls:  # whole steps since the last check, which took at most so long
+                self._intervals.append(self._check_interval / (slot.calls - 2))
         self._slots = slots
 
     def excuse(self, now: float) -> None:

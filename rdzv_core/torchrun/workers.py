@@ -37,7 +37,7 @@ class WorkerMonitor:
         self._agent = agent
         self._group = agent.get_worker_group()
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
-        self._steps = StepTimes(handler.options["stall_timeout"])
+        self._steps = StepTimes(handler.options["stall_timeout"], self._group.spec.monitor_interval)
         self._pids: dict[int, int] = {}
         """The living workers, by rank."""
         self._checked_at: float | None = None

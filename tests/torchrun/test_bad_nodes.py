@@ -76,6 +76,21 @@ def test_a_hang_ends_and_costs_no_restart(make, end, fault):
     job.expect_to_end_well()
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("check_interval", ["0.1", "5"])
+def test_auto_ends_a_hang_after_half_a_minute(make, end, check_interval):
+    """With the longer interval, all steps come before the launcher first checks its workers."""
+    job = make("3", conf={**STEADY, "stall_timeout": "auto"}, environment={"PET_MONITOR_INTERVAL": check_interval})
+    bad = start_three(job, "--hang-at=20")
+
+    job.wait(lambda: steps_in(bad, 0) == 19, "the hang")
+    job.wait(lambda: all(steps_in(node, 1) for node in job.nodes.values()), "steps in a new round")
+    assert bad.progress("begun")[1]["at"] - bad.progress("step")[17]["at"] > 30
+    wait_until_all_say(job, "rank 2 on 127.0.0.3 stopped at step 19")
+    end.touch()
+    job.expect_to_end_well()
+
+
 def test_a_node_that_fails_at_each_start_is_left_out(make, end):
     job = make("2:3", max_restarts=100, conf={**STEADY, "drain_bad_nodes": True})
     bad = start_three(job, "--broken")

@@ -69,6 +69,14 @@ def test_auto_learns_from_all_steps_but_the_first(seconds, timeout):
     assert steps.stall(now + timeout + 1, running) is not None
 
 
+@pytest.mark.parametrize(("check_interval", "timeout"), [(0.1, 30), (60, 200)])
+def test_auto_ends_a_hang_that_began_before_the_second_check(check_interval, timeout):
+    steps = StepTimes("auto", check_interval)
+    steps.see({0: Slot(at=100, calls=5)})
+    assert steps.stall(100 + timeout, running) is None
+    assert steps.stall(101 + timeout, running) is not None
+
+
 def test_excused_time_does_not_count():
     steps = after(10, Slot(at=100, calls=5))
     steps.excuse(500)
