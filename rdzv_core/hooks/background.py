@@ -21,9 +21,9 @@ _AT_EXIT = 1.0  # seconds that the process waits for hooks at its end
 class Background:
     """A sink that returns at once, and passes events to ``sink``, which must not raise, in a daemon thread."""
 
-    def __init__(self, sink: EventSink, limit: int = LIMIT) -> None:
+    def __init__(self, sink: EventSink) -> None:
         self._sink = sink
-        self._queue: queue.Queue[Event] = queue.Queue(limit)
+        self._queue: queue.Queue[Event] = queue.Queue(LIMIT)
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._has_dropped = False
@@ -31,7 +31,8 @@ class Background:
     def __call__(self, event: Event) -> None:
         """Queue ``event``, or drop it if the queue is full."""
         with self._lock:
-            if self._thread is None:
+            if self._thread is None or not self._thread.is_alive():
+                self._queue = queue.Queue(LIMIT)  # a forked child has neither the thread nor the events of its parent
                 self._thread = threading.Thread(target=self._feed, name="rdzv-event-hooks", daemon=True)
                 self._thread.start()
                 atexit.register(self.drain, _AT_EXIT)

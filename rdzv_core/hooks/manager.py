@@ -126,11 +126,11 @@ class Hooks:
 
         def ask() -> None:
             try:
-                answers.put(_checked(hook(run_id=run_id, members=shown), [m.node_id for m in shown]))
+                placed = _checked(hook(run_id=run_id, members=shown), [m.node_id for m in shown])
             except BaseException as error:  # a SystemExit too needs an answer
-                answers.put(Placed(failure=f"It raised {type(error).__name__}: {error}"))
-            finally:
-                self._placing.release()
+                placed = Placed(failure=f"It raised {type(error).__name__}: {error}")
+            self._placing.release()  # first: the next round may follow the answer at once
+            answers.put(placed)
 
         threading.Thread(target=ask, name="rdzv-placement-hook", daemon=True).start()
         try:
@@ -178,7 +178,7 @@ class Hooks:
     def _guarded(self, plugin: str, hook: str, call: Callable[..., list[Any]], **arguments: Any) -> Any:
         try:
             answers = call(**arguments)
-        except Exception:
+        except (Exception, SystemExit):
             if (plugin, hook) not in self._logged:
                 self._logged.add((plugin, hook))
                 log.exception("Hook plugin '%s' failed in %s; its later errors are not logged.", plugin, hook)

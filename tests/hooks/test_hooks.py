@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
 import threading
 from collections.abc import Sequence
 from functools import partial
@@ -109,11 +111,28 @@ def test_a_slow_watcher_delays_nobody_and_loses_events_rather_than_memory(caplog
     assert len([text for text in said(caplog) if "too slow" in text]) == 1
 
 
-def test_a_broken_watcher_is_told_once_and_others_see_all(caplog: pytest.LogCaptureFixture):
+def test_a_forked_child_gets_its_events():
+    program = """
+import os
+from rdzv_core.hooks.background import Background
+got = []
+sink = Background(got.append)
+sink("parent")
+sink.drain(30)
+if os.fork() == 0:
+    sink("child")
+    sink.drain(30)
+    print(*got)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == "parent child\n"
+
+
+@pytest.mark.parametrize("error", [RuntimeError, SystemExit])
+def test_a_broken_watcher_is_told_once_and_others_see_all(caplog: pytest.LogCaptureFixture, error):
     got: list[Event] = []
 
     def broken(event: Event) -> None:
-        raise RuntimeError("no disk")
+        raise error("no disk")
 
     hooks = hooks_of(
         a=plugin(rdzv_event=lambda event: got.append(event)),
