@@ -189,7 +189,8 @@ def _awaited(present: Sequence[Record], rules: Rules) -> str:
     if missing > 0:
         sentence = f"It waits for {missing} more: {len(counted)} of at least {rules.min_nodes} nodes are here."
     else:
-        sentence = f"{count_nodes(len(counted))} are here: enough for a round, which starts when the last call is over."
+        nodes_are = "1 node is" if len(counted) == 1 else f"{len(counted)} nodes are"
+        sentence = f"{nodes_are} here: enough for a round, which starts when the last call is over."
     if others:
         sentence += f" Not counted, because it differs: {by_nnodes(others)}."
     return sentence

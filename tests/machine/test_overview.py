@@ -36,6 +36,11 @@ def view(*records: Record, **more: object) -> View:
     ("seen", "state", "sentence"),
     [
         (view(), "unknown", "No node has joined a run of this name."),
+        (
+            view(record("a", 1)),
+            "waiting",
+            "1 node is here: enough for a round, which starts when the last call is over.",
+        ),
         (view(record("a")), "waiting", "It waits for 1 more: 1 of at least 2 nodes are here."),
         (
             view(record("a"), record("b"), record("x", 4, 4)),

@@ -197,6 +197,12 @@ def test_a_port_in_use_is_a_sentence(dashboard: Dashboard):
         Dashboard(dashboard.store, port)
 
 
+@pytest.mark.parametrize("port", [-1, 70000])
+def test_a_number_that_is_no_port_is_a_sentence(port: int):
+    with pytest.raises(ValueError, match=f"cannot use port {port}: .*65535"):
+        Dashboard(Store(None, None), port)
+
+
 def test_a_run_of_1000_nodes(dashboard: Dashboard, redis: RedisServer):
     crowd(redis, "big", range(1000))
     pages = [watch(dashboard, "big") for _ in range(10)]

@@ -39,6 +39,8 @@ class Dashboard(ThreadingTCPServer):
     daemon_threads = True
 
     def __init__(self, store: Store, port: int) -> None:
+        if not 0 <= port <= 65535:
+            raise ValueError(f"The dashboard cannot use port {port}: it is not a number from 0 to 65535.")
         self.store = store
         try:
             super().__init__(("127.0.0.1", port), _Request)

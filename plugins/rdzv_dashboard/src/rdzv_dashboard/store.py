@@ -56,13 +56,12 @@ class Store:
     def _read(self, run: str, read: Callable[[CoordinationBackend], T]) -> T:
         with self._lock:
             now = monotonic()
-            fresh = {key: kept for key, kept in self._answers.items() if now < kept[0]}
-            if (run, read) not in fresh:
+            if (run, read) not in self._answers or now >= self._answers[run, read][0]:
+                self._answers = {key: kept for key, kept in self._answers.items() if now < kept[0]}
                 answer = self._ask(run, read)
                 is_settled = read is _ended and not isinstance(answer, ValueError)
-                fresh[run, read] = monotonic() + (ENDED_FRESH if is_settled else FRESH), answer
-            self._answers = fresh
-            found: T | ValueError = fresh[run, read][1]
+                self._answers[run, read] = monotonic() + (ENDED_FRESH if is_settled else FRESH), answer
+            found: T | ValueError = self._answers[run, read][1]
         if isinstance(found, ValueError):
             raise found.with_traceback(None)
         return found
