@@ -59,8 +59,7 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
     from rdzv_core.torchrun.handler import TorchrunHandler
     from rdzv_core.torchrun.recorder import TorchRecorder
 
-    log = logging.getLogger("rdzv_core")
-    handler.observe(Observers(events=log_events(log)))
+    handler.observe(Observers(events=log_events(logging.getLogger("rdzv_core"))))
     handler.observe(Observers(events=TorchRecorder()))
     return TorchrunHandler(handler, name)
 

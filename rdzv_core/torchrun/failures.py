@@ -12,35 +12,25 @@ from types import TracebackType
 from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.errors import (
-    RendezvousClosedError,
-    RendezvousConnectionError,
     RendezvousError,
     RendezvousGracefulExitError,
     RendezvousNoProgressError,
-    RendezvousStateError,
-    RendezvousTimeoutError,
     RendezvousVetoError,
 )
 from rdzv_core.options import OptionError
 
 logger = logging.getLogger(__name__)
 
-_COUNTERPARTS: dict[type[RendezvousError], type[Exception]] = {
-    RendezvousClosedError: torch_api.RendezvousClosedError,
-    RendezvousTimeoutError: torch_api.RendezvousTimeoutError,
-    RendezvousConnectionError: torch_api.RendezvousConnectionError,
-    RendezvousStateError: torch_api.RendezvousStateError,
-    RendezvousGracefulExitError: torch_api.RendezvousGracefulExitError,
-}
 
 EXIT_STATUSES: dict[type[RendezvousError], int] = {RendezvousVetoError: 69, RendezvousNoProgressError: 70}
 """Errors that a scheduler can tell by torchrun's exit status: ``EX_UNAVAILABLE`` and ``EX_SOFTWARE`` of sysexits.h."""
 
 
 def as_torch_error(error: RendezvousError) -> Exception:
-    """Return the error in torch's class, with the same text."""
-    kinds = (_COUNTERPARTS[kind] for kind in type(error).__mro__ if kind in _COUNTERPARTS)
-    return next(kinds, torch_api.RendezvousError)(str(error))
+    """Return the error in torch's class of the same name, or in that of its nearest base."""
+    name = next(kind.__name__ for kind in type(error).__mro__ if hasattr(torch_api, kind.__name__))
+    counterpart: type[Exception] = getattr(torch_api, name)
+    return counterpart(str(error))
 
 
 @contextmanager

@@ -121,7 +121,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 raise SystemExit(128 + signal.SIGTERM)
             raise SignalException(f"Process {os.getpid()} got SIGTERM, and its notice is over.", signal.SIGTERM)
         self._start_notice_command()
-        with self._signals.stand_in(), torch_errors():
+        with self._signals.handle_unhandled(), torch_errors():
             try:
                 info = self._join_until_all_arrive()
             except BaseException:

@@ -46,7 +46,7 @@ class LeaveSignals:
                 signal.signal(number, self._leave_before(present))
 
     @contextmanager
-    def stand_in(self) -> Iterator[None]:
+    def handle_unhandled(self) -> Iterator[None]:
         """Install handlers that leave and exit, for signals without one.
 
         They stay after the block, until torch installs its own or :meth:`restore` is called.
@@ -62,7 +62,7 @@ class LeaveSignals:
             raise
 
     def restore(self) -> None:
-        """Undo :meth:`stand_in`, unless others have replaced its handlers."""
+        """Undo :meth:`handle_unhandled`, unless others have replaced its handlers."""
         if not self._may_install():
             return
         for number, before in self._replaced.items():

@@ -333,7 +333,7 @@ def kill(number: int) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
 def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(told: Told, number: signal.Signals):
     """torch has no handlers yet: without ours the process would die without a word to anybody."""
-    with pytest.raises(SystemExit) as seen, LeaveSignals(told).stand_in():
+    with pytest.raises(SystemExit) as seen, LeaveSignals(told).handle_unhandled():
         kill(number)
     assert seen.value.code == 128 + number
     assert told.said == [f"its launcher got {number.name}"]
@@ -342,7 +342,7 @@ def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(told: Told, numb
 
 def test_in_the_first_wait_ctrl_c_stays_a_keyboard_interrupt(told: Told):
     """torch calls shutdown() for it, which leaves."""
-    with LeaveSignals(told).stand_in():
+    with LeaveSignals(told).handle_unhandled():
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
@@ -350,7 +350,7 @@ def test_in_the_first_wait_handlers_of_others_stay(told: Told):
     def mine(*_: Any) -> None: ...
 
     signal.signal(signal.SIGTERM, mine)
-    with LeaveSignals(told).stand_in():
+    with LeaveSignals(told).handle_unhandled():
         assert signal.getsignal(signal.SIGTERM) is mine
         assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
 
@@ -358,14 +358,14 @@ def test_in_the_first_wait_handlers_of_others_stay(told: Told):
 def test_after_the_first_wait_a_handler_that_came_in_between_stays(told: Told):
     def mine(*_: Any) -> None: ...
 
-    with LeaveSignals(told).stand_in():
+    with LeaveSignals(told).handle_unhandled():
         signal.signal(signal.SIGTERM, mine)
     assert signal.getsignal(signal.SIGTERM) is mine
 
 
 def test_between_the_first_wait_and_torchs_own_handlers_a_signal_is_still_a_leave(told: Told):
     signals = LeaveSignals(told)
-    with signals.stand_in():
+    with signals.handle_unhandled():
         pass
     with pytest.raises(SystemExit) as seen:
         kill(signal.SIGTERM)
@@ -381,7 +381,7 @@ def test_the_signals_are_those_that_torch_was_told(told: Told, monkeypatch: pyte
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGHUP, SIGNONSENSE,SIGUSR1")
     before = signal.getsignal(signal.SIGUSR1)
     signals = LeaveSignals(told)
-    with signals.stand_in():
+    with signals.handle_unhandled():
         assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
         assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
         assert signal.getsignal(signal.SIGUSR1) is not before
@@ -436,7 +436,7 @@ def test_only_the_main_thread_touches_signals(told: Told):
 
     def elsewhere() -> Any:
         signals.wrap()
-        with signals.stand_in():
+        with signals.handle_unhandled():
             return signal.getsignal(signal.SIGTERM)
 
     (handler,) = together([elsewhere])

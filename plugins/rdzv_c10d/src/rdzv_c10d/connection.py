@@ -57,7 +57,7 @@ class StoreConnection:
         self.source = source
         self.call_timeout = call_timeout
         self._lock = threading.Lock()
-        self._closed = False
+        self.is_closed = False
         self._thread: ClientThread | None = None
         self._thread_since = 0.0
         self._connect_timeout = CONNECT_TIMEOUT
@@ -121,7 +121,7 @@ class StoreConnection:
 
     def _get_thread(self) -> ClientThread:
         with self._lock:
-            if self._closed:
+            if self.is_closed:
                 raise RendezvousConnectionError(f"The connection to {self.source.where} was closed.", backend="c10d")
             if self._thread is None or not self._thread.is_alive:
                 self._thread, self._thread_since = ClientThread(self.source.open), monotonic()
@@ -177,11 +177,6 @@ class StoreConnection:
             self._waiters.append(waiter)
         return waiter
 
-    @property
-    def is_closed(self) -> bool:
-        """Whether :meth:`close` was called."""
-        return self._closed
-
     def close(self, wake: Job) -> None:
         """Close all connections and end all waits. Idempotent.
 
@@ -189,7 +184,7 @@ class StoreConnection:
             wake: Writes the keys that the waiters block on, so that they end without an error.
         """
         with self._lock:
-            was_closed, self._closed = self._closed, True  # from now on no waiter blocks
+            was_closed, self.is_closed = self.is_closed, True  # from now on no waiter blocks
             if was_closed:
                 return
             thread, self._thread = self._thread, None

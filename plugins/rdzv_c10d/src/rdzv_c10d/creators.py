@@ -53,9 +53,9 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
         if options["store_type"] == "file":
             return _file_backend(params)[0], None
         source = _source(params, options)
-        if source.opens_localhost:
+        if source.target.opens_localhost:
             params.local_addr = params.local_addr or outer_address()
-        return _coordination(source, params, options), source.endpoint
+        return _coordination(source, params, options), source.target.endpoint
 
     return open_handler(params, open_backend, options=C10D_OPTIONS)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+from contextlib import suppress
 from dataclasses import dataclass
 
 __all__ = ["HostCheck", "Machine", "check_host"]
@@ -59,11 +60,8 @@ def check_host(host: str, machine: Machine) -> HostCheck:
     name = host.lower().rstrip(".")
     if name == "localhost":
         return HostCheck(may_host=True, reason=f"'{host}' is the loopback address")
-    try:
+    with suppress(ValueError):  # it is a name
         address = str(ipaddress.ip_address(host))
-    except ValueError:
-        pass
-    else:
         if machine.owns(address):
             return HostCheck(may_host=True, reason=f"'{host}' is an address of this machine")
         return HostCheck(may_host=False, reason=f"'{host}' is not an address of this machine")

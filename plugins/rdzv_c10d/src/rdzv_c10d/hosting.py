@@ -23,7 +23,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from rdzv_core.endpoint import Address, Endpoint
+from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.interfaces import outer_address
 from rdzv_core.limits import MORE_FILES, raise_file_limit
@@ -68,7 +68,7 @@ class EndpointSource(Source):
         self, target: Target, run_id: str, *, machine: Machine | None = None, tls: StoreTLS | None = None
     ) -> None:
         self._tls = tls or StoreTLS()
-        self._target = target
+        self.target = target
         self._run_id = run_id
         self._machine = machine or Machine()
         self._lock = threading.Lock()
@@ -88,16 +88,6 @@ class EndpointSource(Source):
         return f"the store at {self._address}"
 
     @property
-    def endpoint(self) -> Endpoint:
-        """The endpoint that the user gave."""
-        return self._target.endpoint
-
-    @property
-    def opens_localhost(self) -> bool:
-        """See :attr:`Target.opens_localhost`."""
-        return self._target.opens_localhost
-
-    @property
     def hosts(self) -> bool:
         """Whether this process hosts the store."""
         return self._hosted is not None and self._hosted.server is not None
@@ -112,8 +102,8 @@ class EndpointSource(Source):
             if self._closed:
                 raise RendezvousConnectionError(f"The connection to {self.where} was closed.", backend="c10d")
             if self._hosted is None and monotonic() - self._answered_at > PROBE_INTERVAL:
-                if len(self._target.addresses) == 1:
-                    self._find_single(self._target.addresses[0])
+                if len(self.target.addresses) == 1:
+                    self._find_single(self.target.addresses[0])
                 else:
                     self._find_in_list()
             address, hosted = self._address, self._hosted
@@ -158,7 +148,7 @@ class EndpointSource(Source):
         """Take a store that answers, or host one if none has answered for long enough."""
         errors: dict[Address, OSError] = {}
         answering = []
-        for address in self._target.addresses:
+        for address in self.target.addresses:
             self._check(address)
             error = _probe(address, detect_reset=self._had_failure)
             if error is None:
@@ -175,8 +165,8 @@ class EndpointSource(Source):
             raise self._unreachable(errors)
 
     def _next_to_host(self, lost_for: float) -> Address | None:
-        for place, address in enumerate(self._target.addresses):
-            delay = self._target.failover_timeout * (place + (1 if self._had_store else 0))
+        for place, address in enumerate(self.target.addresses):
+            delay = self.target.failover_timeout * (place + (1 if self._had_store else 0))
             if self._checks[address].may_host and lost_for >= delay:
                 return address
         return None
@@ -192,7 +182,7 @@ class EndpointSource(Source):
         """Mark the new store as established, or close it if another one wins."""
         assert self._hosted is not None
         before_own = True
-        for address in self._target.addresses:
+        for address in self.target.addresses:
             if address == own:
                 before_own = False
             elif _probe(address, detect_reset=True) is None and (before_own or not self._is_new(address)):
@@ -218,27 +208,27 @@ class EndpointSource(Source):
         tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
         try:
             server, self._address, own_host = host_store(
-                address, use_libuv=self._target.use_libuv, everywhere=self.opens_localhost, tls=tls
+                address, use_libuv=self.target.use_libuv, everywhere=self.target.opens_localhost, tls=tls
             )
         except OSError as error:
-            if error.errno == errno.EADDRINUSE and not self._target.is_host:
+            if error.errno == errno.EADDRINUSE and not self.target.is_host:
                 return False
             raise self._cannot_host(address, error) from error
         self._had_store, self._lost_since = True, None
         self._hosted = HostedStore(server, own_host, self._run_id)
         reason = self._checks[address].reason
         logger.info("run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
-        if self._target.max_nodes > 1:
+        if self.target.max_nodes > 1:
             self._advise_host()
         return True
 
     def _advise_host(self) -> None:
         """Say what the other nodes must be given, and whether this process can serve them all."""
-        endpoint, nodes = str(self.endpoint), self._target.max_nodes
-        if self.opens_localhost:
+        endpoint, nodes = str(self.target.endpoint), self.target.max_nodes
+        if self.target.opens_localhost:
             endpoint = str(Address(host=outer_address() or self._machine.name(), port=self._address.port))
             logger.info("run '%s': the store listens on all interfaces; use 127.0.0.1 to prevent that", self._run_id)
-        if self.opens_localhost or not self.endpoint.is_loopback:
+        if self.target.opens_localhost or not self.target.endpoint.is_loopback:
             logger.info(
                 "run '%s': all other nodes need --rdzv-endpoint=%s. A node that is given its own name, as by "
                 "$(hostname) or localhost, hosts another store and waits alone.",
@@ -279,10 +269,10 @@ class EndpointSource(Source):
 
     def _check(self, address: Address) -> HostCheck:
         """Whether this node may host the store at ``address``. Logged once if not, and again if the reason changes."""
-        known, is_host = self._checks.get(address), self._target.is_host
+        known, is_host = self._checks.get(address), self.target.is_host
         if known is not None and known.may_host is not None:
             return known
-        if is_host is False or (is_host and len(self._target.addresses) == 1):
+        if is_host is False or (is_host and len(self.target.addresses) == 1):
             check = HostCheck(may_host=is_host, reason=f"is_host={str(is_host).lower()}")
         else:
             check = check_host(address.host, self._machine)
@@ -323,7 +313,7 @@ class EndpointSource(Source):
             advice = "Choose another port, or an address of this machine."
         return RendezvousConnectionError(
             f"This node cannot host the store of run '{self._run_id}' at {address}: {why}. {advice}",
-            permanent=bool(self._target.is_host),
+            permanent=bool(self.target.is_host),
             backend="c10d",
         )
 

@@ -93,26 +93,24 @@ class StaticTCPRendezvous(RendezvousHandler):
     def _translated(self, error: Exception) -> Exception:
         reason = str(error).partition("\n")[0]
         where, seconds = f"{self.master_addr}:{self.master_port}", self.timeout.total_seconds()
+        about: dict[str, Any] = {"run_id": self.run_id, "backend": "static"}
         if self.rank == 0 and ("EADDRINUSE" in reason or "listen" in reason):
             return RendezvousConnectionError(
                 f"Rank 0 cannot host the store at {where}: {reason}. If another program uses the port, choose another "
                 "endpoint for all nodes.",
                 permanent=True,
-                run_id=self.run_id,
-                backend="static",
+                **about,
             )
         if self.rank == 0:
             return RendezvousTimeoutError(
                 f"Not all {self.world_size} nodes connected to rank 0 at {where} within {seconds:g} s: {reason}. Check "
                 f"that every node has this endpoint, and its own rank from 0 to {self.world_size - 1}.",
-                run_id=self.run_id,
-                backend="static",
+                **about,
             )
         return RendezvousConnectionError(
             f"Rank {self.rank} could not connect to rank 0 at {where} within {seconds:g} s: {reason}. Check that the "
             "node of rank 0 runs, and that the endpoint is its address.",
-            run_id=self.run_id,
-            backend="static",
+            **about,
         )
 
     def is_closed(self) -> bool:

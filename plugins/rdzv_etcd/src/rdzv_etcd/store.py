@@ -105,7 +105,6 @@ class EtcdStore(ServerStore):
 
     def add(self, key: str, amount: int) -> int:
         """Add to the number under ``key``, or to 0 if the key is missing. Return the sum."""
-
         more = addend(amount)
 
         def sum_of(held: bytes | None) -> bytes:
@@ -116,20 +115,33 @@ class EtcdStore(ServerStore):
                 )
             return str(int(number[1]) + more).encode()
 
-        return int(self._change(key, sum_of))
+        return int(self._change(key, sum_of) or 0)
 
     def append(self, key: str, value: Value) -> None:
         """Append ``value`` to the value of the key."""
         self._change(key, lambda held: (held or b"") + value_bytes(value))
 
-    def _change(self, key: str, change: Callable[[bytes | None], bytes]) -> bytes:
-        """Apply ``change`` to a key's value, and retry if another client writes meanwhile. Return the new value."""
+    def _change(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
+        """Write what ``change`` makes of a key's value, unless that is None. Return the value after the call."""
         end = monotonic() + self.timeout.total_seconds()
         while True:
             held, version, _ = self._asked(lambda: self._keys.read(key))
             value = change(held)
-            if self._swap(key, value, version, end):
-                return value
+            if value is None:
+                return held
+            try:
+                if self._asked(partial(self._keys.swap, key, value, version)):
+                    return value
+            except Overtaken:
+                raise dist.DistNetworkError(
+                    f"etcd did not answer a write of key {key!r}, and another client has written it since ({self!r}). "
+                    "Our write may have been applied."
+                ) from None
+            if monotonic() > end:
+                raise dist.DistStoreError(
+                    f"Reached the timeout while changing key {key!r} ({self!r}): other clients wrote it before each "
+                    "try."
+                )
 
     def compare_set(self, key: str, expected: Value, desired: Value) -> bytes:
         """Write ``desired`` if the key holds ``expected``, or if the key is missing and ``expected`` is empty.
@@ -138,30 +150,8 @@ class EtcdStore(ServerStore):
             The value of the key after the call; ``expected`` if the key is missing.
         """
         wanted, value = value_bytes(expected), value_bytes(desired)
-        end = monotonic() + self.timeout.total_seconds()
-        while True:
-            held, version, _ = self._asked(lambda: self._keys.read(key))
-            if held is None and wanted:
-                return wanted
-            if held is not None and held != wanted:
-                return held
-            if self._swap(key, value, version, end):
-                return value
-
-    def _swap(self, key: str, value: bytes, version: int, end: float) -> bool:
-        """Write if the key still has this version; after ``end``, a lost race is an error."""
-        try:
-            swapped = self._asked(lambda: self._keys.swap(key, value, version))
-        except Overtaken:
-            raise dist.DistNetworkError(
-                f"etcd did not answer a write of key {key!r}, and another client has written it since ({self!r}). Our "
-                "write may have been applied."
-            ) from None
-        if not swapped and monotonic() > end:
-            raise dist.DistStoreError(
-                f"Reached the timeout while changing key {key!r} ({self!r}): other clients wrote it before each try."
-            )
-        return swapped
+        result = self._change(key, lambda held: value if (held or b"") == wanted else None)
+        return wanted if result is None else result
 
     def delete_key(self, key: str) -> bool:
         """Delete a key. Return whether it existed."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 def command(parser: argparse.ArgumentParser) -> Callable[[argparse.Namespace], int]:
     """Check whether this node is fit, as before a join."""
-    parser.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print JSON")
+    parser.add_argument("--json", action="store_true", help="print JSON")
     parser.epilog = "The variables RDZV_HEALTH_* say what to check. Exit status: 0 if this node is fit, else 1."
     return _run
 
@@ -29,7 +29,7 @@ def _run(given: argparse.Namespace) -> int:
             "No check of this node is turned on. Set RDZV_HEALTH_GPUS, RDZV_HEALTH_MEMORY, RDZV_HEALTH_SHM, "
             "RDZV_HEALTH_DISK, RDZV_HEALTH_FOLDERS or RDZV_HEALTH_COMMAND."
         )
-    if getattr(given, "json", False):
+    if given.json:
         sys.stdout.write(json.dumps([asdict(finding) for finding in findings], indent=2) + "\n")
     else:
         sys.stdout.writelines(f"{finding.level:<8} {finding.check}: {finding.text}\n" for finding in findings)

@@ -44,6 +44,10 @@ def text(data: bytes) -> str:
     return b64encode(data).decode("ascii")
 
 
+def _without_defaults(**fields: Any) -> Json:
+    return {name: value for name, value in fields.items() if value}
+
+
 def number(value: Any) -> int:
     """Read a number of up to 64 bits, which may be in a string."""
     found = int(value)
@@ -115,20 +119,15 @@ class Range:
 
     def json(self) -> Json:
         """Return the gateway's JSON."""
-        json: dict[str, Any] = {"key": text(self.key)}
-        if self.end:
-            json["range_end"] = text(self.end)
-        if self.keys_only:
-            json["keys_only"] = True
-        if self.count_only:
-            json["count_only"] = True
-        if self.limit:
-            json["limit"] = str(self.limit)
-        if self.oldest_first:
-            json |= {"sort_target": "CREATE", "sort_order": "ASCEND"}
-        if self.changed_from:
-            json["min_mod_revision"] = str(self.changed_from)
-        return json
+        return _without_defaults(
+            key=text(self.key),
+            range_end=text(self.end),
+            keys_only=self.keys_only,
+            count_only=self.count_only,
+            limit=self.limit and str(self.limit),
+            min_mod_revision=self.changed_from and str(self.changed_from),
+            **({"sort_target": "CREATE", "sort_order": "ASCEND"} if self.oldest_first else {}),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,12 +140,9 @@ class Put:
 
     def json(self) -> Json:
         """Return the gateway's JSON."""
-        json: dict[str, Any] = {"key": text(self.key), "lease": str(self.lease)}
-        if self.value is None:
-            json["ignore_value"] = True
-        elif self.value:
-            json["value"] = text(self.value)
-        return json
+        return _without_defaults(
+            key=text(self.key), lease=str(self.lease), value=text(self.value or b""), ignore_value=self.value is None
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +154,7 @@ class Delete:
 
     def json(self) -> Json:
         """Return the gateway's JSON."""
-        return {"key": text(self.key), "range_end": text(self.end)} if self.end else {"key": text(self.key)}
+        return _without_defaults(key=text(self.key), range_end=text(self.end))
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,14 +170,11 @@ class Txn:
 
     def json(self) -> Json:
         """Return the gateway's JSON."""
-        json: dict[str, Any] = {}
-        if self.compare:
-            json["compare"] = [c.json() for c in self.compare]
-        if self.then:
-            json["success"] = [{_REQUEST[type(op)]: op.json()} for op in self.then]
-        if self.otherwise:
-            json["failure"] = [{_REQUEST[type(op)]: op.json()} for op in self.otherwise]
-        return json
+        return _without_defaults(
+            compare=[c.json() for c in self.compare],
+            success=[{_REQUEST[type(op)]: op.json()} for op in self.then],
+            failure=[{_REQUEST[type(op)]: op.json()} for op in self.otherwise],
+        )
 
 
 Op: TypeAlias = Range | Put | Delete | Txn

@@ -139,7 +139,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs. One request per change, and one every 30 s."""
         end = monotonic() + timeout
-        while not self._news.closed:
+        while not self._news.is_closed:
             mark = self._news.mark()
             held = self.get_state()
             present = None if held is None else held[1]
@@ -291,7 +291,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         """Read the live records, all of them. While it blocks: one request per change, and one every 30 s."""
         end = monotonic() + timeout
         waits = seen is not None and timeout > 0
-        while not self._roster_news.closed:
+        while not self._roster_news.is_closed:
             mark = self._roster_news.mark() if waits else (0, 0)
             roster = self._read_roster()
             if roster.version != seen:

@@ -28,7 +28,7 @@ class News:
     def __init__(self, access: Access, directory: str) -> None:
         self._access = access
         self._directory = directory
-        self._closed = False
+        self.is_closed = False
         self._begin()
 
     def _begin(self) -> None:
@@ -47,7 +47,7 @@ class News:
         if self._pid != os.getpid():
             self._begin()  # a forked child does not have the thread
         with self._changed:
-            if not self._listens and not self._closed:
+            if not self._listens and not self.is_closed:
                 index = self._present_index()
                 self._listens = True
                 threading.Thread(target=self._listen, args=(index,), name="rdzv-etcd-v2", daemon=True).start()
@@ -56,22 +56,17 @@ class News:
     def wait(self, mark: tuple[int, int], timeout: float) -> bool:
         """Wait for an event after ``mark``. False after ``timeout`` seconds, or when closed."""
         with self._changed:
-            happened = self._changed.wait_for(lambda: self._closed or self._count != mark[0], max(timeout, 0))
-            return happened and not self._closed
+            happened = self._changed.wait_for(lambda: self.is_closed or self._count != mark[0], max(timeout, 0))
+            return happened and not self.is_closed
 
     def leader_lost_since(self, mark: tuple[int, int]) -> bool:
         """Whether the run has lost a leader since ``mark``."""
         return self._given_up != mark[1]
 
-    @property
-    def closed(self) -> bool:
-        """Whether :meth:`close` was called."""
-        return self._closed
-
     def close(self) -> None:
         """Wake all waiting calls. The thread ends after its current request."""
         with self._changed:
-            self._closed = True
+            self.is_closed = True
             self._changed.notify_all()
 
     def _present_index(self) -> int:
@@ -88,7 +83,7 @@ class News:
     def _listen(self, index: int) -> None:
         import etcd
 
-        while not self._closed:
+        while not self.is_closed:
             try:
                 event = self._access.call("listen to the run", partial(self._next, index + 1))
             except etcd.EtcdEventIndexCleared as cleared:
@@ -96,7 +91,7 @@ class News:
                 self._happened()
             except RendezvousConnectionError:
                 with self._changed:
-                    self._changed.wait_for(lambda: self._closed, _PAUSE)
+                    self._changed.wait_for(lambda: self.is_closed, _PAUSE)
                 with suppress(RendezvousConnectionError):
                     index = self._present_index()
                 self._happened()
@@ -109,7 +104,7 @@ class News:
     def _next(self, index: int, client: Any) -> Any:
         import etcd
 
-        if self._closed:  # it may have closed since the last try
+        if self.is_closed:  # it may have closed since the last try
             return None
         try:
             return checked(
