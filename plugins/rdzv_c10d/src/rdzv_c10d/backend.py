@@ -19,8 +19,6 @@ from .options import C10D_OPTIONS
 from .source import is_cloneable
 from .stores import check_size, compare_and_set, peek
 
-__all__ = ["C10dRendezvousBackend"]
-
 _FORM = b"rdzv1 "
 _WORD = 16
 _HEAD = len(_FORM) + _WORD + 1

@@ -17,8 +17,6 @@ from typing import Any
 
 from rdzv_core.dialling import keep_alive
 
-__all__ = ["ClientSocket", "create_with_socket", "innermost_store"]
-
 LOCK_TIMEOUT = 3.0
 """Seconds to wait while another thread creates a client; slow DNS may hold it up."""
 

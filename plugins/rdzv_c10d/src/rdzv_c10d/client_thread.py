@@ -17,8 +17,6 @@ from typing import Any, TypeAlias, TypeVar
 
 from .client_socket import ClientSocket
 
-__all__ = ["ClientThread", "Job", "NotStarted"]
-
 T = TypeVar("T")
 Job: TypeAlias = Callable[[Any], Any]
 """Some calls of a client, which is its argument."""

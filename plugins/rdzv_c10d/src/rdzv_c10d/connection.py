@@ -17,8 +17,6 @@ from rdzv_core.tcp_store import await_keys
 from .client_thread import ClientThread, Job, NotStarted
 from .source import Source
 
-__all__ = ["Closed", "KeyWaiter", "StoreConnection"]
-
 T = TypeVar("T")
 
 CONNECT_TIMEOUT, LONGEST_CONNECT_TIMEOUT = 4.0, 32.0

@@ -37,8 +37,6 @@ from .state import StateCache
 from .stores import check_size, compare_and_set, peek
 from .values import LogEntry, NodeState, RunState, random_word
 
-__all__ = ["C10dCoordinationBackend"]
-
 _PAGE = b"page "  # before each page, since no value may be empty
 
 

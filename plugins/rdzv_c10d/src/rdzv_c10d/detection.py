@@ -11,8 +11,6 @@ import socket
 from contextlib import suppress
 from dataclasses import dataclass
 
-__all__ = ["HostCheck", "Machine", "check_host"]
-
 _DOCUMENTATION = ("192.0.2.1", "198.51.100.1", "203.0.113.1")
 """Addresses that no machine has (RFC 5737). If these can be bound, binding proves nothing."""
 

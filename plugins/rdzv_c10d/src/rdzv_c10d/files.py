@@ -14,8 +14,6 @@ from rdzv_core.text import show
 
 from .target import without_scheme
 
-__all__ = ["open_file_store"]
-
 
 def open_file_store(path: str) -> Any:
     """Open a FileStore. Without a path it gets a new temporary file, which is enough for one node.

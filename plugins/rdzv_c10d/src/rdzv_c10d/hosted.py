@@ -23,8 +23,6 @@ from .keys import RunKeys
 from .reader import MembershipReader
 from .target import is_localhost
 
-__all__ = ["STORE_TIMEOUT", "HostedStore", "files_of_host", "host_store"]
-
 STORE_TIMEOUT = timedelta(seconds=10)
 """torch's timeout for our clients; they never wait in ``get``."""
 DEPARTURE_INTERVAL = 0.1

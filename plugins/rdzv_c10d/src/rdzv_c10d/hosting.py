@@ -36,8 +36,6 @@ from .source import Source
 from .stores import peek
 from .target import Target
 
-__all__ = ["EndpointSource", "connect"]
-
 logger = logging.getLogger("rdzv_core.c10d")  # torchrun shows what is logged below rdzv_core
 
 PROBE_TIMEOUT = 1.0

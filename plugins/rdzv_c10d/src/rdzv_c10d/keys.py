@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-__all__ = ["RunKeys"]
-
 
 class RunKeys:
     """The keys of one run. Names in them are quoted, so that no two runs share a key.

@@ -17,8 +17,6 @@ from rdzv_core.backend import Roster, RosterEntry
 
 from .values import LogEntry, LogSnapshot, NodeState, first_seen, random_word
 
-__all__ = ["Membership"]
-
 MISSING_ENTRY_TIMEOUT = 60.0
 """Seconds that the writer of an entry has between taking its number and writing it."""
 

@@ -15,8 +15,6 @@ from .membership import Membership
 from .stores import check_size, compare_and_set, peek
 from .values import LogEntry, LogSnapshot, NodeState
 
-__all__ = ["MembershipReader", "read_many"]
-
 CHECKS_PER_TTL = 4
 """How often the nodes' keep-alives are read within the shortest TTL of a node."""
 LONGEST_CHECK_INTERVAL = 0.5

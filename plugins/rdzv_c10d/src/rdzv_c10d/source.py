@@ -7,8 +7,6 @@ from typing import Any
 
 from .client_socket import ClientSocket, create_with_socket, innermost_store
 
-__all__ = ["GivenStore", "Source", "is_cloneable"]
-
 
 class Source(ABC):
     """Opens clients of one store. Called from several threads, once per client."""

@@ -15,8 +15,6 @@ from .keys import RunKeys
 from .stores import check_size, compare_and_set, peek
 from .values import RunState, first_seen, random_word
 
-__all__ = ["StateCache"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Read:

@@ -18,8 +18,6 @@ from rdzv_core.options import read_options
 
 from .options import STATIC_OPTIONS
 
-__all__ = ["StaticTCPRendezvous", "create_rdzv_handler", "create_static_handler"]
-
 
 class StaticTCPRendezvous(RendezvousHandler):
     """One node of a static rendezvous.

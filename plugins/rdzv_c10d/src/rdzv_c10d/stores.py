@@ -17,8 +17,6 @@ from typing import Any
 
 from rdzv_core.errors import RendezvousStateError
 
-__all__ = ["MAX_SIZE", "check_size", "compare_and_set", "peek"]
-
 MAX_SIZE = 8_000_000
 """Bytes. A TCPStore with libuv drops a client that sends 8 MiB or more in one value."""
 

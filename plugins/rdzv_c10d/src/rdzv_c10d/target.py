@@ -10,8 +10,6 @@ from typing import Any
 from rdzv_core.endpoint import Address, Endpoint, is_loopback, parse_endpoint
 from rdzv_core.text import clean
 
-__all__ = ["DEFAULT_PORT", "Target", "is_localhost", "target_of", "without_scheme"]
-
 DEFAULT_PORT = 29400
 """The same as torch's."""
 

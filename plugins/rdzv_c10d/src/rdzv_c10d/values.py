@@ -17,8 +17,6 @@ from msgspec.structs import replace
 
 from rdzv_core.errors import RendezvousStateError
 
-__all__ = ["LogEntry", "LogSnapshot", "NodeState", "RunState", "StoredValue", "first_seen", "random_word"]
-
 GROUPS_KEPT = 16
 """Groups of pages that are kept: those of the last rounds."""
 

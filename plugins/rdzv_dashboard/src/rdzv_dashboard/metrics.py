@@ -9,8 +9,6 @@ from rdzv_core.events import Event, MembersLost, NodeFailed, RoundCompleted, Rou
 from rdzv_core.runs import Overview
 from rdzv_core.text import read_time
 
-__all__ = ["metrics"]
-
 KINDS = {
     "rdzv_nodes": "gauge Nodes that are alive.",
     "rdzv_rounds_total": "counter Rounds that have completed.",

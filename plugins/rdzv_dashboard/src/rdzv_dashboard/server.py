@@ -17,8 +17,6 @@ from rdzv_dashboard.metrics import metrics
 from rdzv_dashboard.store import FRESH, Store
 from rdzv_dashboard.timeline import draw
 
-__all__ = ["Dashboard"]
-
 FILES = {
     "/": ("text/html", "page.html"),
     "/page.css": ("text/css", "page.css"),

@@ -12,8 +12,6 @@ from rdzv_core.errors import RendezvousError
 from rdzv_core.events import Event
 from rdzv_core.runs import Overview, look, open_run, read_history
 
-__all__ = ["FRESH", "Store"]
-
 FRESH = 1.0
 """Seconds in which nothing is read again."""
 

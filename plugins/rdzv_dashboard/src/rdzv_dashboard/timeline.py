@@ -14,8 +14,6 @@ from rdzv_core.errors import visible
 from rdzv_core.events import Event, MembersLost, NodesWaiting, RoundCompleted, RoundDecided, RunClosed
 from rdzv_core.text import read_time
 
-__all__ = ["Phase", "draw", "phases"]
-
 _Scale: TypeAlias = Callable[[float], float]
 """From a time to its place in the picture."""
 

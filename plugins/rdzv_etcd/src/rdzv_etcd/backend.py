@@ -52,8 +52,6 @@ from .register import Register, UnreadableRegister
 from .retention import Retention
 from .target import Target, target_of
 
-__all__ = ["EtcdV3RendezvousBackend"]
-
 logger = logging.getLogger("rdzv_core.etcd")
 
 _MOST_DELETED = 60  # entries of the history, in one transaction

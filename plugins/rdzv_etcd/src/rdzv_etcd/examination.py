@@ -12,8 +12,6 @@ from rdzv_core.backend import Finding
 from .gateway import EtcdError, Gateway, Range, Refusal
 from .target import Target
 
-__all__ = ["examine", "examine_leases"]
-
 # Each fault, with the first release of each series that does not have it. Later series never had it.
 _OPEN_LEASES = ((3, 4, 42), (3, 5, 28), (3, 6, 9))  # CVE-2026-33413
 _FAULTS = {

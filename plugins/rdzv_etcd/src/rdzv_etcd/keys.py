@@ -24,17 +24,6 @@ from urllib.parse import quote, unquote
 
 from .gateway import Compare, prefix_end
 
-__all__ = [
-    "RunKeys",
-    "is_seq",
-    "node_value",
-    "overtakes",
-    "split_node_value",
-    "tombstone",
-    "withdrew_after",
-    "withdrew_at_or_after",
-]
-
 _DIGITS = 16
 _AFTER_LIVE = b"!"  # sorts after the blank that follows the seq of a live record
 _TOMB = b"+"  # sorts after both

@@ -15,8 +15,6 @@ from urllib.parse import quote, unquote
 from .gateway import Compare, Delete, Gateway, Put, Range, Refusal, Txn, TxnReply, WatchEnded, prefix_end
 from .listening import Watcher
 
-__all__ = ["GatewayKeyspace", "Keyspace", "Overtaken", "QueueHead"]
-
 WORD = 8
 """Bytes of the random word before a value."""
 

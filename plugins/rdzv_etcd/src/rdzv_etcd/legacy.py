@@ -14,8 +14,6 @@ from .creators import connect_v2
 from .options import LEGACY_OPTIONS
 from .v2.backend import EtcdRendezvousBackend
 
-__all__ = ["EtcdRendezvousHandler", "create_rdzv_handler"]
-
 _SUCCESSOR = (
     "The rendezvous backend 'etcd' is deprecated: it needs etcd's v2 API, which etcd 3.6 has removed. "
     "Use 'etcd-v3' (--rdzv-backend=etcd-v3) with the same endpoint."

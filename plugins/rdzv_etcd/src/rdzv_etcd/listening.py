@@ -12,8 +12,6 @@ from rdzv_core.errors import visible
 
 from .gateway import Change, EtcdError, Gateway, Range, Watch, WatchEnded
 
-__all__ = ["Listening", "Watcher"]
-
 logger = logging.getLogger("rdzv_core.etcd")
 
 _SHORTEST_LIFE = 0.2

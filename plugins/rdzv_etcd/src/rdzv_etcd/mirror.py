@@ -16,8 +16,6 @@ from rdzv_core.backend import Roster, RosterEntry
 from .gateway import Change, KeyValue, RangeReply
 from .keys import RunKeys, split_node_value
 
-__all__ = ["Mirror", "UnreadableRecord"]
-
 
 class UnreadableRecord(Exception):
     """rdzv-etcd did not write a key among the records. The argument is the key."""

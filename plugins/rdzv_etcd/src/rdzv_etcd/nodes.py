@@ -33,8 +33,6 @@ from .gateway import (
 )
 from .keys import RunKeys, is_seq, node_value, overtakes, tombstone, withdrew_after, withdrew_at_or_after
 
-__all__ = ["Nodes"]
-
 logger = logging.getLogger("rdzv_core.etcd")
 
 _TRIES = 5  # if a new lease has expired before its use

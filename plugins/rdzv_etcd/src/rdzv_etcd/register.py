@@ -32,8 +32,6 @@ from .gateway import (
 from .keys import RunKeys
 from .listening import Listening, Watcher
 
-__all__ = ["Register", "UnreadableRegister"]
-
 _TOKEN = re.compile(r"([0-9]{1,18})\.([A-Za-z0-9_-]{1,32})")
 _MOST_NEWS = 1000  # batches of changes that are taken at once; the next call takes the others
 _NOTHING: Any = object()

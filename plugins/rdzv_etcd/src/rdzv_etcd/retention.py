@@ -22,8 +22,6 @@ from .gateway import (
 )
 from .keys import RunKeys
 
-__all__ = ["Retention"]
-
 _KEEP_AT_FIRST = 900  # seconds that a register stays until a leader decides
 _MARGIN = 1.25  # leases are this much longer than needed, so that not every keep-alive renews them
 _STEPS = 60  # per transaction; etcd allows 128, including those of nested transactions

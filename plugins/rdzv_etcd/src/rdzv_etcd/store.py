@@ -21,8 +21,6 @@ from .keys import RunKeys
 from .keyspace import GatewayKeyspace, Keyspace, Overtaken
 from .target import target_of
 
-__all__ = ["EtcdStore"]
-
 _NUMBER = re.compile(rb"\s*([+-]?\d+)")  # at the beginning of a value, as torch's stores read it
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)

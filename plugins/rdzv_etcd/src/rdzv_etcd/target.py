@@ -17,8 +17,6 @@ from rdzv_core.text import show
 from .gateway import Cluster, EtcdError
 from .options import ETCD_OPTIONS, LONGEST_CALL
 
-__all__ = ["Target", "target_of"]
-
 _DEFAULT_PORT = 2379
 _FILES = ("password_file", "ca_cert", "ssl_cert", "ssl_cert_key")
 _TLS = ("ca_cert", "ssl_cert", "ssl_cert_key")

@@ -29,9 +29,6 @@ from .pool import Pool
 from .refusals import Remedy
 from .watch import Watch
 
-__all__ = ["Gateway", "Usage"]
-
-
 _FIRST_PAUSE = 0.02
 _LONGEST_PAUSE = 0.4
 _LOGIN_TIMEOUTS = 4  # a call that waits for a login may take so many times as long

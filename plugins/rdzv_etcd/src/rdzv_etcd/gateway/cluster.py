@@ -12,8 +12,6 @@ from rdzv_core.tls import client_context
 
 from .errors import EtcdError
 
-__all__ = ["Cluster", "host_and_port"]
-
 _SHORTEST_TRY = 0.3
 
 

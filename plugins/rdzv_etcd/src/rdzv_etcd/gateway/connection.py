@@ -17,8 +17,6 @@ from rdzv_core.dialling import LARGEST_ANSWER, dial, send
 from .cluster import host_and_port
 from .errors import Broken, broken_by, reject_grpc
 
-__all__ = ["Answer", "Connection"]
-
 _PIECE = 65536
 _NEEDS_LEADER = ("Grpc-Metadata-Hasleader", "true")  # a member that is cut off then refuses calls, and ends watches
 

@@ -9,17 +9,6 @@ import ssl
 
 from .refusals import Remedy, look_up, remedy_by_code
 
-__all__ = [
-    "PASSING_STATUSES",
-    "Broken",
-    "EtcdClosed",
-    "EtcdError",
-    "Refusal",
-    "broken_by",
-    "broken_by_page",
-    "reject_grpc",
-]
-
 PASSING_STATUSES = frozenset({408, 429, 502, 503, 504})
 """What a proxy answers while etcd is down or busy."""
 

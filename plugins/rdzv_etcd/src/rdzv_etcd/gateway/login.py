@@ -16,8 +16,6 @@ from time import monotonic
 from .cluster import Cluster
 from .errors import Broken, EtcdError
 
-__all__ = ["Login", "LoginPending"]
-
 _TIMEOUTS = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 8.0

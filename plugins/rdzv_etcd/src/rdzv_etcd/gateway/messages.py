@@ -10,23 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
-__all__ = [
-    "MALFORMED",
-    "Change",
-    "Compare",
-    "Delete",
-    "KeyValue",
-    "Op",
-    "Put",
-    "Range",
-    "RangeReply",
-    "Txn",
-    "TxnReply",
-    "number",
-    "prefix_end",
-    "revision_in",
-]
-
 Json: TypeAlias = Mapping[str, Any]
 
 MALFORMED = (TypeError, ValueError, LookupError, ArithmeticError, AttributeError)

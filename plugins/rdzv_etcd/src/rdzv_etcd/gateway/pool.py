@@ -13,8 +13,6 @@ from .connection import Connection
 from .errors import EtcdClosed
 from .watch import Watch
 
-__all__ = ["Pool"]
-
 
 class Pool:
     """Lends connections, and keeps those to the member in use for later calls. Thread-safe."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
-__all__ = ["REFUSALS", "Known", "Remedy", "look_up", "remedy_by_code"]
-
 
 class Remedy(Enum):
     """What helps after a refusal."""

@@ -14,8 +14,6 @@ from .connection import Connection
 from .errors import Broken, Refusal
 from .messages import MALFORMED, Change
 
-__all__ = ["Watch", "WatchEnded"]
-
 _CANCELLED = 1  # gRPC's code
 
 

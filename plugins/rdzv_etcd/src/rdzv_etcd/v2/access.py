@@ -20,8 +20,6 @@ from ..gateway.refusals import Remedy, look_up
 from ..options import LONGEST_CALL
 from .library import python_etcd
 
-__all__ = ["Access", "Refused", "checked", "clients_of"]
-
 _PAUSE = 0.05
 _LONGEST_PAUSE = 0.4
 _CHANCE = SystemRandom()

@@ -18,8 +18,6 @@ from rdzv_core.dialling import LARGEST_ANSWER
 
 from ..gateway.errors import PASSING_STATUSES, reject_grpc
 
-__all__ = ["POOLS"]
-
 
 class _Received(io.RawIOBase):
     """What arrives on a connection within the connection's timeout."""

@@ -37,8 +37,6 @@ from .access import Access, Refused
 from .names import RunNames, name_in
 from .news import News
 
-__all__ = ["EtcdRendezvousBackend"]
-
 DEFAULT_TTL = 7200
 """Seconds that a register stays until a leader decides; torch's default."""
 

@@ -14,8 +14,6 @@ from ..keyspace import WORD, Overtaken, QueueHead
 from .access import Access, Refused, checked
 from .names import encode, name_in
 
-__all__ = ["V2Keyspace"]
-
 _LONGEST_WAIT = 3.0  # seconds; only a read shows that a member is cut off
 _PAUSE = 0.05
 

@@ -7,8 +7,6 @@ from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
 
-__all__ = ["python_etcd"]
-
 
 def python_etcd() -> Any:
     """Return the module ``etcd`` of python-etcd.

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from urllib.parse import quote, unquote
 
-__all__ = ["RunNames", "encode", "name_in"]
-
 
 def encode(text: str) -> str:
     """Encode any text as a unique name."""

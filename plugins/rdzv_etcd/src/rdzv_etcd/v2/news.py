@@ -16,8 +16,6 @@ from rdzv_core.errors import RendezvousConnectionError
 
 from .access import Access, checked
 
-__all__ = ["News"]
-
 _LONGEST_ASK = 30.0
 _PAUSE = 0.5
 
