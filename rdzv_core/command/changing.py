@@ -11,6 +11,7 @@ from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.command.parser import Action, add_store_arguments
+from rdzv_core.machine.attendance import count_nodes
 from rdzv_core.machine.overview import overview
 from rdzv_core.machine.record import common_minor
 from rdzv_core.machine.register import MOST_NAMES, Register
@@ -39,7 +40,7 @@ def _restart(given: Namespace) -> None:
         seen = look(handler.backend)
         if seen.state != "running":
             raise ValueError(seen.sentence)
-        _confirm(given, f"Restart the workers of run '{given.run}' on {len(seen.nodes)} nodes? {seen.sentence}")
+        _confirm(given, f"Restart the workers of run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
         reason = f"{_who()} ran `rdzv restart`"
         # If it restarts already, or has ended, there is nothing to do.
         rewrite(handler.backend, lambda now: None if now.disturbed or now.closed else _restarting(now, seen, reason))
@@ -54,7 +55,7 @@ def _restarting(register: Register, seen: Overview, reason: str) -> dict[str, An
 def drain_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv drain``."""
     _add_arguments(parser)
-    parser.add_argument("node", metavar="NODE", type=clean, help="a host or a node id, as `rdzv show` lists them")
+    parser.add_argument("node", metavar="NODE", type=clean, help="a host or a node id, as in `rdzv show`; or a pod")
     parser.add_argument("--reason", type=visible, help="why, for the logs of all nodes")
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--notice", metavar="TIME", type=_notice, help=NOTICE.sentence)
@@ -74,6 +75,7 @@ def _drain(given: Namespace) -> None:
         seen = look(handler.backend)
         if seen.state not in ("running", "restarting", "lost"):
             raise ValueError(seen.sentence)
+        given.node = _completed(given.node, seen.kept_out if given.undo else seen.nodes)
         if given.undo:
             drained = [node.node_id or node.host for node in _on(given.node, seen.kept_out) if node.state == "drained"]
             if not drained:
@@ -104,7 +106,9 @@ def _draining(register: Register, backend: CoordinationBackend, given: Namespace
     if not given.notice or register.disturbed:
         return changes | _restarting(register, seen, reason)
     if common_minor(view.records) < 1:
-        raise ValueError(f"Run '{given.run}' has nodes of an older version, which take no notice. Omit --notice.")
+        raise ValueError(
+            f"Run '{given.run}' has nodes of an older version, which cannot pass a notice on. Omit --notice."
+        )
     if register.notice is not None:  # the workers are saving already
         return changes
     return changes | {"notice": Notice(seconds=given.notice, reason=reason), "reason": reason}
@@ -112,6 +116,12 @@ def _draining(register: Register, backend: CoordinationBackend, given: Namespace
 
 def _drained_except(register: Register, *names: str) -> dict[str, str]:
     return {name: why for name, why in register.drained.items() if name not in names}
+
+
+def _completed(name: str, nodes: tuple[NodeOverview, ...]) -> str:
+    """Turn the name of a pod into the id of its one node, ``NAME-SUFFIX``. Other names stay as they are."""
+    ids = [node.node_id for node in nodes if node.state != "lost" and node.node_id.rpartition("-")[0] == name]
+    return ids[0] if name and len(ids) == 1 and not _on(name, nodes) else name
 
 
 def _on(name: str, nodes: tuple[NodeOverview, ...]) -> list[NodeOverview]:
@@ -132,7 +142,7 @@ def _close(given: Namespace) -> None:
             seen.state == "closed" and all(n.state != "waiting" for n in seen.nodes)
         ):
             raise ValueError(seen.sentence)
-        _confirm(given, f"End run '{given.run}' on {len(seen.nodes)} nodes? {seen.sentence}")
+        _confirm(given, f"End run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
         handler.set_closed(f"closed by {_who()} with `rdzv close`")
         handler.leave("`rdzv close` has finished")
 

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from rdzv_testing.suite import Waiting, eventually
 
-from rdzv_core import __version__
+from rdzv_core import DynamicRendezvousHandler, __version__
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
 from rdzv_core.command.parser import make_parser
@@ -23,6 +23,7 @@ from rdzv_core.command.screen import screen
 from rdzv_core.errors import RendezvousGracefulExitError
 from rdzv_core.machine.overview import NodeOverview, Overview
 from rdzv_core.registry import get_rendezvous_handler
+from rdzv_core.runs import look, open_run
 
 RUN = "night/7"
 
@@ -246,3 +247,23 @@ def test_a_development_server(capsys: pytest.CaptureFixture[str]):
         finally:
             server.terminate()
     assert server.returncode == 0
+
+
+@pytest.mark.needs_torch
+def test_a_node_is_drained_by_the_name_of_its_pod(endpoint: str, join, monkeypatch):
+    ids, with_options = iter(["pod-1-aaaa", "pod-2-bbbb"]), DynamicRendezvousHandler.with_options
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            DynamicRendezvousHandler, "with_options", lambda *a, **k: with_options(*a, **k | {"node_id": next(ids)})
+        )
+        for joining in [join(), join()]:
+            joining.result(within=60)
+
+    def drain(*words: str) -> tuple[int, list[str]]:
+        status = main(["drain", "--endpoint", endpoint, "--yes", RUN, *words])
+        with open_run(endpoint, RUN) as handler:
+            return status, [node.node_id for node in look(handler.backend).kept_out]
+
+    assert drain("pod") == (1, [])
+    assert drain("pod-2") == (0, ["pod-2-bbbb"])
+    assert drain("pod-2", "--undo") == (0, [])
