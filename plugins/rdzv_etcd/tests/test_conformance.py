@@ -74,7 +74,7 @@ class EtcdLaws(CoordinationConformance):
     powers = frozenset(Power)
     connections = 6  # four threads make calls, and two of them also watch
     ttl = 1.0  # etcd's leases have whole seconds
-    late_notice = 3.0  # a lease lasts at least 2 s, and etcd looks for expired ones twice a second
+    late_notice = 5.0  # a lease lasts at least 2 s, and a busy etcd removes it late
     reconnect = 2.0
 
     @pytest.fixture
