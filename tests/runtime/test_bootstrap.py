@@ -369,6 +369,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     real, known = socket.getaddrinfo, {HERE: HERE, "127.0.0.9": "127.0.0.9", "localhost": HERE}
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     monkeypatch.setattr("rdzv_core.interfaces._ipv4_interfaces", dict)
+    monkeypatch.setattr("rdzv_core.interfaces._ipv6_interfaces", dict)
     return known
 
 
