@@ -48,6 +48,7 @@ spec:
                     - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
                     - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it if your program does not call worker.saved()
                     - {name: RDZV_STALL_TIMEOUT, value: 5m}  # instead of a liveness probe
+                    - {name: RDZV_REGROUP_TIMEOUT, value: 0s}  # go on at once: a new pod takes many seconds
                   readinessProbe:  # ready while it trains: the disruption budget counts ready pods
                     exec:
                       command: [sh, -c, 'find "${TMPDIR:-/tmp}/checkpoint.pt" -mmin -2 | grep -q .']

@@ -44,7 +44,7 @@ def examine(api: Api, identity: Identity) -> Iterator[Finding]:
         yield Finding(
             level="warning",
             check="clean-up",
-            text="No Job owns the Leases: they stay until a later run in this namespace ends.",
+            text="No Job owns the Leases: the last ones stay until a later run in this namespace ends.",
             advice="Set JOB_NAME and JOB_UID from the pod's labels batch.kubernetes.io/job-name and controller-uid.",
         )
 

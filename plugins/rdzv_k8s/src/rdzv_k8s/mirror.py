@@ -21,7 +21,7 @@ _LAG = 2.0
 """Seconds that a watch may owe a change which a request has shown. After that, its connection counts as lost."""
 _TICK = 0.5
 """Seconds between two checks for lag and expiry, and the least time between two lists of one wait."""
-_MANY = 100
+_MANY = 16
 """More objects change many times a second. A wait then pauses, so that it takes at most a tenth of a core."""
 _FORBIDDEN_SECONDS = 30.0
 """How long to poll before a forbidden watch is tried again."""
