@@ -86,9 +86,9 @@ def ours(server: RedisServer, admin: redis.Redis, nodes: int, stack: ExitStack) 
 
 
 def bare(server: RedisServer, admin: redis.Redis, nodes: int, stack: ExitStack) -> float:
-    login, before = [encode(("HELLO", 3)), encode(("SUBSCRIBE", "barrier"))], cpu(admin)
-    count, release = encode(("INCR", "barrier")), encode(("PUBLISH", "barrier", "go"))
-    play(server, [[*login, count]] * (nodes - 1) + [[*login, count + release]], b"go", stack)
+    hello, release, before = encode(("HELLO", 3)), encode(("PUBLISH", "barrier", "go")), cpu(admin)
+    count = encode(("SUBSCRIBE", "barrier")) + encode(("INCR", "barrier"))
+    play(server, [[hello, count]] * (nodes - 1) + [[hello, count + release]], b"go", stack)
     return cpu(admin) - before
 
 

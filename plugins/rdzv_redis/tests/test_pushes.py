@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from rdzv_redis.stream import Stream
 from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core.backend import Audience
@@ -89,3 +90,11 @@ def test_a_leader_takes_no_messages_in_a_storm_and_takes_them_again_after_it(bac
     eventually("it listens again", listens)
     backend.announce("last", 1, b"", LONG)
     assert [entry.node_id for entry in waiting.result().records] == ["last"]
+
+
+def test_a_node_subscribes_and_announces_in_one_packet(backend, monkeypatch):
+    send, packets = Stream._send, []
+    monkeypatch.setattr(Stream, "_send", lambda *given: packets.append(bytes(given[1])) or send(*given))
+    backend.announce("n1", 1, b"", LONG)
+    backend.wait_state(None, 0.0)
+    assert [b"EVALSHA" in packet for packet in packets if backend._keys.channel_of("n1").encode() in packet] == [True]

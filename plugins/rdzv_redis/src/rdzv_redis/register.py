@@ -11,7 +11,6 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from time import monotonic
 from typing import Any, TypeAlias
 
@@ -90,9 +89,8 @@ class RegisterReader:
         if not self._first.acquire(blocking=False):
             return announce(False)[0]
         try:
-            with suppress(Closed):
-                self._news.open()
-            answer, state = announce(self._is_awaited)
+            with self._news.opening():
+                answer, state = announce(self._is_awaited)
             if answer.token is None:
                 self._answered = None
             elif state is not None and is_token(answer.token):

@@ -6,7 +6,8 @@ import logging
 import math
 import os
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from time import monotonic
 
 from rdzv_core.errors import RendezvousConnectionError, visible
@@ -21,6 +22,7 @@ __all__ = ["Channels", "Closed", "Subscription"]
 
 logger = logging.getLogger("rdzv_core.redis")  # torchrun shows what is logged below rdzv_core
 
+_SUBSCRIBE = "subscribe to the run's channels"
 _MOST_AT_ONCE = 1000
 _POLLING_SECONDS = 60.0  # then a client tries to subscribe again
 _UNANSWERED = 3  # so many subscriptions in a row without an answer are no accident
@@ -64,7 +66,7 @@ class Channels:
 
     def subscribe(self, inbox: Inbox) -> Stream | None:
         """Return the connection that fills ``inbox``; None if the client must poll."""
-        attempt = Attempt(where=self.link, what="subscribe to the run's channels")
+        attempt = Attempt(where=self.link, what=_SUBSCRIBE)
 
         def exchange(stream: Stream, deadline: float) -> Stream | None:
             had_time = deadline - monotonic() > self.link.target.read_timeout / 2  # else the server is only slow
@@ -131,6 +133,23 @@ class Subscription:
                 raise Closed from None
             raise
         return True
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Subscribe for the first time, before the command in this block; with RESP3, in the same packet."""
+        stream = self._link.call(Attempt(where=self._link, what=_SUBSCRIBE), lambda stream, _: stream, listens=True)
+        if not stream.takes_both:
+            with suppress(Closed):
+                self.open()
+            yield
+            return
+        self._inbox = Inbox(self._names)
+        has_worked = stream.subscribe_soon(self._inbox)
+        try:
+            yield
+        finally:
+            if has_worked():  # otherwise open() finds out why
+                self._stream = stream
 
     def next(self, timeout: float, waited: float = 0.0) -> bytes | None:
         """Return the next message. Return None after ``timeout`` seconds, or earlier if it is time to poll.

@@ -8,13 +8,17 @@ local function split(entry)
   return string.match(entry, '^(%d+) (.*)$')
 end
 
+local function seq_of(stored)
+  return string.match(stored, '^%d+')
+end
+
 local expired = redis.call('ZRANGEBYSCORE', live, '-inf', text(now))
 if #expired > 0 then
   local ids = {}
   for _, entry in ipairs(expired) do
     local seq, id = split(entry)
     local stored = redis.call('HGET', nodes, 'node:' .. id)
-    if stored and split(stored) == seq then redis.call('HDEL', nodes, 'node:' .. id) end
+    if stored and seq_of(stored) == seq then redis.call('HDEL', nodes, 'node:' .. id) end
     redis.call('ZREM', live, entry)
     ids[#ids + 1] = id
   end
@@ -26,7 +30,7 @@ end
 
 local function record_of(seq, id)
   local stored = redis.call('HGET', nodes, 'node:' .. id)
-  if stored and split(stored) == seq then return stored end
+  if stored and seq_of(stored) == seq then return stored end
   return nil
 end
 
@@ -40,11 +44,11 @@ if seen ~= '' and redis.call('ZCOUNT', log, seen, seen) > 0 then
   base = seen
   local done = {}
   for _, entry in ipairs(redis.call('ZRANGEBYSCORE', log, '(' .. seen, '+inf')) do
-    local _, what, id = string.match(entry, '^(%d+) ([-+=.])(.*)$')
+    local what, id = string.match(entry, '^%d+ ([-+=.])(.*)$')
     if not done[id] then
       done[id] = true
       local stored = redis.call('HGET', nodes, 'node:' .. id)
-      if stored and redis.call('ZSCORE', live, split(stored) .. ' ' .. id) then
+      if stored and redis.call('ZSCORE', live, seq_of(stored) .. ' ' .. id) then
         records[#records + 1] = id
         records[#records + 1] = stored
       elseif what == '=' or what == '-' then
