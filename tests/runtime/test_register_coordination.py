@@ -469,3 +469,14 @@ def test_close_closes_the_register_underneath(store: MemoryStore):
     with pytest.raises(RendezvousConnectionError, match=r"closed \(run 'job-7', backend memory\)"):
         machine.backend.get_state()
     machine.backend.close()
+
+
+def test_a_lease_that_is_given_up_between_two_waits_ends_the_second_only(store: MemoryStore):
+    leader, member = Machine(store), Machine(store)
+    leader.announce("leader")
+    leader.backend.set_state(b"its last decision")
+    token = member.backend.wait_state(None, 5.0)[1]
+    leader.backend.withdraw("leader", 2, TTL)
+    for waited in (0.0, 5.0):
+        assert member.backend.wait_state(token, 5.0) is None
+        assert member.clock.now == pytest.approx(waited)

@@ -354,3 +354,12 @@ def test_forget_deletes_every_key(open_backend, store, keys):
     backend.forget()
     assert [key for key in store.list_keys() if keys.prefix in key] == []
     assert peek(store, keys.state) is None
+
+
+def test_a_lease_that_is_given_up_between_two_waits_ends_the_second(open_backend):
+    leader, member = open_backend(), open_backend()
+    leader.announce("leader", 1, b"", LONG)
+    leader.set_state(b"its last decision")
+    token = member.wait_state(None, LONG)[1]
+    leader.withdraw("leader", 2, LONG)
+    assert Waiting(lambda: member.wait_state(token, 10 * LONG)).result() is None

@@ -69,6 +69,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         self._chance = chance or random.SystemRandom()
         self._deadline = deadline
         self._largest = largest
+        self._leases_given_up: int | None = None  # as far as wait_state has reported
         self._lock = threading.Lock()
         self._watch = Watch()
         self._backoff = Backoff(self._chance)
@@ -92,12 +93,14 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         """Poll until the token changes, the register is lost, or a leader gives up its lease."""
         pace, end = Pace(self._chance), self._monotonic() + timeout
         value = self._look().value
-        given_up = value.leases_given_up
+        if self._leases_given_up is None:
+            self._leases_given_up = value.leases_given_up
         while True:
             held = _content(value)
             if (None if held is None else held[1]) != token:
                 return held
-            if value.leases_given_up != given_up or not self._pause(pace, end):
+            if value.leases_given_up != self._leases_given_up or not self._pause(pace, end):
+                self._leases_given_up = value.leases_given_up
                 return None
             value = self._look().value
 

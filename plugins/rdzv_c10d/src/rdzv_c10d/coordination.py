@@ -66,6 +66,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._state = StateCache(run_id, self._connection)
         self._nodes: dict[str, tuple[NodeState, bytes]] = {}  # the nodes that this process announced
         self._kept_alive_at: dict[str, float] = {}
+        self._leases_given_up: int | None = None  # as far as wait_state has reported
         self._reader_lock = threading.Lock()
         self._reader = MembershipReader(self._keys)
 
@@ -93,10 +94,12 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Block until the register's token differs. Two commands per wake-up."""
         end = monotonic() + timeout
         run = self._connection.call("wait for the register", self._state.read).valid
-        given_up = run.leases_given_up
+        if self._leases_given_up is None:
+            self._leases_given_up = run.leases_given_up
         woken = False
         while run.token == token:
-            if run.leases_given_up != given_up:
+            if run.leases_given_up != self._leases_given_up:
+                self._leases_given_up = run.leases_given_up
                 return None
             key = self._keys.change(run.changes + 1)
             try:
