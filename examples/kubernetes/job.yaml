@@ -9,8 +9,7 @@ spec:
   parallelism: 3
   successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
     rules: [{succeededCount: 2}]
-  backoffLimitPerIndex: 20  # lost and drained pods count
-  maxFailedIndexes: 1
+  backoffLimit: 100  # lost and drained pods count
   ttlSecondsAfterFinished: 86400  # then the Job goes, with its pods, their logs and the last Leases
   template:
     metadata:

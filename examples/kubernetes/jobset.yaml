@@ -4,7 +4,7 @@ kind: JobSet
 metadata:
   name: train-set
 spec:
-  failurePolicy: {maxRestarts: 3}  # of the whole set, when the Job has failed
+  failurePolicy: {maxRestarts: 3}  # of the whole set, when the Job has reached its backoffLimit
   replicatedJobs:
     - name: node
       replicas: 1
@@ -15,8 +15,7 @@ spec:
           parallelism: 3
           successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
             rules: [{succeededCount: 2}]
-          backoffLimitPerIndex: 20  # lost and drained pods count
-          maxFailedIndexes: 1
+          backoffLimit: 100  # lost and drained pods count
           template:
             metadata:
               labels: {app: train-set}

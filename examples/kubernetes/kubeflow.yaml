@@ -16,8 +16,7 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
-              backoffLimitPerIndex: 20  # lost and drained pods count
-              maxFailedIndexes: 0
+              backoffLimit: 100  # lost and drained pods count
               template:
                 metadata:
                   labels: {app: torch-rdzv}

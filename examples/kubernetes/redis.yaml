@@ -10,8 +10,7 @@ spec:
   parallelism: 3
   successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
     rules: [{succeededCount: 2}]
-  backoffLimitPerIndex: 20  # lost and drained pods count
-  maxFailedIndexes: 1
+  backoffLimit: 100  # lost and drained pods count
   template:
     metadata:
       labels: {app: train-redis}
