@@ -498,7 +498,7 @@ class Session:
             reject(request.promise, self.reporter.sign(error))
         self.requests.clear()
 
-    def handle_fault(self, error: Exception, package: str = "rdzv_core") -> None:
+    def handle_fault(self, error: BaseException, package: str = "rdzv_core") -> None:
         """Tell everybody who waits of a fault in a package's code; :meth:`run` may be begun anew after a while.
 
         Running workers are left alone, and the node stays known if it can. It stops leading; and if no turn has gone

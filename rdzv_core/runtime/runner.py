@@ -192,7 +192,7 @@ class Runner:
             self._due_at = math.inf if order.until is None else order.until
         except StopIteration:
             self.ended = True
-        except Exception as error:
+        except BaseException as error:  # also sys.exit() in a plugin: the order must not stay without an answer
             self._handle_fault(error)
 
     def _step(self, order: Order) -> Order:
@@ -230,7 +230,7 @@ class Runner:
             while self._mail:
                 self.session.inbox.append(self._mail.popleft())
 
-    def _handle_fault(self, error: Exception) -> None:
+    def _handle_fault(self, error: BaseException) -> None:
         package = _package_at_fault(error)
         if repr(error) not in self._logged_faults:
             self._logged_faults.add(repr(error))
@@ -288,7 +288,7 @@ class Runner:
             self._deliver(Connected(order.seat.round_id, store, address=address))
 
 
-def _package_at_fault(error: Exception) -> str:
+def _package_at_fault(error: BaseException) -> str:
     """The package that we called and that raised, such as a backend's; our own if it was nobody else's."""
     for frame, _ in traceback.walk_tb(error.__traceback__):
         package = str(frame.f_globals.get("__name__", "")).partition(".")[0]

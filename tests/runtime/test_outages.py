@@ -182,6 +182,18 @@ def test_a_fault_of_ours_is_told_to_whoever_waits_and_is_borne(alone: Guest, cap
     assert alone.handler.next_rendezvous().world_size == 1
 
 
+@pytest.mark.parametrize("kind", [SystemExit, StopIteration])
+def test_an_unusual_exception_of_a_backend_is_a_fault_like_any_other(alone: Guest, monkeypatch, kind):
+    def announce(*_: Any, **__: Any) -> None:
+        raise kind
+
+    with monkeypatch.context() as faulty:
+        faulty.setattr(alone.line, "announce", announce)
+        with pytest.raises(RendezvousError, match=f"met a fault .*{kind.__name__}"):
+            alone.handler.next_rendezvous()
+    assert alone.handler.next_rendezvous().world_size == 1
+
+
 def test_a_fault_of_ours_leaves_the_workers_alone_and_the_node_is_heard_of_again(party: Party, caplog, monkeypatch):
     """They may end well without another round; torch's agent would stop them at once for an error here."""
     guests = [party.guest(1, 2) for _ in range(2)]
