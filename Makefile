@@ -98,6 +98,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/handlers.py
 	$(RUN) benchmarks/release.py
 	$(RUN) benchmarks/crowd.py
+	$(RUN) benchmarks/server_cpu.py
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py
 	$(RUN) -m benchmarks.recovery
