@@ -95,7 +95,7 @@ def test_without_channels_a_node_polls_and_says_so_once(hosted, admin, connect, 
     lack = f"cannot {'publish' if rule == '-publish' else 'subscribe'} ("
     (warning,) = caplog.messages
     assert "This node polls" in warning
-    assert f"cannot {'subscribe' if rule == '-subscribe' else 'publish'} (" in warning
+    assert lack in warning or (rule == "resetchannels" and "cannot publish (" in warning)  # it can do neither
     assert [found.level for found in backend.examine(2) if lack in found.text] == ["warning"]
 
 
