@@ -11,7 +11,7 @@ from itertools import repeat
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from rdzv_testing.conformance import Waiting
+from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
@@ -162,3 +162,17 @@ def test_the_text_of_a_refusal_cannot_command_a_terminal(connect, liar):
 def test_lists_in_lists_are_given_up(connect, liar):
     liar.answer = (b"*1\r\n" * 100_000,)
     assert "not a Redis server" in refused(connect(liar.endpoint).get_state)
+
+
+def test_a_connection_whose_answers_are_out_of_step_is_closed(connect, proxy):
+    """A proxy has dropped a command. If threads took turns on the connection, each would get the other's answers."""
+    backend = connect(proxy.endpoint)
+    backend.roster()
+    stream = backend._link._stream
+    stream._send = lambda *_: delattr(stream, "_send")
+    dropped = Waiting(lambda: refused(backend.count))
+    eventually("its command is dropped", lambda: "_send" not in vars(stream))
+    next_call = Waiting(backend.roster)
+    assert "has the wrong form" in dropped.result()
+    assert not stream.is_usable()
+    assert next_call.result().records == ()

@@ -11,6 +11,7 @@ from rdzv_core.errors import RendezvousConnectionError, RendezvousError, Rendezv
 
 from .refusals import Then, meaning_of
 from .resp import NotRedis, Refusal, TooLarge
+from .stream import Stream
 
 __all__ = ["FAILURES", "Attempt", "Obstacle", "next_step"]
 
@@ -52,6 +53,8 @@ class Attempt:
     writes: bool = False
     unsure: bool = False
     """A try that failed may have run on the server."""
+    stream: Stream | None = None
+    """The connection of the last try."""
 
     def understand(self, read: Callable[[Any], T], reply: Any) -> T:
         """Return ``read(reply)``.
@@ -62,6 +65,8 @@ class Attempt:
         try:
             return read(reply)
         except (TypeError, ValueError, LookupError, ArithmeticError) as error:
+            if self.stream is not None:  # it may be the answer to another command, and all later ones too
+                self.stream.close("an answer on this connection had the wrong form")
             text = self._unusable(f"has the wrong form ({reprlib.repr(reply)})")
             raise RendezvousConnectionError(text, maybe_applied=self.writes, backend="redis") from error
 

@@ -173,7 +173,7 @@ class Link(Unpicklable):
         )
 
     def _try(self, attempt: Attempt, exchange: Callable[[Stream, float], T], deadline: float, listens: bool) -> T:
-        stream = self._connected(deadline, listens)
+        stream = attempt.stream = self._connected(deadline, listens)
         try:
             reply = exchange(stream, deadline)
         except FAILURES as failure:
