@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -30,6 +31,8 @@ os.closerange(5, 105)
 os.execv(sys.argv[3], sys.argv[3:])
 """
 """Chromium reads from 3 and writes to 4."""
+PAGE_REPLACED = re.compile("navigated|context", re.IGNORECASE)
+"""In the error for a command that came while one page gave way to the next."""
 
 
 class Browser:
@@ -67,6 +70,9 @@ class Browser:
                 message += byte
             answer = json.loads(message)
             if answer.get("id") == self._last:
+                if PAGE_REPLACED.search(str(answer.get("error"))):
+                    return self.do(method, **params)
+                assert "result" in answer, answer
                 return answer["result"]
 
     def evaluate(self, script: str) -> Any:
