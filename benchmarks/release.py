@@ -131,7 +131,7 @@ def serve(pipe: Connection, make: Callable[..., Any], endpoint: str, run_id: str
 def measure(
     what: str, make: Callable[..., Any], endpoint: str, nodes: int, processes: int, rounds: int
 ) -> Iterator[Row | None]:
-    """One round in which all come at once, then rounds in which one comes last. Pauses after each, with None."""
+    """One round in which all come at once, then rounds in which one comes last. Yields None after each."""
     context = multiprocessing.get_context("spawn")
     processes = min(processes, nodes)
     shares = [list(range(nodes))[p::processes] for p in range(processes)]
@@ -168,7 +168,7 @@ def measure(
     yield None
     for _ in range(rounds):
         start(list(range(nodes - 1)))
-        time.sleep(1.2 + nodes / 500)  # until all wait, and have logged that: they do after a second
+        time.sleep(1.2 + nodes / 500)  # each node reports after 1 s that it waits: do not measure that
         began = time.monotonic()
         start([nodes - 1])
         releases.append(collect(began))

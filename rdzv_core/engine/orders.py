@@ -27,7 +27,7 @@ T_contra = TypeVar("T_contra", contravariant=True)
 P = ParamSpec("P")
 
 
-class Question(Struct, Generic[T], frozen=True):
+class Query(Struct, Generic[T], frozen=True):
     """An order whose answer is a ``T``."""
 
     def ask(self) -> Generator[Self, object, T]:
@@ -56,11 +56,11 @@ class WatchRoster(Struct, frozen=True):
     roster: Roster | None = None
 
 
-class Locate(Question[str], frozen=True):
+class Locate(Query[str], frozen=True):
     """Find the address by which other nodes reach this one."""
 
 
-class FindDead(Question[frozenset[str]], frozen=True):
+class FindDead(Query[frozenset[str]], frozen=True):
     """Find the ids of the nodes of this run whose processes have died on this host."""
 
 
@@ -79,7 +79,7 @@ class Connect(Struct, frozen=True):
     address: Bootstrap
 
 
-class Place(Question[Placed], frozen=True):
+class Place(Query[Placed], frozen=True):
     """Ask the placement hook for an order of these members."""
 
     members: tuple[Record, ...]

@@ -361,7 +361,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """Say that this node leaves within so many seconds. Safe in a signal handler.
 
         The round restarts when all members have saved, or when the time is over. The next join of this node then
-        raises ``RendezvousGracefulExitError``.
+        raises ``RendezvousGracefulExitError``; with ``fail_when_drained``, ``RendezvousVetoError``.
         """
         self._runner.post(Notice(seconds=min(max(0.0, seconds), LONGEST), reason=reason))
 

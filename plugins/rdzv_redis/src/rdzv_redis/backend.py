@@ -27,7 +27,7 @@ from rdzv_core.errors import RendezvousConnectionError
 
 from .answers import data_in, data_or_none, names_in
 from .connection import Target, target_of
-from .keys import RunKeys, as_word
+from .keys import RunKeys, escape
 from .link import Link
 from .options import REDIS_OPTIONS
 from .register import RegisterReader, is_token
@@ -104,8 +104,8 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         """Write the register, and wake only rank 0; with ``wait_replicas``, all nodes."""
         if self._link.target.wait_replicas:
             return self.set_state(state, token)
-        readers = "".join(" ".join(map(as_word, ids)) + "," for ids in audience.readers)
-        return self._write("set_state_for", state, token, as_word(audience.first), audience.group, readers)
+        readers = "".join(" ".join(map(escape, ids)) + "," for ids in audience.readers)
+        return self._write("set_state_for", state, token, escape(audience.first), audience.group, readers)
 
     def _write(self, script: str, state: bytes, token: Token | None, *more: str) -> tuple[bytes, Token, bool] | None:
         if token is None:

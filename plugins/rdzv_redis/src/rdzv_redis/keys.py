@@ -11,13 +11,13 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
-__all__ = ["RunKeys", "as_word"]
+__all__ = ["RunKeys", "escape"]
 
 _PREFIX = re.compile(r"[A-Za-z0-9_.:/-]+")
 
 
-def as_word(name: str) -> str:
-    """Encode blanks, commas, braces and wildcards."""
+def escape(name: str) -> str:
+    """Percent-encode a name, so that it has no blank, comma, brace or wildcard."""
     return name if name.isascii() and name.isalnum() else quote(name, safe="")
 
 
@@ -41,7 +41,7 @@ class RunKeys:
                 f"The key prefix {self.prefix!r} is invalid: use only letters, digits and _ . : / - (braces and "
                 "wildcards have a meaning in Redis Cluster and in access rules)."
             )
-        object.__setattr__(self, "_stem", f"{self.prefix}:{{{as_word(self.run_id)}}}:")
+        object.__setattr__(self, "_stem", f"{self.prefix}:{{{escape(self.run_id)}}}:")
 
     def __getitem__(self, part: str) -> str:
         return self._stem + part
@@ -116,7 +116,7 @@ class RunKeys:
 
     def channel_of(self, node_id: str) -> str:
         """The channel of one node."""
-        return f"{self.register}:{as_word(node_id)}"
+        return f"{self.register}:{escape(node_id)}"
 
     @staticmethod
     def run_id_of(key: str) -> str | None:

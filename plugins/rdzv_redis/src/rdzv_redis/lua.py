@@ -131,14 +131,14 @@ def _call_script(stream: Stream, deadline: float, name: str, words: tuple[Word, 
 
 
 def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word, ...]) -> Any:
-    calls = [(library().function(name, stream.is_sharded), *words)]
-    if name == "set_state_for":  # they lack it: wake all nodes
-        name, words = "set_state", words[:-3]
-    calls += [(_function(released, name, stream.is_sharded), *words) for released in _RELEASED_LIBRARIES]
-    for call in calls[:-1]:
+    function = library().function(name, stream.is_sharded)
+    for older in _RELEASED_LIBRARIES:
         try:
-            return stream.ask(deadline, "FCALL", *call)
+            return stream.ask(deadline, "FCALL", function, *words)
         except Refusal as refusal:
             if meaning_of(refusal).code != "no function":
                 raise
-    return stream.ask(deadline, "FCALL", *calls[-1])
+        if name == "set_state_for":  # older libraries lack it: drop the audience, and wake all nodes
+            name, words = "set_state", words[:-3]
+        function = _function(older, name, stream.is_sharded)
+    return stream.ask(deadline, "FCALL", function, *words)

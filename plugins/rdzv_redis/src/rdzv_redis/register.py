@@ -40,11 +40,11 @@ class RegisterReader:
         self._news = Subscription(channels, keys.register)
         self._first = threading.Lock()  # taken once, by the first announce or the first wait
         self._has_begun = threading.Event()
-        self._has_node = False
+        self._has_node = False  # the subscription includes the channel of a node
         self._is_awaited = False  # a wait expects the register in the answer to the first announce
         self._answered: Any = _UNKNOWN  # that register
         self._page = b""  # the last message with a page
-        self._lease_is_free = False  # and no wait has said so yet
+        self._lease_is_free = False  # a leader has given it up, and no wait has reported that yet
         self._heard: Any = _UNKNOWN  # the newest token that a wait has seen
         self._lost: Token | None = None  # the caller's token when a wait found the register empty
 
@@ -74,7 +74,7 @@ class RegisterReader:
         return state, token
 
     def take_page(self, name: str) -> bytes | None:
-        """Return the page that came with the register, once; None if this one did not."""
+        """Return this page once, if it came with the register; otherwise None."""
         message, head = self._page, b"@%d %b" % (len(name.encode()), name.encode())
         if not message.startswith(head):
             return None
@@ -134,7 +134,7 @@ class RegisterReader:
                 self._heard, messages = _UNKNOWN, []
             if not messages and (self._heard != token or monotonic() - began >= timeout):
                 messages = self._news.last()
-            write = self._sort(messages)
+            write = self._take_in(messages)
             if write and self._heard is not _UNKNOWN:
                 written, _, state = write.partition(b" ")
                 self._heard = _token(written)
@@ -153,8 +153,8 @@ class RegisterReader:
                 return None
             messages = self._news.burst(timeout - waited, waited)
 
-    def _sort(self, messages: list[bytes]) -> bytes:
-        """Return the last write among these messages, or nothing. Keep what the others say."""
+    def _take_in(self, messages: list[bytes]) -> bytes:
+        """Return the last write, or empty bytes. Note a page (``@...``) and a free lease (an empty message)."""
         write = b""
         for message in messages:
             if not message:

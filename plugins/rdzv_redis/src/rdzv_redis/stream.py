@@ -82,7 +82,7 @@ class Stream:
         self._changed = threading.Condition()  # guards what follows, and the socket: TLS allows one thread at a time
         self._reader = Reader()
         self._requests: deque[_Request] = deque()
-        self._unsent = b""  # of the last request, which waits for the next
+        self._held_back = b""  # a SUBSCRIBE that is sent with the next command
         self._inboxes: set[Inbox] = set()
         self._polled: set[int] = set()  # the events that threads wait for, without the lock
         self._lists_are_pushes = False
@@ -111,7 +111,7 @@ class Stream:
                 if self._failure is not None:
                     raise NotSent(str(self._failure))
                 self._requests.append(request)
-                data, self._unsent = self._unsent + data, b""
+                data, self._held_back = self._held_back + data, b""
                 self._send(memoryview(data), deadline)
             with self._changed:
                 if not self._wait(lambda: not request.missing, deadline):
@@ -144,19 +144,19 @@ class Stream:
                 self._lists_are_pushes = self.hello.get(b"proto") != 3
                 self._inboxes.add(inbox)
             try:
-                self._exchange(*self._change_of(b"subscribe", [*inbox.channels]), deadline)
+                self._exchange(*self._channel_request(b"subscribe", [*inbox.channels]), deadline)
             except Refusal:
                 with self._changed:
                     self._inboxes.discard(inbox)
                 raise
 
     def subscribe_soon(self, inbox: Inbox) -> Callable[[], bool]:
-        """Like :meth:`subscribe`, but in one packet with the next command. Return how to ask whether it has worked."""
-        request, data = self._change_of(b"subscribe", [*inbox.channels])
+        """Subscribe in one packet with the next command. The returned function says whether the server confirmed it."""
+        request, data = self._channel_request(b"subscribe", [*inbox.channels])
         with self._changed:
             self._inboxes.add(inbox)
             self._requests.append(request)
-            self._unsent += data
+            self._held_back += data
         return lambda: not request.missing and request.reply is None
 
     def unsubscribe(self, inbox: Inbox, deadline: float) -> None:
@@ -167,9 +167,9 @@ class Stream:
             with self._changed:
                 unused = set(inbox.channels).difference(*(other.channels for other in self._inboxes))
             if unused:
-                self._exchange(*self._change_of(b"unsubscribe", [*unused]), deadline)
+                self._exchange(*self._channel_request(b"unsubscribe", [*unused]), deadline)
 
-    def _change_of(self, verb: bytes, channels: list[bytes]) -> tuple[_Request, bytes]:
+    def _channel_request(self, verb: bytes, channels: list[bytes]) -> tuple[_Request, bytes]:
         verb = b"s" + verb if self.is_sharded else verb
         return _Request(verb, len(channels)), encode((verb.upper(), *channels))
 
