@@ -164,13 +164,23 @@ def test_lists_in_lists_are_given_up(connect, liar):
     assert "not a Redis server" in refused(connect(liar.endpoint).get_state)
 
 
-def test_a_connection_whose_answers_are_out_of_step_is_closed(connect, proxy):
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda b: b.count(),
+        lambda b: b.withdraw("n1", 1, LONG),
+        lambda b: b.publish("group", [b"page"], LONG),
+        lambda b: b.remember(b"entry", LONG),
+    ],
+    ids=["count", "withdraw", "publish", "remember"],
+)
+def test_a_connection_whose_answers_are_out_of_step_is_closed(connect, proxy, call):
     """A proxy has dropped a command. If threads took turns on the connection, each would get the other's answers."""
     backend = connect(proxy.endpoint)
     backend.roster()
     stream = backend._link._stream
     stream._send = lambda *_: delattr(stream, "_send")
-    dropped = Waiting(lambda: refused(backend.count))
+    dropped = Waiting(lambda: refused(lambda: call(backend)))
     eventually("its command is dropped", lambda: "_send" not in vars(stream))
     next_call = Waiting(backend.roster)
     assert "has the wrong form" in dropped.result()

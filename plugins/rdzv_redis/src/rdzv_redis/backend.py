@@ -186,13 +186,14 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Remove the node's record and leave a tombstone. One command."""
         k = self._keys
-        self._link.run(
+        reply, attempt = self._link.run(
             "withdraw a node",
             "withdraw",
             (k.live, k.nodes, k.tombstones, k.log, k.register, k.pages, k.groups),
             (node_id, seq, _ms(ttl), "" if keep is None else _ms(keep)),
             writes=True,
         )
+        attempt.understand(int, reply)
 
     # -- level 2: the roster
 
@@ -210,9 +211,10 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         """Store the pages of ``group``. One command; two with ``wait_replicas``."""
         keys = (self._keys.pages, self._keys.groups)
         arguments: tuple[Any, ...] = (group, _ms(keep), *(bytes(page) for page in pages))
-        self._link.run(
+        reply, attempt = self._link.run(
             "publish pages", "publish", keys, arguments, writes=True, replicas=self._link.target.wait_replicas
         )
+        attempt.understand(int, reply)
 
     def page(self, group: str, index: int) -> bytes | None:
         """Read one page. One command, unless it came with the register."""
@@ -225,7 +227,10 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the history. One command."""
         arguments = (bytes(entry), HISTORY_LENGTH, _ms(keep))
-        self._link.run("write the history", "remember", (self._keys.history,), arguments, writes=True, repeatable=False)
+        reply, attempt = self._link.run(
+            "write the history", "remember", (self._keys.history,), arguments, writes=True, repeatable=False
+        )
+        attempt.understand(int, reply)
 
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first. One command."""
