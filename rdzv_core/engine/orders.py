@@ -1,6 +1,6 @@
 """The orders and messages between a session and its driver.
 
-A session is a generator. What it *yields* is an order: a call on the backend, a sleep, a task for another thread. What
+A session is a generator. What it *yields* is an order: a call on the backend, a sleep, a side task. What
 it is *told* lies in its inbox: what users want, what the watchers saw, how side tasks ended. A thread drives it in
 production (:mod:`rdzv_core.runtime.runner`), a virtual clock in the simulator; the session cannot tell which.
 """
@@ -65,7 +65,7 @@ class FindDead(Query[frozenset[str]], frozen=True):
 
 
 class Host(Struct, frozen=True):
-    """Open the store of this round as its rank 0, in another thread; :class:`Hosted` tells how it went."""
+    """Open the store of this round as its rank 0, while the session goes on; :class:`Hosted` tells how it went."""
 
     seat: Seat
     versions: frozenset[int] = frozenset()
@@ -73,7 +73,7 @@ class Host(Struct, frozen=True):
 
 
 class Connect(Struct, frozen=True):
-    """Connect to the store of this round, in another thread; :class:`Connected` tells how it went."""
+    """Connect to the store of this round, while the session goes on; :class:`Connected` tells how it went."""
 
     seat: Seat
     address: Bootstrap

@@ -3,6 +3,8 @@
 One thread at a time runs the session. A watcher or a side task that has news runs it itself, so that no other thread
 must be woken first. The session's own thread runs it when a time has come, for users, and for news that found it busy.
 A user's thread never does: a signal handler may raise an exception in any of its lines.
+
+The watcher of the register also does the side task that its news leads to. If that takes long, another takes over.
 """
 
 from __future__ import annotations
@@ -46,12 +48,15 @@ from rdzv_core.runtime.clock import Clock
 from rdzv_core.runtime.history import History
 from rdzv_core.runtime.lockfiles import LockFiles
 from rdzv_core.runtime.peers import Peers
-from rdzv_core.runtime.threads import SideTasks, start_thread
-from rdzv_core.runtime.watchers import Watchers
+from rdzv_core.runtime.threads import start_thread
+from rdzv_core.runtime.watchers import Task, Watchers
 
 logger = logging.getLogger(__name__)
 
 LONGEST_SLEEP = 3600.0
+
+TAKEOVER_SECONDS = 0.5
+"""How long a side task may keep a node from watching the register."""
 
 FAULT_PAUSE = 1.0
 """Seconds before a session that broke is begun anew."""
@@ -93,7 +98,6 @@ class Runner:
         self._clock = clock
         self._place: PlacementHook | None = None
         self._watchers = Watchers(backend, self._deliver)
-        self._side_tasks = SideTasks()
         self._mail: deque[Message] = deque()
         self._bell: SimpleQueue[None] = SimpleQueue()
         """Wakes the session's thread. Unlike an event, a signal handler may use it."""
@@ -103,6 +107,8 @@ class Runner:
         self._gone = threading.Event()
         self._running = threading.Lock()  # guards the session, and what follows
         self._steps = session.run()
+        self._task: Task | None = None
+        """A side task that the session has ordered, and no thread has taken yet."""
         self._due_at = math.inf
         """When the session wants to run next, without a message."""
         self._alarm_at = math.inf
@@ -159,24 +165,29 @@ class Runner:
             while True:
                 with self._running:
                     self._advance()
-                    self._alarm_at = self._due_at
+                    self._start_task()
+                    longest = LONGEST_SLEEP if self.session.follower.stage.join is None else TAKEOVER_SECONDS
+                    self._alarm_at = min(self._due_at, self._clock.monotonic() + longest)
                 if self.ended:
                     return
+                self._watchers.watch_register()
                 with suppress(Empty):
-                    self._bell.get(timeout=min(max(0.0, self._alarm_at - self._clock.monotonic()), LONGEST_SLEEP))
+                    self._bell.get(timeout=max(0.0, self._alarm_at - self._clock.monotonic()))
         finally:
             self._close()
 
-    def _deliver(self, message: Message) -> None:
-        """Like :meth:`post`, but the calling thread runs the session, unless another does."""
+    def _deliver(self, message: Message) -> Task | None:
+        """Like :meth:`post`, but the calling thread runs the session, unless another does. Returns a task to do."""
         if self.ended or not self._running.acquire(blocking=False):
             self.post(message)
-            return
+            return None
         try:
             self._mail.append(message)
             self._advance()
             if self.ended or self._due_at < self._alarm_at:
                 self._bell.put(None)
+            task, self._task = self._task, None
+            return task
         finally:
             self._running.release()
 
@@ -211,24 +222,22 @@ class Runner:
         match order:
             case Call():
                 return getattr(self.backend, order.name)(*order.args, **order.kwargs)
+            case Connect() | Host():
+                self._start_task()
+                self._task = partial(self._do, order)
             case WatchRoster():
                 self._watchers.watch_roster(order)
             case Locate():
                 return self.stores.locate()
             case FindDead():
                 return self._lock_files.find_dead() if self._lock_files is not None else frozenset()
-            case Host():
-                self._side_tasks.run(partial(self._host, order))
-            case Connect():
-                self._side_tasks.run(partial(self._connect, order))
             case Place():
                 return self._place(order.members, order.previous) if self._place is not None else Placed()
         return None
 
     def _hand_mail_over(self) -> None:
-        with suppress(IndexError):  # after the end, several threads may do this at once
-            while self._mail:
-                self.session.inbox.append(self._mail.popleft())
+        while self._mail:
+            self.session.inbox.append(self._mail.popleft())
 
     def _handle_fault(self, error: BaseException) -> None:
         package = _package_at_fault(error)
@@ -242,14 +251,14 @@ class Runner:
 
     def _return_mail(self) -> None:
         """Let the session refuse what it can no longer do."""
-        self._hand_mail_over()
+        with suppress(IndexError):  # several threads may do this at once
+            self._hand_mail_over()
         self.session.reject_pending()
 
     def _close(self) -> None:
         self.ended = True
         self._return_mail()
         self._watchers.close()
-        self._side_tasks.close()
         if self._peers is not None:
             self._peers.close(left=self.session.has_withdrawn)
         if self._lock_files is not None:
@@ -265,27 +274,35 @@ class Runner:
 
     # --- side tasks --------------------------------------------------------------------------------------
 
-    def _host(self, order: Host) -> None:
+    def _start_task(self) -> None:
+        task, self._task = self._task, None
+        if task is not None:
+            start_thread("task", task)
+
+    def _do(self, order: Connect | Host) -> None:
+        next_task = self._deliver(self._connect(order) if isinstance(order, Connect) else self._host(order))
+        if next_task is not None:
+            next_task()
+
+    def _host(self, order: Host) -> Hosted:
         try:
             # A program may bring its own stores, whose host() takes the seat only.
             address = self.stores.host(order.seat, order.versions) if order.versions else self.stores.host(order.seat)
             if self._peers is not None:
                 address = replace(address, peer_port=self._peers.listen(address.addr, order.seat.world))
         except Exception as error:
-            self._deliver(Hosted(order.seat.round_id, None, error))
-        else:
-            self._deliver(Hosted(order.seat.round_id, address))
+            return Hosted(order.seat.round_id, None, error)
+        return Hosted(order.seat.round_id, address)
 
-    def _connect(self, order: Connect) -> None:
+    def _connect(self, order: Connect) -> Connected:
         try:
             store = self.stores.connect(order.seat, order.address)
             if self._peers is not None:
                 self._peers.connect(order.seat, order.address)
             address = None if shares_agent_store() else self.stores.address_for_workers(order.seat, store)
         except Exception as error:
-            self._deliver(Connected(order.seat.round_id, None, error))
-        else:
-            self._deliver(Connected(order.seat.round_id, store, address=address))
+            return Connected(order.seat.round_id, None, error)
+        return Connected(order.seat.round_id, store, address=address)
 
 
 def _package_at_fault(error: BaseException) -> str:

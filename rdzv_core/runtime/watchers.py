@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
+from typing import TypeAlias
 
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.engine.orders import Message, Nudge, RosterSeen, StateSeen, WatchRoster
@@ -15,6 +16,9 @@ from rdzv_core.errors import RendezvousError
 from rdzv_core.runtime.threads import start_thread
 
 logger = logging.getLogger(__name__)
+
+Task: TypeAlias = Callable[[], None]
+"""Work that may hang: opening the store of a round, or connecting to it."""
 
 WATCH_SECONDS = 60.0
 """Seconds that a watcher blocks before it blocks again; nothing is lost in between."""
@@ -27,18 +31,23 @@ RETRY_SECONDS = 1.0
 
 
 class Watchers:
-    """Waits for changes in the store, and passes each to ``deliver``."""
+    """Waits for changes in the store, and passes each to ``deliver``, which may return a task."""
 
-    def __init__(self, backend: CoordinationBackend, deliver: Callable[[Message], None]) -> None:
+    def __init__(self, backend: CoordinationBackend, deliver: Callable[[Message], Task | None]) -> None:
         self._backend = backend
         self._deliver = deliver
         self._closed = threading.Event()
         self._leads = threading.Event()
         self._has_led = False
+        self._watching = threading.Lock()  # held by the thread that watches the register; guards what follows
+        self._token: object = None
+        self._nudged_at = 0.0
+        self._owes_nudge = False
 
     def watch_register(self) -> None:
-        """Watch the register from now on."""
-        _start("register", self._follow_register)
+        """Start a thread that watches the register, unless one does. A thread that is busy with a task does not."""
+        if self._watching.acquire(blocking=False):
+            _start("register", self._follow_register)
 
     def watch_roster(self, order: WatchRoster) -> None:
         """Start or stop watching the roster."""
@@ -56,28 +65,32 @@ class Watchers:
         self._leads.set()
 
     def _follow_register(self) -> None:
-        token = None
-        nudged_at = 0.0
-        owes_nudge = False
         while not self._closed.is_set():
-            asked_at = time.monotonic()
-            timeout = max(0.0, nudged_at + RETRY_SECONDS - asked_at) if owes_nudge else WATCH_SECONDS
-            try:
-                seen = self._backend.wait_state(token, timeout)
-            except RendezvousError:
-                self._pause_after_error()
-                continue
-            now = time.monotonic()
-            if seen is not None:
-                token = seen[1]
-                self._deliver(StateSeen(*seen))
-            else:
-                owes_nudge = owes_nudge or now - asked_at < timeout
-            if owes_nudge and now - nudged_at >= RETRY_SECONDS:
-                owes_nudge, nudged_at = False, now
-                self._deliver(Nudge())
-            elif owes_nudge and seen is None and now - asked_at < QUICK_SECONDS:
-                self._closed.wait(QUICK_SECONDS)  # some backends say at each call that the register is lost
+            if (news := self._wait_for_news()) and (task := self._deliver(news)):
+                self._watching.release()
+                task()
+                if not self._watching.acquire(blocking=False):
+                    return  # another thread has taken over
+
+    def _wait_for_news(self) -> StateSeen | Nudge | None:
+        asked_at = time.monotonic()
+        timeout = self._nudged_at + RETRY_SECONDS - asked_at if self._owes_nudge else WATCH_SECONDS
+        if timeout <= 0:
+            self._owes_nudge, self._nudged_at = False, asked_at
+            return Nudge()
+        try:
+            seen = self._backend.wait_state(self._token, timeout)
+        except RendezvousError:
+            self._pause_after_error()
+            return None
+        if seen is not None:
+            self._token = seen[1]
+            return StateSeen(*seen)
+        waited = time.monotonic() - asked_at
+        if self._owes_nudge and waited < QUICK_SECONDS:
+            self._closed.wait(QUICK_SECONDS)  # some backends say at each call that the register is lost
+        self._owes_nudge |= waited < timeout
+        return None
 
     def _follow_roster(self, roster: Roster | None) -> None:
         while not self._closed.is_set():
@@ -93,8 +106,8 @@ class Watchers:
                 continue
             seen_at, began = time.monotonic(), time.thread_time()
             roster = change.onto(roster)
-            if self._leads.is_set():
-                self._deliver(RosterSeen(roster, seen_at))
+            if self._leads.is_set() and (task := self._deliver(RosterSeen(roster, seen_at))):
+                start_thread("task", task)
             # In a storm of joins, pause for as long as this has computed: the next read brings more at once.
             self._closed.wait(time.thread_time() - began)
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from rdzv_core.engine.orders import Leave, Look, Nudge
+from rdzv_core.errors import RendezvousClosedError
 from rdzv_core.runtime.promises import Reply
-from rdzv_core.runtime.threads import SideTasks
 from tests.runtime.party import SOON, Party
 
 ASLEEP = {"keep_alive_interval": 1000.0}
@@ -22,12 +24,51 @@ def resting_member(party: Party):
     return guest, guest.handler._runner
 
 
-def test_a_task_that_hangs_does_not_delay_the_next():
-    tasks, has_run = SideTasks(), threading.Event()
-    tasks.run(has_run.wait)
-    tasks.run(has_run.set)
-    tasks.close()
-    assert has_run.wait(SOON)
+def hang_once(guest) -> tuple[threading.Event, list[threading.Thread]]:
+    """Its next connection to rank 0 hangs until the event is set. The list gets the thread."""
+    connect, goes_on, hanging = guest.stores.connect, threading.Event(), []
+
+    def hang(*given):
+        guest.stores.connect = connect
+        hanging.append(threading.current_thread())
+        goes_on.wait(2 * SOON)
+        return connect(*given)
+
+    guest.stores.connect = hang
+    return goes_on, hanging
+
+
+def with_a_hanging_watcher(party: Party):
+    """Repeats rounds until a watcher connects: it does not if the push finds the session busy."""
+    first, second = (party.guest(2, 2, **ASLEEP) for _ in range(2))
+    for _ in range(100):
+        goes_on, hanging = hang_once(second)
+        joining = second.joins()
+        first.joins().result(within=SOON)
+        (thread,) = party.until("it connects", hanging.copy)
+        if thread.name == "rdzv-register":
+            return first, second, joining, goes_on
+        goes_on.set()
+        joining.result(within=SOON)
+    raise AssertionError("the thread that reads the push never connects")
+
+
+def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(party: Party):
+    first, _, joining, goes_on = with_a_hanging_watcher(party)
+    first.handler.set_closed()
+    with pytest.raises(RendezvousClosedError):
+        joining.result(within=SOON)
+    goes_on.set()
+    party.until("each node has one watcher", lambda: party.threads().count("rdzv-register") == 2)
+
+
+def test_a_connection_that_hangs_does_not_delay_the_next_round(party: Party):
+    first, second, joining, goes_on = with_a_hanging_watcher(party)
+    party.lose(first)
+    third = party.guest(2, 2, **ASLEEP).joins()
+    assert {joining.result(within=SOON).rank, third.result(within=SOON).rank} == {0, 1}
+    assert second.handler.round == first.handler.round + 1
+    goes_on.set()
 
 
 def test_the_thread_that_brings_news_runs_the_session_and_a_users_thread_never_does(party: Party):
