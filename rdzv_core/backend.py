@@ -21,6 +21,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, ClassVar, Literal, NoReturn, TypeAlias
 
 from rdzv_core.compat import PulseAlias, renamed_field
@@ -137,7 +138,7 @@ class Roster:
             raise ValueError("a roster change was applied to a version that it is not based on")
         entries = {e.node_id: e for e in earlier.records if e.node_id not in self.gone}
         entries.update((e.node_id, e) for e in self.records)
-        records = tuple(sorted(entries.values(), key=lambda e: e.arrival))
+        records = tuple(sorted(entries.values(), key=attrgetter("arrival")))
         return Roster(version=self.version, records=records, withdrawn=self.withdrawn)
 
 

@@ -105,13 +105,14 @@ class Bulletin:
                 self._tell(NodesWaiting, round=register.round, waiting=new)
 
     def _verdicts(self, before: Register, register: Register, view: View) -> None:
-        number, working = before.round, [record for record in view.live_members if not record.done]
+        number = before.round
+        working = [record for record in view.live_members if not record.done] if view.reporting else []
         if register.notice and not before.notice:
             self._tell(NoticeGiven, round=number, reason=register.notice.reason)
         if register.restart and not before.restart and (cause := stall_cause(working, number)):
             self._tell(RoundStalled, round=number, host=cause.host, reason=cause.reason)
         has_ended = register.round != number or register.closed is not None
-        if has_ended and not view.gone and (cause := failure_cause(working, number)):
+        if has_ended and (cause := failure_cause(working, number)) and not view.gone:
             self._tell(NodeFailed, round=number, host=cause.host, reason=cause.reason)
         for name in register.drained.keys() - before.drained.keys():
             self._tell(HostDrained, round=number, host=name, reason=register.drained[name])

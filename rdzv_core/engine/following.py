@@ -228,17 +228,18 @@ class Follower:
 
     def _act(self, answer: Answer) -> Steps[bool]:
         """Do what the register asks for; returns True if it is to be followed again at once."""
-        if not (isinstance(answer, Wait) and answer.spare):
+        joining = self.stage.join
+        if joining is not None and joining.spare_since is not None and not (isinstance(answer, Wait) and answer.spare):
             self.stage = self.stage.becomes_needed(self._clock.monotonic())
         match answer:
-            case Wait():
-                self._wait(answer)
             case ReadPage():
                 return (yield from self._read_page(answer))
-            case Seated():
-                yield from self._sit_down(answer)
             case Completed():
                 yield from self._connect(answer)
+            case Seated():
+                yield from self._sit_down(answer)
+            case Wait():
+                self._wait(answer)
             case GiveUp():
                 self._give_up(answer.round, answer.why)
                 return True
@@ -270,7 +271,7 @@ class Follower:
         if joining is None:
             own = self.workers.own_notice
             return [own.deadline] if own is not None and seat is not None and not self.waiting else []
-        times = [self._steady_at()]
+        times = [self._steady_at()] if seat is None else []
         if joining.spare_since is None and self.stage.is_join_timed:
             times.append(joining.deadline)
         stored = self._replica.stored
@@ -327,14 +328,14 @@ class Follower:
             self._replica.read_soon()
             return False
         rank = found.ranks.get(self._node_id) if found.round_id == register.round_id else None
-        self.has_rank(rank)
+        self._page = page.found(rank)
         if rank is not None and register.bootstrap is not None and self._clock.monotonic() - now > GRACE:
             # The store may have moved on while the page was read. Without a bootstrap a newer one comes by itself.
             yield from self._replica.read()
         return True
 
-    def has_rank(self, rank: int | None) -> None:
-        """The page was read, or written by this node as leader; None: it does not list this node."""
+    def has_rank(self, rank: int) -> None:
+        """This node has written the pages as leader, and need not read its own."""
         self._note_new_round()
         self._page = self._page.found(rank)
 

@@ -54,6 +54,8 @@ class Tenure:
         self._round = 0
         """The register's round when this leader last decided."""
         self._decoded: dict[str, tuple[bytes, Record | None]] = {}
+        self._records: tuple[Record, ...] | None = ()
+        """Those of the roster; None until they are needed."""
         self._hosts: dict[str, str] = {}
         """The address of every node seen, by id."""
         self.held = held
@@ -80,6 +82,11 @@ class Tenure:
     @property
     def records(self) -> tuple[Record, ...]:
         """The live nodes, in order of arrival, each by the newest record seen: a store may fall back to older ones."""
+        if self._records is None:
+            self._records = self._decode_roster()
+        return self._records
+
+    def _decode_roster(self) -> tuple[Record, ...]:
         entries = self._roster.records if self._roster is not None else ()
         decoded: dict[str, tuple[bytes, Record | None]] = {}
         for entry in entries:
@@ -93,14 +100,13 @@ class Tenure:
                     self._hosts[entry.node_id] = record.addr
             decoded[entry.node_id] = known
         self._decoded = decoded
-        return tuple(record for _, record in decoded.values() if record is not None)
+        return tuple([record for _, record in decoded.values() if record is not None])
 
     def saw_roster(self, roster: Roster, at: float) -> None:
         """Take in a complete roster, unless a newer one is known."""
         if self._roster is not None and at < self._roster_at:
             return
-        self._roster = roster
-        self._roster_at = at
+        self._roster, self._roster_at, self._records = roster, at, None
 
     def refresh(self) -> Steps[bool]:
         """Read what has changed in the roster; returns True if anything has."""
@@ -227,9 +233,8 @@ class Tenure:
         return seats
 
     def _placed(self, seats: tuple[str, ...], view: View) -> Steps[tuple[str, ...]]:
-        chosen = set(seats)
-        members = {r.node_id: r for r in view.records if r.node_id in chosen}
-        ordered = tuple(members[node_id] for node_id in seats)
+        records = {record.node_id: record for record in view.records}
+        ordered = tuple(map(records.__getitem__, seats))
         placed = yield from Place(members=ordered, previous=dict(view.members or {})).ask()
         if placed.failure is not None:
             self._reporter.tell(PlacementFailed, reason=placed.failure)

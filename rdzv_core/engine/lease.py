@@ -112,6 +112,8 @@ class Lease:
         except RendezvousConnectionError as error:
             self.decline(f"a decision could not be written: {error.message}")
             raise
+        if seats:
+            self._decided_on = replica.changes  # its own new round is no news, and rank 0 may need this process
         ended = self._clock.monotonic()
         self._pause_until = ended + (ended - began)
         was_outvoted, self._was_outvoted = self._was_outvoted, self.tenure.decision.outvoted

@@ -144,10 +144,20 @@ class Session:
                 self._refuse(error)
             self._check_deadlines()
             if not self._is_over and not self.inbox:
-                yield Sleep(self._wake_at())
+                yield from self._sleep()
         gone = RendezvousClosedError(f"This node has left run '{self._settings.run_id}'.")
         self.follower.fail(gone)
         self._fail_requests(gone)
+
+    def _sleep(self) -> Steps[None]:
+        """Sleep until a turn is needed. Entering a quiet round needs none, so the user returns sooner."""
+        sleep = Sleep(self._wake_at())
+        yield sleep
+        if len(self.inbox) == 1 and isinstance(self.inbox[0], Connected):
+            self._take_messages()
+            register = self.replica.stored
+            if self.follower.stage.member_of is not None and register is not None and register.is_quiet:
+                yield sleep
 
     def _noting_answers(self, steps: Steps[None]) -> Steps[None]:
         """Hand the orders of ``steps`` on, and note that the store has answered."""
@@ -225,10 +235,10 @@ class Session:
             match message:
                 case StateSeen():
                     self.replica.saw(message)
-                case Hosted():
-                    self.follower.hosted(message)
                 case Connected():
                     self.follower.connected(message)
+                case Hosted():
+                    self.follower.hosted(message)
                 case Join():
                     self.follower.join(message)
                     self.contact.begin_join()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from typing import Any, ClassVar, TypeAlias
 
 from rdzv_core.machine.attendance import count_nodes, some
@@ -31,8 +31,11 @@ class Event:
     at: str = ""
     """When it happened, by the clock of this machine: ``2026-01-02 03:04:05.678 UTC``."""
 
+    def _facts(self) -> dict[str, Any]:
+        return {field.name: getattr(self, field.name) for field in fields(self)}
+
     def _text(self) -> str:
-        return self.template.format(**asdict(self))
+        return self.template.format(**self._facts())
 
     @property
     def name(self) -> str:
@@ -47,7 +50,7 @@ class Event:
 
     def to_dict(self) -> dict[str, Any]:
         """The event as values that fit into JSON."""
-        plain = {key: list(value) if isinstance(value, tuple) else value for key, value in asdict(self).items()}
+        plain = {key: list(value) if isinstance(value, tuple) else value for key, value in self._facts().items()}
         return {"event": self.name, "level": logging.getLevelName(self.level), **plain, "sentence": self.sentence}
 
 

@@ -148,7 +148,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
 def _downgrade(view: View, fresh: Fresh) -> Register | None:
     """Remove the fields that a live node cannot read; None if the register has none."""
     register = view.register
-    if register is None or not view.records:
+    if register is None or not view.records or register.for_minor(0) == register:
         return None
     readable = register.for_minor(common_minor(view.records))
     if readable == register:
@@ -257,8 +257,8 @@ def _form(
         register = settle_round(register, view, candidates, policy)
     if register.ledger is not None and register.ledger.gave_up:
         return _close(register, "failed", futility(register.ledger), timers, fresh)
-    newly_drained = register.drained.keys() - (view.register or register).drained.keys()
-    candidates = [r for r in candidates if newly_drained.isdisjoint((r.node_id, r.addr))]
+    if newly_drained := register.drained.keys() - (view.register or register).drained.keys():
+        candidates = [r for r in candidates if newly_drained.isdisjoint((r.node_id, r.addr))]
     chosen = choose(candidates, rules.max_nodes, policy.segment)
     seats = place(policy.placement, chosen, view.members or {})
     number = 1 + max(last, register.round)
@@ -370,9 +370,9 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
 
 
 def _waiting(register: Register, standing: Standing, rules: Rules, policy: Policy) -> int:
-    finishing = register.notice is not None or any(r.done for r in (*standing.inside, *standing.finished))
     newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
-    if not standing.broken:
+    if newcomers and not standing.broken:
+        finishing = register.notice is not None or any(r.done for r in (*standing.inside, *standing.finished))
         # The round ends soon after a notice, or once a member is done: do not restart it to admit a new node.
         newcomers = [] if finishing else [r for r in newcomers if r.steady]
     if policy.segment and not standing.returned:

@@ -81,8 +81,7 @@ def cause_of_end(view: View) -> Cause | None:
 
 def stragglers(view: View) -> dict[str, float]:
     """The slow members by id, slowest first, each with its time per step as a multiple of the median."""
-    number = view.register.round if view.register is not None else 0
-    paces = {r.node_id: pace for r in view.live_members if (pace := r.report_on(number).pace)}
+    paces = {record.node_id: record.report.pace for record in view.reporting if record.report.pace}
     if len(paces) < 3:
         return {}
     usual = median(paces.values())

@@ -9,7 +9,6 @@ lost member, even if this node is done.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 
 from msgspec import Struct
@@ -22,8 +21,7 @@ PAGE_PATIENCE = 3.0
 """Seconds that a page may be missing before the node gives the round up (rule 6)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Seat:
+class Seat(Struct, frozen=True, kw_only=True):
     """The round that a node is in."""
 
     life: str
@@ -213,8 +211,7 @@ def _at_barrier(me: Me, register: Register, page: PageLookup, waited: float) -> 
             theirs=register.rules,
             why=f"the run uses other settings ({register.rules}) than this node ({me.rules})",
         )
-    drained = register.drain_reason(me.node_id, me.addr)
-    if drained:
+    if register.drained and (drained := register.drain_reason(me.node_id, me.addr)):
         return Drained(why=drained)
     if register.round <= me.last_round:
         return Wait(spare=_not_needed(me, register, page), why=f"waiting for a round after {me.last_round}")

@@ -12,6 +12,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from rdzv_core.machine.record import Record
 
@@ -81,10 +82,15 @@ def _plain(record: Record) -> tuple[str, int, int, str]:
     return record.addr, record.pid, record.local_id, record.node_id
 
 
-def _natural(record: Record) -> tuple[list[str | int], int, int, str]:
-    parts: list[str | int] = [*_DIGITS.split(record.addr)]
+def _natural(record: Record) -> tuple[tuple[str | int, ...], int, int, str]:
+    return _words_and_numbers(record.addr), record.pid, record.local_id, record.node_id
+
+
+@lru_cache(maxsize=2**15)  # the next round has almost the same hosts
+def _words_and_numbers(addr: str) -> tuple[str | int, ...]:
+    parts: list[str | int] = [*_DIGITS.split(addr)]
     parts[1::2] = map(int, parts[1::2])
-    return parts, record.pid, record.local_id, record.node_id
+    return tuple(parts)
 
 
 def _hinted(record: Record) -> tuple[bool, int, tuple[str, int, int, str]]:

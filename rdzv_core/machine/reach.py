@@ -17,7 +17,7 @@ LONGEST_RETRY = 30.0
 
 def unreachable(returned: Sequence[Record]) -> str:
     """Say which of these members could not connect in their last round, and why; empty if all could."""
-    failed = [record for record in returned if record.report_on(record.last_round).attempts]
+    failed = _failed(returned)
     if not failed:
         return ""
     more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
@@ -26,8 +26,12 @@ def unreachable(returned: Sequence[Record]) -> str:
 
 def retry_pause(returned: Sequence[Record]) -> float:
     """Seconds until the next round. The first retry is immediate: rank 0 may just have died."""
-    attempts = max((record.report_on(record.last_round).attempts for record in returned), default=0)
+    attempts = max((record.report.attempts for record in _failed(returned)), default=0)
     return min(2.0 ** min(attempts - 2, 10), LONGEST_RETRY) if attempts > 1 else 0.0
+
+
+def _failed(returned: Sequence[Record]) -> list[Record]:
+    return [record for record in returned if record.report.attempts and record.report.round == record.last_round]
 
 
 def ip_versions(records: Iterable[Record]) -> frozenset[int]:

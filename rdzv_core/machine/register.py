@@ -130,6 +130,11 @@ class Register:
         """The members were told to restart."""
         return self.waiting > 0 or self.lost > 0 or self.restart
 
+    @property
+    def is_quiet(self) -> bool:
+        """It has no news for the members of its round."""
+        return not (self.disturbed or self.closed or self.notice or self.rollcall or self.asked)
+
     def drain_reason(self, node_id: str, addr: str) -> str | None:
         """Why this node must stay out; None if it need not."""
         return self.drained.get(node_id) or self.drained.get(addr)

@@ -32,10 +32,15 @@ class View:
         return tuple(record for record in self.records if record.node_id in members)
 
     @property
+    def reporting(self) -> list[Record]:
+        """The live members that have something to report about the register's round. Usually there are none."""
+        number, members = self.register.round if self.register is not None else 0, self.members or {}
+        return [record for record in self.records if record.report.round == number and record.node_id in members]
+
+    @property
     def gone(self) -> tuple[str, ...]:
         """The known members that are not live, sorted."""
-        live = {record.node_id for record in self.records}
-        return tuple(sorted(node_id for node_id in self.members or () if node_id not in live))
+        return tuple(sorted((self.members or {}).keys() - [record.node_id for record in self.records]))
 
 
 def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
@@ -94,7 +99,7 @@ def stand(view: View, *, overstayed: bool) -> Standing:
             (finished if record.done and register.disturbed else inside).append(record)
         elif record.claim is not None or record.done:
             continue  # adrift, or done in an earlier round
-        elif register is not None and register.drain_reason(record.node_id, record.addr):
+        elif register is not None and register.drained and register.drain_reason(record.node_id, record.addr):
             continue  # about to leave
         elif view.members is not None and record.node_id in view.members:
             returned.append(record)

@@ -34,6 +34,8 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
     register, members = view.register, standing.inside
     if register is None or register.disturbed or standing.returned or not members:
         return None
+    if register.notice is None and not [record for record in members if record.report.round == register.round]:
+        return None  # the usual case: no member has anything to report
     working = [record for record in members if not record.done]
     if cause := stall_cause(working, register.round):
         return Intervention(register=_restarted(register, members, f"no worker progresses: {cause.reason}"))

@@ -46,6 +46,11 @@ def build_runner(
     clock, key = Clock(), run_key(values)
     tls = StoreTLS(key, values["store_tls"])
     node_id = node_id or f"{SystemRandom().getrandbits(48):012x}"
+    level2: CoordinationBackend
+    level2 = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
+    if key:
+        level2 = SignedBackend(level2, run_id, key)
+    history = History(level2, values["history_ttl"]) if values["history_ttl"] else None
     session = Session(
         Record(
             node_id=node_id,
@@ -62,7 +67,7 @@ def build_runner(
         _session_settings(run_id, backend.name, min_nodes, max_nodes, values),
         clock=clock,
         chance=Random(SystemRandom().getrandbits(128)),  # its own: a fork would share the global one
-        emit=fan_out(),
+        emit=fan_out(history) if history else fan_out(),
     )
     peers = None
     if stores is None:
@@ -80,14 +85,6 @@ def build_runner(
             ports=ports,
             tls=tls,
         )
-    level2: CoordinationBackend
-    level2 = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
-    if key:
-        level2 = SignedBackend(level2, run_id, key)
-    history = None
-    if values["history_ttl"]:
-        history = History(level2, values["history_ttl"])
-        session.reporter.also_tell(history)
     lock_files = None
     if values["lock_files"]:
         lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)

@@ -13,10 +13,14 @@ class Clock:
 
     def wall(self) -> str:
         """The time of day as text, for people: UTC, to the millisecond."""
-        second, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
-        return f"{_text_of(second)}.{milliseconds:03} UTC"
+        return _text_of(time.time_ns() // 1_000_000)
+
+
+@lru_cache(maxsize=1)  # one turn of a session asks several times
+def _text_of(millisecond: int) -> str:
+    return f"{_text_of_second(millisecond // 1000)}.{millisecond % 1000:03} UTC"
 
 
 @lru_cache(maxsize=1)
-def _text_of(second: int) -> str:
+def _text_of_second(second: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(second))

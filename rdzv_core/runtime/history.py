@@ -68,7 +68,7 @@ class History:
         """Take an event."""
         if isinstance(event, RoundAwaited):
             self._has_led = bool(event.present)  # only the leader knows them
-        if isinstance(event, KINDS) and _is_author(event, has_led=self._has_led):
+        if type(event) in KINDS and _is_author(event, has_led=self._has_led):
             self._events.put(event)
             if not self._writer.ident:
                 self._writer.start()
@@ -94,8 +94,8 @@ class History:
 def _is_author(event: Event, *, has_led: bool) -> bool:
     """Whether this node writes the entry. Most events happen on one node only."""
     match event:
-        case RoundCompleted(rank=rank):
-            return rank == 0
+        case RoundCompleted():
+            return event.rank == 0
         case RunClosed(by=by):
             return by == event.node_id
         case JoinGivenUp(error=error):  # the join of a closed run fails too, but RunClosed says why

@@ -18,6 +18,7 @@ from rdzv_core.engine.orders import (
     Abandon,
     Call,
     Close,
+    Connected,
     Finish,
     Leave,
     Look,
@@ -46,7 +47,8 @@ from rdzv_core.events import (
     StoreLost,
 )
 from rdzv_core.machine.record import Claim, Record
-from rdzv_core.machine.register import Closed, Register
+from rdzv_core.machine.register import Closed, Register, rewritten
+from rdzv_core.machine.report import Notice
 from rdzv_core.machine.rules import Policy
 from rdzv_core.wire import decode_record, decode_register, encode_record, encode_register
 from tests.engine.hall import RUN, Hall, Puppet
@@ -940,3 +942,29 @@ def test_an_idle_leader_keeps_the_lease_if_it_wakes_a_little_late(hall: Hall):
     hall.now += 5.01
     hall.advance(1.0)
     assert a.watches
+
+
+@pytest.mark.parametrize(
+    ("news", "effect"),
+    [
+        ({"waiting": 1}, lambda follower: follower.waiting),
+        ({"restart": True}, lambda follower: follower.waiting),
+        ({"notice": Notice(seconds=30.0, reason="it is preempted")}, lambda follower: follower.workers.notice),
+        ({"rollcall": True}, lambda follower: follower.stage.claims),
+        ({"asked": ("b",)}, lambda follower: follower.stage.claims),
+    ],
+)
+def test_news_that_came_while_a_node_connected_count_as_soon_as_it_is_a_member(hall: Hall, news, effect):
+    a, b = hall.node("a", 2, 2), hall.node("b", 2, 2)
+    b.connects = False
+    a.join()
+    joined = b.join()
+    hall.settle()
+    a.deaf = True  # as leader, it would take the news back
+    hall.back_door.set_state(encode_register(rewritten(hall.register, "news", **news)), hall.back_door.get_state()[1])
+    hall.settle()
+    assert not effect(b.session.follower)
+    b.tell(Connected(hall.register.round_id, None))
+    hall.settle()
+    assert joined.done()
+    assert effect(b.session.follower)

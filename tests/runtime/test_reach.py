@@ -6,9 +6,9 @@ import errno
 import resource
 import socket
 from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 from rdzv_testing.suite import Waiting
 
 from rdzv_core import interfaces

@@ -23,7 +23,7 @@ from .subscription import Channels, Closed, Subscription
 
 __all__ = ["RegisterReader", "is_token"]
 
-_TOKEN = re.compile(r"[0-9]{1,15}\.[A-Za-z0-9_-]{1,32}")
+_TOKEN = re.compile(r"([0-9]{1,15})\.[A-Za-z0-9_-]{1,32}")
 _UNKNOWN: Any = object()
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
 
@@ -130,14 +130,15 @@ class RegisterReader:
     def _wait(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
         messages: list[bytes] = []
         while True:
-            if self._news.open():
-                self._heard, messages = _UNKNOWN, []
-            if not messages and (self._heard != token or monotonic() - began >= timeout):
-                messages = self._news.last()
+            if not messages:
+                if self._news.open():
+                    self._heard = _UNKNOWN
+                if self._heard != token or monotonic() - began >= timeout:
+                    messages = self._news.last()
             write = self._take_in(messages)
             if write and self._heard is not _UNKNOWN:
                 written, _, state = write.partition(b" ")
-                self._heard = _token(written)
+                self._heard = written.decode("ascii", "replace")
                 if _count(self._heard) > _count(token):
                     return state, self._heard
             if self._heard != token:
@@ -173,7 +174,7 @@ def is_token(token: object) -> bool:
 
 def _count(token: Any) -> int:
     """The counter in a token. It tells a late message from a new one."""
-    return int(token.partition(".")[0]) if is_token(token) else 0
+    return int(found[1]) if isinstance(token, str) and (found := _TOKEN.fullmatch(token)) else 0
 
 
 def _token(reply: Any) -> str | None:

@@ -79,12 +79,17 @@ class Stream:
         self._not_ready = not_ready
         self._sending = threading.Lock()
         self._subscribing = threading.Lock()
-        self._changed = threading.Condition()  # guards what follows, and the socket: TLS allows one thread at a time
+        self._lock = threading.RLock()  # guards what follows, and the socket: TLS allows one thread at a time
+        self._changed = threading.Condition(self._lock)
+        self._has_waiters = False  # a thread may be waiting for the one that reads
         self._reader = Reader()
         self._requests: deque[_Request] = deque()
         self._held_back = b""  # a SUBSCRIBE that is sent with the next command
         self._inboxes: set[Inbox] = set()
         self._polled: set[int] = set()  # the events that threads wait for, without the lock
+        self._polls = {event: select.poll() for event in (select.POLLIN, select.POLLOUT)}  # for one thread each
+        for event, poll in self._polls.items():
+            poll.register(connected, event)
         self._lists_are_pushes = False
         self._is_retired = False
         self._failure: Exception | None = None
@@ -94,7 +99,7 @@ class Stream:
 
     def is_usable(self) -> bool:
         """Whether it takes commands. Notices if the server has closed it meanwhile."""
-        with self._changed:
+        with self._lock:
             if self._failure is None and select.POLLIN not in self._polled:
                 self._receive()
             return self._failure is None and not self._is_retired
@@ -107,13 +112,13 @@ class Stream:
 
     def _exchange(self, request: _Request, data: bytes, deadline: float) -> Any:
         try:
-            with held(self._sending, deadline), self._changed:
+            with held(self._sending, deadline), self._lock:
                 if self._failure is not None:
                     raise NotSent(str(self._failure))
                 self._requests.append(request)
                 data, self._held_back = self._held_back + data, b""
                 self._send(memoryview(data), deadline)
-            with self._changed:
+            with self._lock:
                 if not self._wait(lambda: not request.missing, deadline):
                     raise TimeoutError("timeout")
         finally:
@@ -140,20 +145,20 @@ class Stream:
     def subscribe(self, inbox: Inbox, deadline: float) -> None:
         """From now on, put the messages of its channels into ``inbox``."""
         with held(self._subscribing, deadline):
-            with self._changed:
+            with self._lock:
                 self._lists_are_pushes = self.hello.get(b"proto") != 3
                 self._inboxes.add(inbox)
             try:
                 self._exchange(*self._channel_request(b"subscribe", [*inbox.channels]), deadline)
             except Refusal:
-                with self._changed:
+                with self._lock:
                     self._inboxes.discard(inbox)
                 raise
 
     def subscribe_soon(self, inbox: Inbox) -> Callable[[], bool]:
         """Subscribe in one packet with the next command. The returned function says whether the server confirmed it."""
         request, data = self._channel_request(b"subscribe", [*inbox.channels])
-        with self._changed:
+        with self._lock:
             self._inboxes.add(inbox)
             self._requests.append(request)
             self._held_back += data
@@ -161,10 +166,10 @@ class Stream:
 
     def unsubscribe(self, inbox: Inbox, deadline: float) -> None:
         """Stop filling ``inbox``, and leave the channels that no other one needs."""
-        with self._changed:
+        with self._lock:
             self._inboxes.discard(inbox)
         with held(self._subscribing, deadline):
-            with self._changed:
+            with self._lock:
                 unused = set(inbox.channels).difference(*(other.channels for other in self._inboxes))
             if unused:
                 self._exchange(*self._channel_request(b"unsubscribe", [*unused]), deadline)
@@ -175,12 +180,12 @@ class Stream:
 
     def next_message(self, inbox: Inbox, deadline: float) -> bytes | None:
         """Take the oldest message. Return None if there is none at the deadline."""
-        with self._changed:
-            return inbox.messages.popleft() if self._wait(lambda: bool(inbox.messages), deadline) else None
+        with self._lock:
+            return inbox.messages.popleft() if self._wait(inbox.messages.__len__, deadline) else None
 
     # -- reading; the caller has the lock
 
-    def _wait(self, is_done: Callable[[], bool], deadline: float) -> bool:
+    def _wait(self, is_done: Callable[[], object], deadline: float) -> bool:
         is_late = False
         while not is_done():
             if self._failure is not None:
@@ -195,25 +200,27 @@ class Stream:
         return True
 
     def _wait_for_reader(self, deadline: float) -> None:
+        self._has_waiters = True
         if self._changed.wait(min(deadline - monotonic(), _LONGEST_POLL)) or select.POLLIN not in self._polled:
             return
         arrived = select.poll()
         arrived.register(self._socket, select.POLLIN)
         if arrived.poll(0):  # the server was in time, but this process is so busy that the reading thread has not run
+            self._has_waiters = True
             self._changed.wait(_HANDOVER_SECONDS)
 
     def _poll(self, event: int, deadline: float) -> bool:
         """Wait without the lock until the socket is ready. Return whether it is."""
-        poll = select.poll()
-        poll.register(self._socket, event)
         self._polled.add(event)
-        self._changed.release()
+        self._lock.release()
         try:
-            ready = poll.poll(1000 * min(max(deadline - monotonic(), 0), _LONGEST_POLL))
+            ready = self._polls[event].poll(1000 * min(max(deadline - monotonic(), 0), _LONGEST_POLL))
         finally:
-            self._changed.acquire()
+            self._lock.acquire()
             self._polled.discard(event)
-            self._changed.notify_all()
+            if self._has_waiters:
+                self._has_waiters = False
+                self._changed.notify_all()
             if self._failure is not None:
                 self._end(self._failure)
         return bool(ready) and self._failure is None
@@ -246,7 +253,7 @@ class Stream:
 
     def _deliver_push(self, push: list[Any]) -> None:
         match push:
-            case [b"message" | b"smessage", bytes(channel), bytes(message)]:
+            case [b"message" | b"smessage", channel, message] if type(channel) is type(message) is bytes:
                 for inbox in self._inboxes:
                     if channel in inbox.channels:
                         inbox.put(message)
@@ -261,14 +268,14 @@ class Stream:
 
     def retire(self) -> None:
         """Close the connection as soon as the commands that were sent have their replies."""
-        with self._changed:
+        with self._lock:
             self._is_retired = True
             if not self._requests:
                 self.close("another server may have the run now")
 
     def close(self, why: str = "this client has closed the connection") -> None:
         """Close the connection, and wake the threads that wait on it. Idempotent."""
-        with self._changed:
+        with self._lock:
             self._end(ConnectionAbortedError(why))
 
     def _end(self, failure: Exception) -> None:

@@ -179,7 +179,10 @@ class Subscription:
     def burst(self, timeout: float, waited: float) -> list[bytes]:
         """Like :meth:`next`, but also return the messages that came with it."""
         first, rest = self.next(timeout, waited), self._inbox.messages
-        return [] if first is None else [first, *[rest.popleft() for _ in range(len(rest))]]
+        messages = [] if first is None else [first]
+        while messages and rest:
+            messages.append(rest.popleft())
+        return messages
 
     def last(self) -> list[bytes]:
         """Return the messages that have arrived; if there are very many, the first ones."""
