@@ -45,12 +45,13 @@ NOWHERE = "127.0.0.1:1"
         pytest.param("c10d", f"http://user:{SECRET}@{NOWHERE}", {}, marks=pytest.mark.needs_torch),
     ],
 )
-def test_a_secret_is_never_shown(backend: str, endpoint: str, options: dict, caplog: pytest.LogCaptureFixture):
+def test_a_secret_is_never_shown(backend: str, endpoint: str, options: dict, caplog: pytest.LogCaptureFixture, request):
     caplog.set_level(logging.DEBUG)
     limits = {"join_timeout": 0.2, "last_call_timeout": 0.1, "connect_timeout": 0.2}
     seen = []
     try:
         handler = get_rendezvous_handler(RendezvousParameters(backend, endpoint, "run", 1, 1, **limits, **options))
+        request.addfinalizer(handler.shutdown)  # or it would retry, and log, during other tests
         seen += [repr(thing) for thing in (handler, handler.backend, handler.endpoint, handler.options)]
         seen.append(str(handler.endpoint))
         handler.next_rendezvous()
