@@ -93,7 +93,8 @@ class Peers:
         self._connected: dict[str, asyncio.StreamWriter] = {}
         self._missed: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
         self._to_rank_0: asyncio.Task[None] | None = None
-        self._round = 0
+        self._holds: tuple[str, int] | None = None  # rank 0's address and port, while that task is connected
+        self._round = self._rank = 0
 
     def report_to(
         self,
@@ -128,7 +129,7 @@ class Peers:
             )
 
     def connect(self, seat: Seat, address: Bootstrap) -> None:
-        """This node is in a round: connect to its rank 0, and say goodbye to that of an earlier round."""
+        """This node is in a round: connect to its rank 0, and say goodbye if another had that rank before."""
         self._do(self._connect, seat, address)
 
     def close(self, *, left: bool = True) -> None:
@@ -212,12 +213,14 @@ class Peers:
     async def _connect(self, seat: Seat, address: Bootstrap) -> None:
         if seat.round < self._round:
             return  # this took so long that the next round has begun
-        self._round = seat.round
+        self._round, self._rank = seat.round, seat.rank
+        if seat.rank > 0 and self._holds == (address.addr, address.peer_port):
+            return  # the same launcher again; new connections of thousands of members would cost it seconds
         if self._to_rank_0 is not None:
             self._to_rank_0.cancel()
-        self._to_rank_0 = None
+        self._to_rank_0 = self._holds = None
         if seat.rank > 0 and address.peer_port:
-            self._to_rank_0 = asyncio.create_task(self._stay_connected(address, reports=seat.rank <= REPORTERS))
+            self._to_rank_0 = asyncio.create_task(self._stay_connected(address))
 
     async def _serve(self, connection: socket.socket) -> None:
         """Hold a connection that a member has made to this node."""
@@ -245,7 +248,7 @@ class Peers:
         self._suspects.add(peer)
         self._silent(peer, reports)
 
-    async def _stay_connected(self, address: Bootstrap, *, reports: bool) -> None:
+    async def _stay_connected(self, address: Bootstrap) -> None:
         """Hold a connection to rank 0, and make it again when it ends."""
         rank_0, pause, where = "", 0.0, (address.addr, address.peer_port)
         hurry_until = 0.0
@@ -257,7 +260,7 @@ class Peers:
                 reader, writer = await asyncio.wait_for(asyncio.open_connection(*where), timeout)
             except ConnectionRefusedError:
                 if rank_0:
-                    if reports:
+                    if self._rank <= REPORTERS:
                         self._died(rank_0)
                     return
             except (OSError, asyncio.TimeoutError):
@@ -268,13 +271,15 @@ class Peers:
                     return
                 if peername := writer.get_extra_info("peername"):  # unless it has ended already
                     where = peername[:2]  # of the addresses of a name, the one that answers
+                self._holds = address.addr, address.peer_port
                 peer, end = await self._hold(reader, writer)
+                self._holds = None
                 if end is _End.GOODBYE:
                     return
                 if peer:
                     rank_0, pause = peer, 0.0
                 if peer and end is not _End.BROKEN:  # rank 0 may ask about this node, too
-                    self._suspect(peer, reports=reports and end is _End.SILENT)
+                    self._suspect(peer, reports=self._rank <= REPORTERS and end is _End.SILENT)
                     hurry_until = monotonic() + HURRY_SECONDS
             if hurries:
                 await asyncio.sleep(began + HURRIED_ATTEMPT - monotonic())

@@ -88,6 +88,29 @@ def test_the_members_report_rank_0_when_nobody_listens_there_any_more(launcher, 
     assert fourth.reported == []
 
 
+def test_a_member_keeps_its_connection_to_the_same_rank_0_and_reports_by_its_new_rank(launcher, way):
+    member = launcher("a")
+    member.joins(way.port, rank=4)
+    member.meets("rank 0")
+    task = member.peers._to_rank_0
+    member.joins(way.port, rank=1, round=2)
+    assert member.peers._to_rank_0 is task
+    way.die()
+    member.reports("rank 0")
+    assert way.connections == 1
+
+
+def test_a_member_connects_to_a_new_rank_0_at_the_address_of_the_last(launcher, rank_0, way):
+    member, successor = launcher("a"), launcher("successor")
+    member.joins(way.port)
+    member.meets("rank 0")
+    rank_0.peers.close()
+    member.meets()
+    way.lead_to("127.0.0.1", successor.peers.listen("127.0.0.1"))
+    member.joins(way.port, round=2)
+    member.meets("successor")
+
+
 def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, monkeypatch):
     monkeypatch.setattr("rdzv_core.runtime.peers.RECONNECT_SECONDS", 3.0)  # for busy machines
     one, other = launcher("a"), launcher("b")
