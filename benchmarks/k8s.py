@@ -3,8 +3,11 @@
     python -m benchmarks.k8s [--nodes 64] [--repeat 5] [--json]
 
 It needs the Kubernetes programs that `make test-all` installs. Rounds are of handlers in one process; the two stores
-take turns. The job is examples/kubernetes/job.yaml, whose pods run as processes. Their workers are forks, so the time
-to import torch is not included. All figures are medians.
+take turns. They run twice: whole, with the connections to rank 0's TCPStore and launcher, and without these, which
+leaves only what differs between the backends. As in beside_torch.py, nobody waits for DNS.
+
+The job is examples/kubernetes/job.yaml, whose pods run as processes. Their workers are forks, so the time to import
+torch is not included. All figures are medians.
 
 The floor is the least that any rendezvous asks of the server: each node writes one small Lease, and one more write
 reaches all by their watches. One thread sends prepared bytes on open connections, and parses no answer.
@@ -14,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import socket
 import sys
 import tempfile
@@ -27,6 +31,7 @@ from statistics import median
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 from rdzv_testing.conformance import eventually
 
+from benchmarks.beside_torch import leave_the_network
 from benchmarks.handlers import NoStores, meet
 from plugins.rdzv_k8s.tests.cluster import Namespace, control_plane
 from plugins.rdzv_k8s.tests.kubelet import Kubelet
@@ -84,13 +89,14 @@ def bare_clients(namespace: Namespace, tokens: list[str]) -> Iterator[Callable[[
         yield floor
 
 
-def rounds(namespace: Namespace, nodes: int, repeat: int) -> Samples:
-    """Rounds on both stores, and the floor."""
+def rounds(namespace: Namespace, nodes: int, repeat: int, stores: NoStores | None) -> Samples:
+    """Rounds on both backends, and the floor."""
+    kind = "without rank 0's store" if stores else "whole"
 
     def handler(backend: CoordinationBackend) -> DynamicRendezvousHandler:
         options = {"lock_files": False, "keep_alive_interval": 3600}  # no keep-alive falls into a round
         return DynamicRendezvousHandler.from_backend(
-            "run", None, backend, nodes, nodes, stores=NoStores(), options=options
+            "run", None, backend, nodes, nodes, "127.0.0.1", stores=stores, options=options
         )
 
     def rested(seconds: float) -> float:
@@ -109,11 +115,10 @@ def rounds(namespace: Namespace, nodes: int, repeat: int) -> Samples:
             on_k8s, on_redis, bare = rested(meet(ours)), rested(meet(theirs)), rested(floor())
             before, sent = sent, sum(pod.api.requests for pod in pods)
             yield "requests per node, later round", (sent - before) / nodes
-            yield "seconds of a later round, k8s", on_k8s
-            yield "seconds of a later round, Redis", on_redis
+            yield f"seconds of a later round, {kind}: k8s", on_k8s
+            yield f"seconds of a later round, {kind}: Redis", on_redis
             yield "seconds of the floor", bare
-            yield "k8s / Redis", on_k8s / on_redis
-            yield "floor / Redis", bare / on_redis
+            yield f"k8s / Redis, {kind}", on_k8s / on_redis
         for each in (*ours, *theirs):
             each.leave("the benchmark is over")
 
@@ -142,7 +147,8 @@ def measure(nodes: int, repeat: int) -> Samples:
         for machine_is_dead in (False, True) * repeat:
             with closing(Kubelet(Namespace(server), forks, Path(folder))) as kubelet:
                 yield from recovery(kubelet, machine_is_dead=machine_is_dead)
-        yield from rounds(Namespace(server), nodes, 4 * repeat)
+        for stores in (None, NoStores()):
+            yield from rounds(Namespace(server), nodes, 4 * repeat, stores)
 
 
 def main() -> None:
@@ -151,13 +157,15 @@ def main() -> None:
     parser.add_argument("--repeat", type=int, default=5, help="jobs of each kind; there are four times as many rounds")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     given = parser.parse_args()
+    if not leave_the_network():
+        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # read by the C library
     sys.setswitchinterval(0.1)  # as in handlers.py: hundreds of threads share one interpreter
     samples = defaultdict(list)
     for what, value in measure(given.nodes, given.repeat):
         samples[what].append(value)
         print(f"{what}: {value:.2f}", file=sys.stderr)
     figures = {what: median(values) for what, values in samples.items()}
-    print(json.dumps(figures) if given.json else "\n".join(f"{what:40}{value:7.2f}" for what, value in figures.items()))
+    print(json.dumps(figures) if given.json else "\n".join(f"{what:58}{value:7.2f}" for what, value in figures.items()))
 
 
 if __name__ == "__main__":

@@ -8,6 +8,8 @@ import pytest
 from rdzv_k8s.lease import LARGEST_DATA
 from rdzv_testing.conformance import Waiting, eventually
 
+from rdzv_core.backend import Audience
+
 
 def test_a_follower_needs_two_requests_to_stay_alive(client):
     client().announce("leader", 1, b"", 600)
@@ -64,3 +66,33 @@ def test_a_waiting_node_learns_the_number_of_nodes_without_a_request(client):
         return (follower.count(), follower.api.requests) == (10, before)
 
     eventually("the watch brings it", is_free, every=0.1)
+
+
+def test_the_announce_of_a_leader_renews_only_a_lease_that_is_short(client):
+    leader = client()
+    leader.announce("leader", 1, b"", 600)
+    Waiting(lambda: leader.wait_state(None, 600))
+
+    def cost():
+        before = leader.api.requests
+        assert leader.announce("leader", 1, b"", 600).leads
+        return leader.api.requests - before
+
+    eventually("its watch is open", cost, until=lambda requests: requests == 1, every=0.1)
+    assert leader.announce("leader", 2, b"", 1000).lease_remaining > 600
+    assert not leader.announce("leader", 3, b"", 1000, lead=False).leads
+
+
+@pytest.mark.parametrize(("size", "wakes_members"), [(100, False), (8000, True)])
+def test_a_new_round_wakes_the_members_only_if_they_must_read_their_page(client, size, wakes_members):
+    leader, first, member, tool = (client() for _ in range(4))
+    first.announce("first", 1, b"", 600, lead=False)
+    member.announce("member", 1, b"", 600, lead=False)
+    leader.publish("round", [random.Random(0).randbytes(size)], 600)
+    _, token, _ = leader.set_state_for(b"round", None, Audience(first="first", group="round", readers=[]))
+    assert first.wait_state(None, 600) == tool.wait_state(None, 600) == member.wait_state(None, 0) == (b"round", token)
+    waiting = Waiting(lambda: member.wait_state(None, 600))
+    if not wakes_members:
+        assert waiting.blocks()
+        first.set_state(b"address", token)
+    assert waiting.result()[0] == (b"round" if wakes_members else b"address")

@@ -13,13 +13,13 @@ _MEMORY = 900.0
 """Seconds to remember an object that is not seen again."""
 
 
-def least_age(found: Object, server_time: datetime | None, own_time: float) -> float:
+def least_age(found: Object, server_time: datetime, own_time: float) -> float:
     """Return how many seconds ago an object was written, at least: for a client that has not seen it happen.
 
     The server's clock tells. But several servers may have different clocks, so those of writer and reader must agree.
     """
     writes = [write.time.timestamp() for write in found.metadata.managed_fields if write.time]
-    if not writes or server_time is None or found.spec.renew_time is None:
+    if not writes or found.spec.renew_time is None:
         return 0.0
     by_server = server_time.timestamp() - max(writes) - 1  # both are cut to whole seconds
     return max(0.0, min(by_server, own_time - found.spec.renew_time.timestamp()))

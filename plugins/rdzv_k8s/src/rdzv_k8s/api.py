@@ -5,8 +5,7 @@ from __future__ import annotations
 import ssl
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from contextlib import suppress
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from time import monotonic
@@ -40,8 +39,7 @@ class ForbiddenError(RendezvousConnectionError):
     """The service account lacks a right."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
     """An answer of the server."""
 
     status: int
@@ -91,7 +89,9 @@ class Api:
         while True:
             if self._paused_until >= deadline:
                 raise self.error(f"is overloaded, and asks to wait for {self._paused_until - monotonic():.0f} s.")
-            if self.closed.wait(max(0.0, self._paused_until - monotonic())):
+            if self._paused_until > monotonic():
+                self.closed.wait(self._paused_until - monotonic())
+            if self.closed.is_set():
                 raise self.error("cannot be asked: this client is closed.")
             answer = self._exchange(verb, path, data, deadline)
             if answer.status == 401:
@@ -154,24 +154,21 @@ class Api:
             raise self.error(text, permanent=not self._accepted) from error
         except (OSError, ValueError) as error:
             raise self.error(f"cannot be reached: {str(error).rstrip('.')}.") from error
-        with ExitStack() as on_failure:
-            # The address may lead to several servers: a new connection may find a better one.
-            on_failure.callback(self._drop_idle)
-            on_failure.callback(connection.close)
-            try:
-                head = connection.request(METHODS[verb], path, headers, body, deadline)
-                if verb == "watch" and head.status_code == 200:
-                    on_failure.pop_all()
-                    return Answer(status=200, headers={}, stream=connection)
-                answer = Answer(
-                    status=head.status_code, headers=dict(head.headers), body=connection.read_body(deadline)
-                )
-            except OSError as error:
-                raise self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET") from error
+        is_kept = False
+        try:
+            head = connection.request(METHODS[verb], path, headers, body, deadline)
+            if is_kept := verb == "watch" and head.status == 200:
+                return Answer(status=200, headers={}, stream=connection)
+            answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
             with self._lock:
-                if answer.status < 500 and not self.closed.is_set():
-                    on_failure.pop_all()
+                if is_kept := answer.status < 500 and not self.closed.is_set():
                     self._idle.append(connection)
+        except OSError as error:
+            raise self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET") from error
+        finally:
+            if not is_kept:
+                connection.close()
+                self._drop_idle()  # the address may lead to several servers: a new connection may find a better one
         return answer
 
     def _headers(self, verb: str) -> dict[str, str]:

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 
-from rdzv_core.backend import CoordinationBackend, Finding, KeepAliveAnswer, Roster, Token, Unpicklable, live_run_error
+from rdzv_core.backend import (
+    Audience,
+    CoordinationBackend,
+    Finding,
+    KeepAliveAnswer,
+    Roster,
+    Token,
+    Unpicklable,
+    live_run_error,
+)
 
 from .api import Api
 from .examination import examine
@@ -33,6 +42,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._run = Run(self._leases, identity.pod)
         self._nodes = Nodes(self._leases, identity)
         self._pages = Pages(self._leases)
+        self._announced: set[str] = set()
         self._has_led = False
         self._has_ended = False
         """The last withdrawal was from a run that has ended."""
@@ -50,14 +60,22 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         """Write the register with a patch that tests the token."""
         return self._run.write(state, token, *self._pages.take_copy())
 
+    def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
+        """Write the register. If the pages come with it, only rank 0 has something to do."""
+        pages = self._pages.take_copy()
+        return self._run.write(state, token, *pages, first=audience.first if pages else "")
+
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Watch the run's Lease."""
-        return self._run.wait(token, timeout)
+        return self._run.wait(token, timeout, self._announced)
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Write the node's Lease. A follower that watches needs no second request: its keep-alives check the watch."""
+        """Write the node's Lease. A node that watches needs no second request: its keep-alives check the watch."""
+        self._announced.add(node_id)
         known = self._nodes.announce(node_id, seq, record, ttl)
-        if (run := self._run.watched()) and run.holder != node_id:
+        run = self._run.watched()
+        # Each renewal goes to all nodes. A lease of two intervals can wait for the next keep-alive.
+        if run and (run.holder != node_id or (lead and 2 * ttl / 3 < term_left(run) <= ttl)):
             return answer_for(node_id, run, known=known)
         return self._answer(node_id, ttl, 0.0, known=known, lead=lead)
 

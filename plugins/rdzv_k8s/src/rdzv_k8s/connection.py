@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import re
+import select
 import socket
 import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from time import monotonic
 
-import h11
-
-from rdzv_core.dialling import LARGEST_ANSWER, dial, send
+from rdzv_core.dialling import dial
 from rdzv_core.endpoint import Address
+
+from .response import Response
+
+_PIECE = 65536  # more than a record of TLS, so none stays half read
+_LONGEST_POLL = 3600.0
+_NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_PATH = re.compile(r"[!-~]+")
 
 
 class Connection:
@@ -19,54 +26,48 @@ class Connection:
 
     def __init__(self, address: Address, tls: ssl.SSLContext | None, deadline: float) -> None:
         self._host = str(address)
-        self._http = h11.Connection(h11.CLIENT)
-        self._body = bytearray()
+        self._response = Response()
         self._socket = dial(address.host, address.port, _left(deadline))
         if tls is not None:
             with self._socket as plain:
                 plain.settimeout(_left(deadline))
                 self._socket = tls.wrap_socket(plain, server_hostname=address.host)
+        self._socket.setblocking(False)  # each new timeout would be a system call
+        self._readable, self._writable = select.poll(), select.poll()
+        self._readable.register(self._socket, select.POLLIN)
+        self._writable.register(self._socket, select.POLLOUT)
 
-    def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline: float) -> h11.Response:
-        """Send a request, and return the head of its answer."""
-        self._http = h11.Connection(h11.CLIENT)
-        fields = [("Host", self._host), ("Content-Length", str(len(body))), *headers.items()]
-        events = (h11.Request(method=method, target=path, headers=fields), h11.Data(data=body), h11.EndOfMessage())
-        send(self._socket, b"".join(self._http.send(event) or b"" for event in events), deadline)
-        while (head := self._parse()) is None:
-            self._receive(deadline)
-        return head
+    def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline: float) -> Response:
+        """Send a request, and return when the head of its answer has arrived."""
+        if not _PATH.fullmatch(path):
+            raise ConnectionError("it has named an object that cannot exist")
+        fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+        head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
+        self._response.expect()
+        self._send(memoryview(head.encode() + body), deadline)
+        while not self._response.status:
+            self._receive(_in_time(deadline))
+        return self._response
 
     def read_body(self, deadline: float) -> bytes:
         """Return the whole body of the answer."""
-        while self._http.their_state is h11.SEND_BODY:
-            self._receive(deadline)
-            self._parse()
-        body, self._body = self._body, bytearray()
-        return bytes(body)
+        while not self._response.is_complete:
+            self._receive(_in_time(deadline))
+        return self._response.take_body()
 
     def read_lines(self, seconds: float) -> list[bytearray]:
         """Return the complete lines of the body that have arrived. If there are none, wait so long for more data."""
-        if b"\n" not in self._body:
-            if self._http.their_state is not h11.SEND_BODY:
+        response = self._response
+        if b"\n" not in response.body:
+            if response.is_complete or self._socket.fileno() < 0:
                 raise ConnectionResetError("the answer has ended")
-            with suppress(TimeoutError, BlockingIOError, ssl.SSLWantReadError):
-                while self._http.their_state is h11.SEND_BODY:
-                    self._socket.settimeout(seconds)
-                    self._http.receive_data(self._socket.recv(65536))
-                    self._parse()
-                    seconds = 0
-        *lines, self._body = self._body.split(b"\n")
-        return lines
+            while not response.is_complete and self._receive(seconds):
+                seconds = 0
+        return response.take_lines()
 
     def is_reusable(self) -> bool:
         """Return whether the last answer is complete, and the server has neither closed nor sent anything since."""
-        self._socket.settimeout(0)
-        try:
-            self._socket.recv(1)
-        except OSError as error:
-            return isinstance(error, BlockingIOError | ssl.SSLWantReadError) and self._http.their_state is h11.DONE
-        return False
+        return self._response.keeps_connection and not self._readable.poll(0)
 
     def interrupt(self) -> None:
         """Wake the thread that reads."""
@@ -77,27 +78,28 @@ class Connection:
         """Close the connection."""
         self._socket.close()
 
-    def _receive(self, deadline: float) -> None:
-        if monotonic() > deadline:
-            raise TimeoutError("timed out")
-        self._socket.settimeout(_left(deadline))
-        self._http.receive_data(self._socket.recv(65536))
+    def _send(self, rest: memoryview, deadline: float) -> None:
+        while rest:
+            try:
+                rest = rest[self._socket.send(rest) :]
+            except _NOT_READY:
+                self._writable.poll(1000 * _in_time(deadline))
 
-    def _parse(self) -> h11.Response | None:
-        """Add what has arrived to the body. Return the head, if it was part of that."""
-        head = None
+    def _receive(self, seconds: float) -> bool:
+        """Wait up to so long for a piece of the answer. Return whether one has come."""
+        if not self._readable.poll(1000 * seconds):
+            return False
         try:
-            while isinstance(event := self._http.next_event(), h11.Response | h11.Data | h11.InformationalResponse):
-                if isinstance(event, h11.Response):
-                    head = event
-                elif isinstance(event, h11.Data):
-                    self._body += event.data
-        except h11.RemoteProtocolError as error:
-            _, is_closed = self._http.trailing_data
-            raise ConnectionError("it closed the connection" if is_closed else "its answer is not HTTP") from error
-        if len(self._body) > LARGEST_ANSWER:
-            raise ConnectionError(f"its answer has more than {LARGEST_ANSWER} bytes")
-        return head
+            self._response.feed(self._socket.recv(_PIECE))
+        except _NOT_READY:
+            return False
+        return True
+
+
+def _in_time(deadline: float) -> float:
+    if monotonic() > deadline:
+        raise TimeoutError("timed out")
+    return min(_left(deadline), _LONGEST_POLL)
 
 
 def _left(deadline: float) -> float:

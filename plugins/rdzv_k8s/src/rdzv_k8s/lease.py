@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 from datetime import datetime, timezone
 from time import monotonic
 from typing import Annotated, Literal, TypeAlias
@@ -49,6 +48,9 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Run: the round of ``pages``; empty if there are none."""
     pages: bytes = b""
     """Run: a packed copy of a new round's pages, so that the watch brings them with the register."""
+    quiet: str = ""
+    """Run: the token of a write that wakes only the node ``first``."""
+    first: str = ""
     state: Literal["", "live", "withdrawn", "silent"] = ""
     """Node: whether it has a record, a tombstone, or neither."""
     seq: int = 0
@@ -59,8 +61,7 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Node: the version of its first write; 0 in that write."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Lease:
+class Lease(msgspec.Struct, frozen=True, kw_only=True):
     """One version of a Lease object. Times are of ``time.monotonic``."""
 
     name: str
@@ -109,7 +110,7 @@ def annotations_of(values: object) -> dict[str, str]:
 
 def timestamp() -> str:
     """Return the time of day in the format of a Lease."""
-    return datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return datetime.now(timezone.utc).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 def expect(path: str, value: str) -> Step:

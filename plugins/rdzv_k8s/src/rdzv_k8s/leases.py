@@ -5,15 +5,15 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from time import monotonic, time
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from .ages import Sightings, least_age
-from .api import Answer, Api, ForbiddenError
+from .api import Api, ForbiddenError
 from .lease import FIRST_KEEP, Kind, Lease, Notes, Step, annotations_of, put, renew, timestamp, unchanged
 from .objects import Object, ObjectList, Owner
 
@@ -56,7 +56,7 @@ class Leases:
 
     def get(self, name: str) -> Lease | None:
         """Return an object, if it exists."""
-        lease = self._answered(self.api.call("get", f"{self._path}/{name}"))
+        lease = self._read(name)
         return lease and self._expire(lease, remove=True)
 
     def find(self, path: str) -> tuple[dict[str, Lease], int]:
@@ -78,11 +78,11 @@ class Leases:
             "ownerReferences": owners or self.keepers,
         }
         body = {"metadata": metadata, "spec": {"holderIdentity": holder, "renewTime": timestamp()}}
-        return self._answered(self.api.call("create", self._path, body))
+        return self._write("create", self._path, body)
 
     def patch(self, name: str, *steps: Step) -> Lease | None:
         """Change an object; return None if it is missing, or not as a step expects."""
-        return self._answered(self.api.call("patch", f"{self._path}/{name}", steps))
+        return self._write("patch", f"{self._path}/{name}", steps)
 
     def rewrite(self, lease: Lease, notes: Notes, *steps: Step) -> Lease | None:
         """Replace the annotations of an object; return None if it has changed meanwhile."""
@@ -108,7 +108,7 @@ class Leases:
 
     def parse(self, found: Object, server_time: datetime | None = None) -> Lease:
         """Read an object that has just arrived."""
-        meta, age, now = found.metadata, least_age(found, server_time, time()), monotonic()
+        meta, age, now = found.metadata, least_age(found, server_time, time()) if server_time else 0.0, monotonic()
         try:
             notes, damage = msgspec.convert(meta.annotations, Notes, strict=False), ""
         except msgspec.ValidationError as error:
@@ -124,15 +124,20 @@ class Leases:
             renewed_at=self._renewals.written_at(meta.name, found.spec.renew_time, age, now),
         )
 
-    def _answered(self, answer: Answer | None) -> Lease | None:
+    def _write(self, verb: str, path: str, body: object) -> Lease | None:
+        answer = self.api.call(verb, path, body)
+        return self.parse(self.api.decode(answer, Object)) if answer else None
+
+    def _read(self, name: str) -> Lease | None:
+        answer = self.api.call("get", f"{self._path}/{name}")
         return self.parse(self.api.decode(answer, Object), answer.date) if answer else None
 
     def _expire(self, lease: Lease, *, remove: bool) -> Lease | None:
         """Return what is left of an object. The removal is conditional: either it or a late keep-alive succeeds."""
         if lease.remaining > 0:
             return lease
-        silent = msgspec.structs.replace(_SILENT, slot=lease.notes.slot)
+        silent = replace(_SILENT, slot=lease.notes.slot)
         with suppress(ForbiddenError):  # a reader needs no right to write
             if remove and not (self.rewrite(lease, silent) if lease.is_of_live_pod else self.delete(lease)):
-                return self._answered(self.api.call("get", f"{self._path}/{lease.name}"))
+                return self._read(lease.name)
         return replace(lease, notes=silent, written_at=monotonic()) if lease.is_of_live_pod else None

@@ -34,7 +34,8 @@ class Mirror:
         self._leases = leases
         self._path = path
         self._closed = leases.api.closed
-        self._lock = threading.Condition()
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
         self._items: dict[str, Lease] = {}
         self._version = 0
         self._newest = 0
@@ -71,8 +72,8 @@ class Mirror:
         Wait for a list that is under way, and then up to ``patience`` seconds for the object to exist.
         """
         with self._lock:
-            self._lock.wait_for(lambda: self._state != "listing", _TICK)
-            self._lock.wait_for(lambda: self._state != "following" or name in self._items, patience)
+            self._changed.wait_for(lambda: self._state != "listing", _TICK)
+            self._changed.wait_for(lambda: self._state != "following" or name in self._items, patience)
             return self._items.get(name) if self._state == "following" and self._version >= self._newest else None
 
     def wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
@@ -91,7 +92,7 @@ class Mirror:
         end, pause = monotonic() + timeout, 0.0
         while not self._closed.is_set():
             self._update(pause)
-            began = thread_time()
+            began = thread_time() if len(self._items) > _MANY else None
             with self._lock:
                 items, is_current = dict(self._items), self._version >= self._newest
             if is_current and is_news(items):
@@ -101,7 +102,7 @@ class Mirror:
             if monotonic() >= end:
                 break
             self._become("following" if self._watch and self._watch.is_open else "idle")
-            if len(items) > _MANY:
+            if began is not None:
                 self._closed.wait(min(_TICK, 10 * (thread_time() - began)))
             pause = min(_TICK, end - monotonic())
         return None
@@ -109,7 +110,7 @@ class Mirror:
     def _become(self, state: _State) -> None:
         with self._lock:
             self._state = state
-            self._lock.notify_all()
+            self._changed.notify_all()
 
     def _update(self, seconds: float) -> None:
         if self._watch is None or not self._watch.is_open:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from math import inf
 from random import SystemRandom
 from time import monotonic
@@ -75,10 +75,12 @@ class Run:
         run = self.mirror.watched(self._name, self._patience)
         return run if term_left(run) else None
 
-    def write(self, state: bytes, token: Token | None, *more: Step) -> tuple[bytes, Token, bool] | None:
-        """Write the register if it still has this token."""
+    def write(
+        self, state: bytes, token: Token | None, *more: Step, first: str = ""
+    ) -> tuple[bytes, Token, bool] | None:
+        """Write the register if it still has this token. With ``first``, the other nodes go on waiting."""
         new = secrets.token_hex(8)
-        steps = [*note(token=new, data=state), *more]
+        steps = [*note(token=new, data=state), *more, *(note(quiet=new, first=first) if first else ())]
         if isinstance(token, str) and self._patch(expect("/metadata/annotations/token", token), *steps):
             return state, new, True
         for _ in self._leases.api.attempts():
@@ -90,13 +92,18 @@ class Run:
                 return state, new, True
         return (*held, False) if held else None
 
-    def wait(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Wait until the register has another token, or a leader has gone."""
+    def wait(self, token: Token | None, timeout: float, node_ids: Collection[str]) -> tuple[bytes, Token] | None:
+        """Wait until the register has another token, or a leader has gone. ``node_ids`` are this client's nodes."""
+        end = monotonic() + timeout
+
+        def can_wait(run: Lease) -> bool:
+            is_for_another = run.notes.quiet == run.notes.token and run.notes.first not in node_ids
+            return is_for_another and bool(node_ids) and monotonic() < end
 
         def is_news(found: Mapping[str, Lease]) -> bool:
             run = found.get(self._name)
             held = register_of(run)
-            if (held[1] if held else None) != token:
+            if (held[1] if held else None) != token and not (run and held and can_wait(run)):
                 return True
             before = self._vacancy
             self._vacancy = (run.notes.resigned, "" if leader_of(run) else run.holder) if run else ("", "")

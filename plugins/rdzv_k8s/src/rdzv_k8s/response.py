@@ -1,0 +1,79 @@
+"""Reads the HTTP responses of one connection, from pieces of any size. Uses no socket."""
+
+from __future__ import annotations
+
+from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
+
+from rdzv_core.dialling import LARGEST_ANSWER
+
+_LARGEST_HEAD = 65536
+
+
+class Response:
+    """What has arrived of the latest response. The parser calls the methods that begin with ``on``.
+
+    Attributes:
+        status: 0 until the head is complete.
+        headers: By their names in small letters.
+        body: What the caller has not taken yet.
+        keeps_connection: It is complete, and the connection may take another request.
+    """
+
+    def __init__(self) -> None:
+        self.headers: dict[bytes, bytes] = {}
+        self.body = bytearray()
+        self.on_body = self.body.extend
+        self._parser = HttpResponseParser(self)
+        self.expect()
+
+    def expect(self) -> None:
+        """Begin with the next response."""
+        self.status = 0
+        self.is_complete = self.keeps_connection = False
+        self._size = 0  # of what has arrived since the last complete line was taken
+
+    def feed(self, piece: bytes) -> None:
+        """Take the next piece; an empty one is the end of the connection. Raise ``ConnectionError`` if it is wrong."""
+        if not piece:
+            if not self.status or self.headers.keys() & {b"content-length", b"transfer-encoding"}:
+                raise ConnectionError("it closed the connection")
+            self.is_complete = True
+        try:
+            self._parser.feed_data(piece)
+        except (HttpParserError, HttpParserUpgrade) as error:
+            raise ConnectionError("its answer is not HTTP") from error
+        self._size += len(piece)
+        if self._size > (limit := LARGEST_ANSWER if self.status else _LARGEST_HEAD):
+            raise ConnectionError(f"its answer has more than {limit} bytes")
+
+    def take_body(self) -> bytes:
+        """Remove the body, and return it."""
+        body, self.body[:] = bytes(self.body), b""
+        return body
+
+    def take_lines(self) -> list[bytearray]:
+        """Remove the complete lines from the body, and return them."""
+        *lines, self.body[:] = self.body.split(b"\n")
+        if lines:
+            self._size = len(self.body)
+        return lines
+
+    def on_message_begin(self) -> None:
+        """Forget a preliminary answer, and refuse a second final one."""
+        if self.status:
+            raise ConnectionError("two answers to one request")
+        self.headers = {}
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Keep a header."""
+        self.headers[name.lower()] = value.strip()
+
+    def on_headers_complete(self) -> None:
+        """Keep the status, unless it is preliminary."""
+        if (status := self._parser.get_status_code()) >= 200:
+            self.status = status
+
+    def on_message_complete(self) -> None:
+        """Note the end."""
+        self.is_complete = bool(self.status)
+        self.keeps_connection = self.is_complete and self._parser.should_keep_alive()
