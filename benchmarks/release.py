@@ -190,7 +190,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--nodes", type=int, nargs="+", default=[16, 64, 256, 1000])
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--rounds", type=int, default=21)
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     arguments = parser.parse_args()
     os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
@@ -206,10 +206,10 @@ def main() -> None:
         print(json.dumps([asdict(row) for row in rows]))
         return
     print(f"{'':14} {'nodes':>6} {'release ms':>11} {'worst ms':>9} {'all at once ms':>15} {'CPU us':>7}  ratio")
-    floors = {row.nodes: row.release_ms for row in rows[::2]}
-    for row in rows:
+    for index, row in enumerate(rows):
+        floor = rows[index - index % 2]
         times = f"{row.release_ms:11.1f} {row.worst_ms:9.1f} {row.storm_ms:15.1f} {row.cpu_us:7.0f}"
-        print(f"{row.what:14} {row.nodes:6} {times} {row.release_ms / floors[row.nodes]:6.1f}")
+        print(f"{row.what:14} {row.nodes:6} {times} {row.release_ms / floor.release_ms:6.2f}")
 
 
 if __name__ == "__main__":

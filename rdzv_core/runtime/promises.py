@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from typing import Generic, TypeVar
@@ -37,8 +38,10 @@ class Reply(Generic[T]):
         Python runs signal handlers in the main thread, between two instructions. If a signal arrives just before that
         thread blocks, the handler does not run until it wakes. So it wakes now and then, else Ctrl-C could be lost.
         """
-        longest = WAKE_SECONDS if threading.current_thread() is threading.main_thread() else 3600.0
-        deadline = time.monotonic() + timeout
+        is_main = threading.current_thread() is threading.main_thread()
+        if timeout == math.inf and not is_main:
+            self._pending.acquire()
+        deadline, longest = time.monotonic() + timeout, WAKE_SECONDS if is_main else 3600.0
         while self._outcome is None and (left := deadline - time.monotonic()) > 0:
             self._pending.acquire(timeout=min(left, longest))
         if isinstance(self._outcome, Exception):

@@ -102,6 +102,7 @@ class Runner:
         self._bell: SimpleQueue[None] = SimpleQueue()
         """Wakes the session's thread. Unlike an event, a signal handler may use it."""
         self._start_lock = threading.Lock()
+        self._shares_store = shares_agent_store()
         self.started = False
         self.ended = False
         self._gone = threading.Event()
@@ -145,7 +146,8 @@ class Runner:
             self.stores.export_key(seat)
 
     def start(self) -> None:
-        """Start the threads, once."""
+        """Call this before each request of a user. The first call starts the threads."""
+        self._shares_store = shares_agent_store()  # the environment is slow: do not ask it while a round waits
         with self._start_lock:
             if self.started:
                 return
@@ -299,7 +301,7 @@ class Runner:
             store = self.stores.connect(order.seat, order.address)
             if self._peers is not None:
                 self._peers.connect(order.seat, order.address)
-            address = None if shares_agent_store() else self.stores.address_for_workers(order.seat, store)
+            address = None if self._shares_store else self.stores.address_for_workers(order.seat, store)
         except Exception as error:
             return Connected(order.seat.round_id, None, error)
         return Connected(order.seat.round_id, store, address=address)
