@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 from random import Random, SystemRandom
 from typing import Any
 
@@ -45,7 +46,7 @@ def build_runner(
     """Build a node that has not started yet. The arguments are those of ``DynamicRendezvousHandler.with_options``."""
     clock, key = Clock(), run_key(values)
     tls = StoreTLS(key, values["store_tls"])
-    node_id = node_id or f"{SystemRandom().getrandbits(48):012x}"
+    node_id = _choose_node_id(node_id, backend.name)
     level2: CoordinationBackend
     level2 = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
     if key:
@@ -89,6 +90,18 @@ def build_runner(
     if values["lock_files"]:
         lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)
     return Runner(session, level2, stores, clock, lock_files, peers, history)
+
+
+def _choose_node_id(given: str | None, backend: str) -> str:
+    """The id becomes part of a file name, and peers send it as a line of ASCII."""
+    if given is None:
+        return f"{SystemRandom().getrandbits(48):012x}"
+    if not re.fullmatch(r"[A-Za-z0-9._-]{1,64}", given):
+        raise ValueError(
+            f"The backend '{backend}' chose the node id {given!r}; expected 1 to 64 ASCII letters, digits, "
+            "'.', '_' or '-'. Pass such a node_id, or None for a random one."
+        )
+    return given
 
 
 def _session_settings(

@@ -489,11 +489,12 @@ def open_handler(
         store: See :meth:`DynamicRendezvousHandler.from_backend`.
         kind: The class of the handler.
         defaults: Values for options of the handler that the user has not set, such as ``rank_hint``.
-        node_id: The id of this node: at most 64 characters, and new for each handler. None for a random one.
+        node_id: The id of this node: 1 to 64 ASCII letters, digits, ``.``, ``_`` or ``-``. It must be new for each
+            handler. None for a random one.
 
     Raises:
         OptionError: An option is unknown, or its value is wrong; names all of them.
-        ValueError: A number is out of range.
+        ValueError: A number is out of range, or ``node_id`` is not valid.
     """
     known = defaults or {}
     common = [

@@ -176,3 +176,15 @@ def test_the_story_has_the_last_sentences_only(reporter: Reporter):
         reporter.note(str(number))
     assert len(reporter.story) == LENGTH
     assert reporter.story[-1].endswith(f"  {3 * LENGTH - 1}")
+
+
+@pytest.mark.parametrize("node_id", ["a", "Pod_7.b-1f", ".cut-1f", "-cut-1f", "n" * 64])
+def test_a_backend_may_choose_the_node_id(backend: MemoryBackend, node_id: str):
+    assert open_handler(parameters(), lambda _: (backend, None), node_id=node_id).node_id == node_id
+
+
+@pytest.mark.parametrize("node_id", ["", "team/pod", "größe", "pod 7", "pod\n", "n" * 65])
+def test_a_wrong_node_id_is_refused(backend: MemoryBackend, node_id: str):
+    with pytest.raises(ValueError, match=r"'memory' chose the node id .* 1 to 64 ASCII letters") as caught:
+        open_handler(parameters(), lambda _: (backend, None), node_id=node_id)
+    assert repr(node_id) in str(caught.value)
