@@ -21,5 +21,5 @@ trap 'kill $(jobs -p) || true; rm -f "$DRAINED"' EXIT
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 torchrun \
     --nnodes="${MIN_NODES:-2}:$SLURM_JOB_NUM_NODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=100 \
-    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" --rdzv-conf=is_host=false,placement=hint \
+    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" --rdzv-conf=is_host=false \
     "$@"

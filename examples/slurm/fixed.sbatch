@@ -9,5 +9,5 @@ set -eu
 # This script runs on the job's first node, whose launcher hosts the store.
 srun --kill-on-bad-exit=1 torchrun \
     --nnodes="$SLURM_JOB_NUM_NODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=3 \
-    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" --rdzv-conf=placement=hint \
+    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" \
     "$@"

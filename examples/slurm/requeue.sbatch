@@ -24,7 +24,7 @@ trap 'kill $(jobs -p) || true' EXIT
 srun --kill-on-bad-exit=1 --wait=30 torchrun \
     --nnodes="$SLURM_JOB_NUM_NODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=3 \
     --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" \
-    --rdzv-conf=is_host=false,placement=hint,leave_notice=60s \
+    --rdzv-conf=is_host=false,leave_notice=60s \
     "$@" &
 status=0
 wait $! || status=$?

@@ -133,7 +133,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         choices=PLACEMENTS,
         sentence="How nodes get their ranks: `sorted` by address as text; `natural` by address, with numbers compared "
         "as numbers; `stable`, where nodes keep their last ranks; `hint` by `rank_hint`; `domain`, where the nodes "
-        "of one `domain` have consecutive ranks.",
+        "of one `domain` have consecutive ranks. Slurm and Kubernetes can make `hint` the default; see their guides.",
     ),
     Option(
         name="rank_hint",

@@ -13,9 +13,10 @@ from rdzv_core.endpoint import Endpoint
 from rdzv_core.engine.session import Session
 from rdzv_core.engine.settings import SessionSettings
 from rdzv_core.events import fan_out
-from rdzv_core.machine.record import LONGEST_DOMAIN, Record
+from rdzv_core.machine.record import Record
 from rdzv_core.machine.rules import Policy, Rules
 from rdzv_core.options import OptionError, OptionValues, ttl_of
+from rdzv_core.runtime import slurm
 from rdzv_core.runtime.bootstrap import TCPBootstrap, ports_of_stores
 from rdzv_core.runtime.clock import Clock
 from rdzv_core.runtime.history import History
@@ -25,7 +26,6 @@ from rdzv_core.runtime.register_coordination import RegisterCoordination
 from rdzv_core.runtime.runner import Runner
 from rdzv_core.runtime.signed import SignedBackend
 from rdzv_core.store_tls import StoreTLS, run_key
-from rdzv_core.text import clean
 
 _local_ids = itertools.count()
 
@@ -60,7 +60,7 @@ def build_runner(
             pid=os.getpid(),
             local_id=next(_local_ids),
             rank_hint=values["rank_hint"],
-            domain=values["domain"] or _slurm_switch(),
+            domain=values["domain"] or slurm.read_switch(os.environ),
             min_nodes=min_nodes,
             max_nodes=max_nodes,
             tls=stores is None and tls.is_offered,
@@ -141,8 +141,3 @@ def _segment(values: OptionValues, min_nodes: int, max_nodes: int) -> int:
     if segment and max_nodes // segment * segment < min_nodes:
         raise OptionError([f"Option 'segment': no multiple of {segment} is within --nnodes={min_nodes}:{max_nodes}."])
     return segment
-
-
-def _slurm_switch() -> str:
-    """Slurm names the switches that lead to this node, and then the node: ``spine.leaf.node``."""
-    return clean(os.environ.get("SLURM_TOPOLOGY_ADDR", "")).rpartition(".")[0][-LONGEST_DOMAIN:]

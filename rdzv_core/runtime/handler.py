@@ -61,6 +61,7 @@ from rdzv_core.options import (
     read_options,
 )
 from rdzv_core.options.option import LONGEST
+from rdzv_core.runtime import slurm
 from rdzv_core.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_core.runtime.building import build_runner
 from rdzv_core.runtime.promises import Reply
@@ -496,7 +497,9 @@ def open_handler(
         OptionError: An option is unknown, or its value is wrong; names all of them.
         ValueError: A number is out of range, or ``node_id`` is not valid.
     """
-    known = defaults or {}
+    known = dict(defaults or {})
+    if slurm.numbers_all_nodes(os.environ, params.run_id, params.max_nodes):
+        known.setdefault("placement", "hint")
     common = [
         replace(option, default=known[option.name]) if option.name in known else option for option in HANDLER_OPTIONS
     ]

@@ -9,6 +9,7 @@ from typing import Any
 
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry as registry
+from rdzv_core.runtime import slurm
 from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.text import clean, is_on
 from rdzv_core.torchrun import agent
@@ -37,7 +38,7 @@ def choose_run_id(params: Any) -> str:
     is_missing = is_empty or (run_id == DEFAULT_RUN_ID and not wants_default)
     if not is_missing or (is_empty and params.max_nodes == 1):
         return run_id
-    if of_slurm := _slurm_run_id():
+    if of_slurm := slurm.read_run_id(os.environ):
         logger.info("No --rdzv-id was given: using '%s', from the Slurm job.", of_slurm)
         return of_slurm
     if is_empty:
@@ -47,13 +48,6 @@ def choose_run_id(params: Any) -> str:
         )
         raise OptionError([text])
     return run_id
-
-
-def _slurm_run_id() -> str:
-    """An id that a requeued job keeps, and that differs between the tasks of an array and between clusters."""
-    array, task = _variable("SLURM_ARRAY_JOB_ID"), _variable("SLURM_ARRAY_TASK_ID")
-    job = f"{array}_{task}" if array and task else _variable("SLURM_JOB_ID")
-    return job and "-".join(filter(None, ("slurm", _variable("SLURM_CLUSTER_NAME"), job)))
 
 
 def choose_endpoint(given: str | None, backend: str) -> str:

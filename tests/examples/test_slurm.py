@@ -14,6 +14,7 @@ import psutil
 import pytest
 from rdzv_testing.conformance import eventually
 
+from rdzv_core.runtime.slurm import numbers_all_nodes
 from rdzv_core.servers import spawn
 
 mark = pytest.mark
@@ -118,6 +119,7 @@ def test_an_elastic_job_goes_on_without_a_drained_node(cluster):
     told = {node: worker.environ() for node, worker in cluster.workers().items()}
     assert {node: each["RANK"] for node, each in told.items()} == {"n1": "0", "n2": "1", "n3": "2"}
     assert told["n1"]["TORCHELASTIC_RUN_ID"] == "slurm-test-1"
+    assert numbers_all_nodes(told["n1"], "slurm-test-1", 3), "the ranks were in order by chance"
     cluster.run("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=test")
     cluster.says("on 2 workers")
     assert cluster.workers().keys() == {"n2", "n3"}

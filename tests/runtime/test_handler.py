@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from contextlib import suppress
 from datetime import timedelta
 
@@ -188,3 +189,27 @@ def test_a_wrong_node_id_is_refused(backend: MemoryBackend, node_id: str):
     with pytest.raises(ValueError, match=r"'memory' chose the node id .* 1 to 64 ASCII letters") as caught:
         open_handler(parameters(), lambda _: (backend, None), node_id=node_id)
     assert repr(node_id) in str(caught.value)
+
+
+SRUN = {"SLURM_JOB_ID": "41", "SLURM_NODEID": "1", "SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4"}
+
+
+@pytest.mark.parametrize(
+    ("run_id", "max_nodes", "variables", "placement"),
+    [
+        pytest.param("slurm-41", 4, {}, "hint", id="one srun"),
+        pytest.param("41", 4, {}, "hint", id="the id of the job"),
+        pytest.param("slurm-41", 3, {}, "hint", id="a spare"),
+        pytest.param("slurm-41", 4, {"RDZV_PLACEMENT": "natural"}, "natural", id="the user's choice"),
+        pytest.param("shared", 4, {}, "natural", id="several jobs"),
+        pytest.param("41", 4, {"SLURM_ARRAY_JOB_ID": "41", "SLURM_ARRAY_TASK_ID": "2"}, "natural", id="a whole array"),
+        pytest.param("slurm-41", 8, {}, "natural", id="several sruns"),
+        pytest.param("slurm-41", 4, {"SLURM_STEP_NUM_TASKS": "8"}, "natural", id="two launchers per host"),
+        pytest.param("slurm-41", 4, {"SLURM_STEP_NUM_NODES": "", "SLURM_STEP_NUM_TASKS": ""}, "natural", id="no srun"),
+    ],
+)
+def test_slurm_orders_the_ranks_unless_its_numbers_may_repeat(monkeypatch, run_id, max_nodes, variables, placement):
+    monkeypatch.setattr(os, "environ", SRUN | variables)
+    asked = RendezvousParameters("memory", "", run_id, 1, max_nodes)
+    options = create_handler(None, MemoryBackend(MemoryStore(), run_id), asked).options
+    assert (options["placement"], options["rank_hint"]) == (placement, 1)
