@@ -183,6 +183,24 @@ def test_etcd_installs_beside_it_and_v3_needs_no_python_etcd(python, dist, tmp_p
 
 
 @pytest.mark.slow
+def test_the_extra_k8s_brings_all_that_its_handler_needs(python, dist, tmp_path):
+    make = (
+        "from rdzv_core import RendezvousParameters as P, get_rendezvous_handler as get;"
+        "from importlib.metadata import entry_points;"
+        "assert callable(entry_points(group='torchrun.handlers')['k8s'].load());"
+        "print(get(P('k8s', 'http://127.0.0.1:1/training', 'run', 1, 1, '127.0.0.1')).get_backend())"
+    )
+    before = set(run(python, "-m", "pip", "freeze").split())
+    run(python, "-m", "pip", "-q", "install", "--find-links", dist, "rdzv-core[k8s]==0.1.*", cwd=tmp_path)
+    try:
+        came = set(run(python, "-m", "pip", "freeze").split()) - before
+        assert {line.partition("==")[0] for line in came} <= {"rdzv-k8s", "httptools"}
+        assert run(python, "-c", make, cwd=tmp_path).strip() == "k8s"
+    finally:
+        run(python, "-m", "pip", "-q", "uninstall", "--yes", "rdzv-k8s", cwd=tmp_path)
+
+
+@pytest.mark.slow
 def test_every_entry_point_leads_to_something(python, tmp_path):
     program = (
         "from importlib.metadata import entry_points;"

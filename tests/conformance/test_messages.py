@@ -1,0 +1,57 @@
+"""A law that fails tells the author which call to look at."""
+
+from __future__ import annotations
+
+import socket
+from unittest.mock import Mock
+
+import pytest
+from rdzv_testing.conformance import RegisterConformance
+from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
+from rdzv_testing.register_laws import lost_answer
+
+from rdzv_core import RendezvousConnectionError
+
+WON = b"state", 1, True
+SOON = 60.0
+
+
+@pytest.mark.parametrize(
+    ("read", "text"),
+    [
+        (None, "get_state() returned None"),
+        (RendezvousConnectionError("The store does not answer."), f"set_state() returned {WON}"),
+    ],
+)
+def test_it_names_the_call_that_did_not_raise(read, text):
+    backend = Mock(get_state=Mock(side_effect=[read]), set_state=Mock(return_value=WON))
+    with pytest.raises(pytest.fail.Exception) as caught:
+        RegisterConformance().test_a_lost_connection_is_a_connection_error_in_time(backend, Mock())
+    assert str(caught.value) == f"{text} without a store; it must raise RendezvousConnectionError"
+
+
+class BackDoor(ProxyBackDoor):
+    def __init__(self, proxy: FaultProxy) -> None:
+        self.proxy = proxy
+
+    def read_register(self, run_id: str) -> bytes:
+        return b"before"
+
+
+@pytest.mark.parametrize(("maybe_applied", "text"), [(False, "as surely not applied"), (True, "write was not applied")])
+def test_it_says_which_answer_was_lost(maybe_applied, text):
+    def log_in_and_fail(state, token=None):
+        if token is None:
+            return WON
+        with socket.create_connection((proxy.host, proxy.port), SOON) as client, server.accept()[0] as served:
+            client.sendall(b"LOGIN")
+            served.settimeout(SOON)
+            served.recv(5)
+        raise RendezvousConnectionError("The connection broke.", maybe_applied=maybe_applied)
+
+    law = RegisterConformance().test_an_unsure_write_says_so_or_finds_out
+    with socket.create_server(("127.0.0.1", 0)) as server, FaultProxy(*server.getsockname()) as proxy:
+        server.settimeout(SOON)
+        assert lost_answer(BackDoor(proxy)).startswith("The proxy dropped no answer.")
+        with pytest.raises(AssertionError, match=rf"{text}\. The proxy dropped the answer to b'LOGIN'\. .*`write`"):
+            law(Mock(set_state=log_in_and_fail), BackDoor(proxy), "run")
