@@ -38,7 +38,6 @@ def test_a_server_of_another_authority_gets_no_token(namespace, client, proxy):
     assert proxy.to_server == 0
 
 
-@pytest.mark.exhaustive
 def test_a_watch_goes_on_at_another_server_behind_the_address(server, client, proxy, tmp_path):
     with ApiServer(server.etcd, tmp_path) as second:
         proxy.lead_to(second.host, second.port)
