@@ -108,6 +108,7 @@ class TestNats(CoordinationConformance):
     connections = 1
     ttl = 1.0  # JetStream counts whole seconds
     late_notice = 3.0
+    reconnect = 4.0  # two pings without an answer end a connection
 
     @pytest.fixture
     def proxy(self, server):
