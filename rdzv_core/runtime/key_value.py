@@ -91,6 +91,9 @@ class KeyValueBackend(CoordinationBackend):
         self.run_id = run_id
         self._lease_seen: tuple[_Lease | None, float] = None, 0.0
         """The lease as last read, and when it had changed, by this machine's clock."""
+        self._has_waited = False
+        self._lease_reported: _Lease | None = None
+        """The lease before the first wait, or when a wait last ended because it was given up."""
         self._kept: tuple[str, float] = "", 0.0
         """The pages that this leader last kept, and when it has to do so again."""
 
@@ -142,18 +145,25 @@ class KeyValueBackend(CoordinationBackend):
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs, the register is lost, or a leader gives up its lease."""
-        lease_before = self._read("run.lease", _Lease)
+        if not self._has_waited:
+            self._lease_reported, self._has_waited = self._read("run.lease", _Lease), True
 
         def is_news(stored: Mapping[str, Stored]) -> bool:
-            lease = self._decode("run.lease", _Lease, stored.get("run.lease", NOTHING))
-            was_given_up = lease is not None and lease.leader is None and lease != lease_before
+            lease = lease_in(stored)
+            was_given_up = lease is not None and lease.leader is None and lease != self._lease_reported
             return was_given_up or token != _token(register_in(stored))
+
+        def lease_in(stored: Mapping[str, Stored]) -> _Lease | None:
+            return self._decode("run.lease", _Lease, stored.get("run.lease", NOTHING))
 
         def register_in(stored: Mapping[str, Stored]) -> _Register | None:
             return self._decode("run.register", _Register, stored.get("run.register", NOTHING))
 
-        register = register_in(self.watch_values("run.", is_news, timeout))
-        return None if _token(register) == token else _content(register)
+        stored = self.watch_values("run.", is_news, timeout)
+        if _token(register := register_in(stored)) != token:
+            return _content(register)
+        self._lease_reported = lease_in(stored)
+        return None
 
     # --- nodes and the lease
 

@@ -13,6 +13,7 @@ from rdzv_testing.conformance import CoordinationConformance, Power
 
 from rdzv_core import KeyValueBackend, RendezvousStateError
 from rdzv_core.runtime import key_value
+from tests.between_waits import BetweenWaits
 
 
 class Shelf:
@@ -162,7 +163,7 @@ def test_what_nobody_can_read_is_an_error_that_names_it():
         ShelfBackend(shelf, "run").get_state()
 
 
-class TestKeyValueBackend(CoordinationConformance):
+class TestKeyValueBackend(BetweenWaits, CoordinationConformance):
     late_notice = 0.1
     powers = frozenset({Power.ROLL_BACK})
 

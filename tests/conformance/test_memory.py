@@ -4,6 +4,8 @@ import pytest
 from rdzv_testing.conformance import CoordinationConformance, Power, RegisterConformance
 from rdzv_testing.memory import MemoryBackend, MemoryRegister, MemoryStore, Snapshot
 
+from tests.between_waits import BetweenWaits
+
 
 class MemoryBackDoor:
     """The store itself, which in memory needs no other door."""
@@ -56,7 +58,7 @@ class TestMemoryRegister(RegisterConformance):
         return MemoryBackDoor(store)
 
 
-class TestMemoryBackend(CoordinationConformance):
+class TestMemoryBackend(BetweenWaits, CoordinationConformance):
     late_notice = 0.1
     powers = frozenset(Power) - {Power.COUNT}
     connections = 0

@@ -18,6 +18,8 @@ from rdzv_etcd.v2.names import RunNames
 from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
+from tests.between_waits import BetweenWaits
+
 PATIENT, HASTY = 10.0, 0.1
 """Timeout of a call: long for a busy machine, but not while the store is cut off."""
 
@@ -70,7 +72,7 @@ class EtcdBackDoor(ProxyBackDoor):
             backend._gateway.cluster = replace(backend._gateway.cluster, timeout=seconds)
 
 
-class EtcdLaws(CoordinationConformance):
+class EtcdLaws(BetweenWaits, CoordinationConformance):
     powers = frozenset(Power)
     connections = 6  # four threads make calls, and two of them also watch
     ttl = 1.0  # etcd's leases have whole seconds

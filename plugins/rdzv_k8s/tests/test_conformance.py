@@ -10,6 +10,8 @@ from rdzv_k8s.leases import digest
 from rdzv_testing import conformance
 from rdzv_testing.proxy import ProxyBackDoor
 
+from tests.between_waits import BetweenWaits
+
 
 class BackDoor(ProxyBackDoor):
     write = b"PATCH "
@@ -44,7 +46,7 @@ class BackDoor(ProxyBackDoor):
             self.ask("POST", self.leases, {"metadata": metadata, "spec": lease["spec"]})
 
 
-class TestK8s(conformance.CoordinationConformance):
+class TestK8s(BetweenWaits, conformance.CoordinationConformance):
     powers = frozenset(conformance.Power)
     connections = 6
     largest = LARGEST_DATA

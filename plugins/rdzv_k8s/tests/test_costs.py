@@ -6,9 +6,11 @@ import random
 
 import pytest
 from rdzv_k8s.lease import LARGEST_DATA
-from rdzv_testing.conformance import Waiting, eventually
+from rdzv_testing.conformance import Waiting, eventually, together
 
+from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.backend import Audience
+from tests.runtime.party import Stores
 
 
 def test_a_follower_needs_two_requests_to_stay_alive(client):
@@ -86,6 +88,7 @@ def test_the_announce_of_a_leader_renews_only_a_lease_that_is_short(client):
 @pytest.mark.parametrize(("size", "wakes_members"), [(100, False), (8000, True)])
 def test_a_new_round_wakes_the_members_only_if_they_must_read_their_page(client, size, wakes_members):
     leader, first, member, tool = (client() for _ in range(4))
+    leader.announce("leader", 1, b"", 600)
     first.announce("first", 1, b"", 600, lead=False)
     member.announce("member", 1, b"", 600, lead=False)
     leader.publish("round", [random.Random(0).randbytes(size)], 600)
@@ -96,3 +99,31 @@ def test_a_new_round_wakes_the_members_only_if_they_must_read_their_page(client,
         assert waiting.blocks()
         first.set_state(b"address", token)
     assert waiting.result()[0] == (b"round" if wakes_members else b"address")
+
+
+def test_a_member_that_was_not_woken_for_a_round_still_learns_that_the_leader_has_gone(client):
+    leader, member = client(), client()
+    leader.announce("leader", 1, b"", 600)
+    member.announce("member", 1, b"", 600)
+    member.wait_state(None, 0)
+    leader.publish("round", [b"page"], 600)
+    leader.set_state_for(b"round", None, Audience(first="leader", group="round", readers=[]))
+    leader.withdraw("leader", 2, 600)
+    _, token = Waiting(lambda: member.wait_state(None, 600)).result()
+    assert Waiting(lambda: member.wait_state(token, 600)).result() is None
+
+
+def test_a_later_round_of_64_nodes_needs_few_requests(client):
+    backends, options = [client() for _ in range(64)], {"lock_files": False, "keep_alive_interval": 3600}
+    nodes = [
+        DynamicRendezvousHandler.from_backend("run", None, each, 64, 64, "host", stores=Stores(), options=options)
+        for each in backends
+    ]
+    try:
+        together([node.next_rendezvous for node in nodes])
+        before = sum(each.api.requests for each in backends)
+        together([node.next_rendezvous for node in nodes])
+        assert 1 < (sum(each.api.requests for each in backends) - before) / 64 <= 3.5
+    finally:
+        for node in nodes:
+            node.leave("the test is over")

@@ -51,6 +51,7 @@ class Register:
         self._held: dict[bytes, KeyValue] = {}
         self._held_at = 0
         self._reported_lost: Any = _NOTHING
+        self._is_vacant = False  # a leader has gone, and no wait has reported that yet
         self._news = Listening(self._gateway, "the register", self._keys.watched, self._refresh, watcher)
 
     def note_lease(self, signs: RangeReply) -> None:
@@ -142,12 +143,11 @@ class Register:
         The watch stays open for later calls.
         """
         end = monotonic() + timeout
-        vacant = False
         with suppress(EtcdClosed):
             fresh = self._news.begin()
             while True:
                 if not fresh:
-                    vacant |= self._apply_pending()
+                    self._is_vacant |= self._apply_pending()
                 held = self._register_in(self._held)
                 present = None if held is None else held[1]
                 if present != token and (held is not None or self._reported_lost != token):
@@ -158,16 +158,17 @@ class Register:
                     self._refresh()  # the caller's token may be newer than the last event
                     fresh = True
                     continue
-                if vacant:
+                if self._is_vacant:
+                    self._is_vacant = False
                     return None
                 changes = self._news.next(end - monotonic())
                 if changes:
-                    vacant |= self._apply(changes)
+                    self._is_vacant |= self._apply(changes)
                 elif changes is not None or monotonic() >= end:
                     return None
                 had_leader = self._keys.leader in self._held
                 fresh = self._news.begin()
-                vacant |= had_leader and self._keys.leader not in self._held
+                self._is_vacant |= had_leader and self._keys.leader not in self._held
         return None
 
     def _refresh(self) -> int:

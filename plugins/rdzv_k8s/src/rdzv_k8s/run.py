@@ -98,16 +98,17 @@ class Run:
 
         def can_wait(run: Lease) -> bool:
             is_for_another = run.notes.quiet == run.notes.token and run.notes.first not in node_ids
-            return is_for_another and bool(node_ids) and monotonic() < end
+            return is_for_another and bool(node_ids and leader_of(run)) and monotonic() < end
 
         def is_news(found: Mapping[str, Lease]) -> bool:
             run = found.get(self._name)
             held = register_of(run)
+            vacancy = (run.notes.resigned, "" if leader_of(run) else run.holder) if run else ("", "")
+            before = self._vacancy = self._vacancy or vacancy
             if (held[1] if held else None) != token and not (run and held and can_wait(run)):
                 return True
-            before = self._vacancy
-            self._vacancy = (run.notes.resigned, "" if leader_of(run) else run.holder) if run else ("", "")
-            return not leader_of(run) and before not in (None, self._vacancy)
+            self._vacancy = vacancy
+            return not leader_of(run) and before != vacancy
 
         held = register_of((self.mirror.wait(is_news, timeout) or {}).get(self._name))
         return held if held and held[1] != token else None

@@ -469,6 +469,7 @@ class CoordinationConformance(RegisterConformance):
         ]
         seqs = itertools.count(1)
         for gives_up in ways:
+            other.wait_state(token, 0.0)  # it may have kept the news of the last way
             waiting = Waiting(lambda: other.wait_state(token, LONG))
             assert waiting.blocks()
             latest = time.monotonic() + self.soon

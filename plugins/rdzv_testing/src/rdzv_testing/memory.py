@@ -573,6 +573,9 @@ class MemoryBackend(_Client, CoordinationBackend):
         run_id: The run.
     """
 
+    _leases_given_up: int | None = None
+    """How many a wait has reported, or found at its first call."""
+
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record, and take or give up the lease."""
         with self._writing() as run:
@@ -624,12 +627,15 @@ class MemoryBackend(_Client, CoordinationBackend):
         """Block until the token changes, the register is lost, or a leader gives up its lease."""
         with self._store._lock:
             deadline = self._store.now() + timeout
-            given_up = self._enter().leases_given_up
+            run = self._enter()
+            if self._leases_given_up is None:
+                self._leases_given_up = run.leases_given_up
             while not self._closed:
                 run = self._enter()
                 if not _carries(run.register, token):
                     return _content(run.register)
-                if run.leases_given_up != given_up:
+                if run.leases_given_up != self._leases_given_up:
+                    self._leases_given_up = run.leases_given_up
                     break
                 if not self._wait(Change.REGISTER, deadline, _expiry_of(run.register)):
                     break

@@ -145,7 +145,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
                 # Report a lost register once; the next call waits for the next write.
                 self._reported_lost = token if held is None else _UNKNOWN
                 return held
-            if not self._news.wait(mark, end - monotonic()) or self._news.leader_lost_since(mark):
+            if self._news.take_lost_leader() or not self._news.wait(mark, end - monotonic()):
                 return None
         return None
 
@@ -290,7 +290,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         end = monotonic() + timeout
         waits = seen is not None and timeout > 0
         while not self._roster_news.is_closed:
-            mark = self._roster_news.mark() if waits else (0, 0)
+            mark = self._roster_news.mark() if waits else 0
             roster = self._read_roster()
             if roster.version != seen:
                 return roster

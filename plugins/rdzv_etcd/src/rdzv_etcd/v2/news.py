@@ -34,10 +34,10 @@ class News:
         self._changed = threading.Condition()
         self._listens = False
         self._count = 0
-        self._given_up = 0
+        self._has_lost_leader = False
 
-    def mark(self) -> tuple[int, int]:
-        """Return the number of events and of lost leaders so far. Call it before a read, then :meth:`wait` after it.
+    def mark(self) -> int:
+        """Return the number of events so far. Call it before a read, then :meth:`wait` after it.
 
         Raises:
             RendezvousConnectionError: The directory cannot be watched.
@@ -49,17 +49,19 @@ class News:
                 index = self._present_index()
                 self._listens = True
                 threading.Thread(target=self._listen, args=(index,), name="rdzv-etcd-v2", daemon=True).start()
-            return self._count, self._given_up
+            return self._count
 
-    def wait(self, mark: tuple[int, int], timeout: float) -> bool:
+    def wait(self, mark: int, timeout: float) -> bool:
         """Wait for an event after ``mark``. False after ``timeout`` seconds, or when closed."""
         with self._changed:
-            happened = self._changed.wait_for(lambda: self.is_closed or self._count != mark[0], max(timeout, 0))
+            happened = self._changed.wait_for(lambda: self.is_closed or self._count != mark, max(timeout, 0))
             return happened and not self.is_closed
 
-    def leader_lost_since(self, mark: tuple[int, int]) -> bool:
-        """Whether the run has lost a leader since ``mark``."""
-        return self._given_up != mark[1]
+    def take_lost_leader(self) -> bool:
+        """Whether the run has lost a leader since the last call."""
+        with self._changed:
+            has_lost, self._has_lost_leader = self._has_lost_leader, False
+        return has_lost
 
     def close(self) -> None:
         """Wake all waiting calls. The thread ends after its current request."""
@@ -114,5 +116,5 @@ class News:
     def _happened(self, *, leader_lost: bool = False) -> None:
         with self._changed:
             self._count += 1
-            self._given_up += leader_lost
+            self._has_lost_leader |= leader_lost
             self._changed.notify_all()
