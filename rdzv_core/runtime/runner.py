@@ -48,7 +48,7 @@ from rdzv_core.runtime.clock import Clock
 from rdzv_core.runtime.history import History
 from rdzv_core.runtime.lockfiles import LockFiles
 from rdzv_core.runtime.peers import Peers
-from rdzv_core.runtime.threads import start_thread
+from rdzv_core.runtime.threads import start_task, start_thread
 from rdzv_core.runtime.watchers import Task, Watchers
 
 logger = logging.getLogger(__name__)
@@ -279,7 +279,7 @@ class Runner:
     def _start_task(self) -> None:
         task, self._task = self._task, None
         if task is not None:
-            start_thread("task", task)
+            start_task(task)
 
     def _do(self, order: Connect | Host) -> None:
         next_task = self._deliver(self._connect(order) if isinstance(order, Connect) else self._host(order))

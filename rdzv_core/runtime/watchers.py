@@ -13,7 +13,7 @@ from typing import TypeAlias
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.engine.orders import Message, Nudge, RosterSeen, StateSeen, WatchRoster
 from rdzv_core.errors import RendezvousError
-from rdzv_core.runtime.threads import start_thread
+from rdzv_core.runtime.threads import start_task, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +47,10 @@ class Watchers:
     def watch_register(self) -> None:
         """Start a thread that watches the register, unless one does. A thread that is busy with a task does not."""
         if self._watching.acquire(blocking=False):
-            _start("register", self._follow_register)
+            try:
+                _start("register", self._follow_register)
+            except RuntimeError:  # the system allows no more threads; until the next try, keep-alives show changes
+                self._watching.release()
 
     def watch_roster(self, order: WatchRoster) -> None:
         """Start or stop watching the roster."""
@@ -107,7 +110,7 @@ class Watchers:
             seen_at, began = time.monotonic(), time.thread_time()
             roster = change.onto(roster)
             if self._leads.is_set() and (task := self._deliver(RosterSeen(roster, seen_at))):
-                start_thread("task", task)
+                start_task(task)
             # In a storm of joins, pause for as long as this has computed: the next read brings more at once.
             self._closed.wait(time.thread_time() - began)
 

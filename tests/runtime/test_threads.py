@@ -9,7 +9,7 @@ import pytest
 from rdzv_core.engine.orders import Leave, Look, Nudge
 from rdzv_core.errors import RendezvousClosedError
 from rdzv_core.runtime.promises import Reply
-from tests.runtime.party import SOON, Party
+from tests.runtime.party import BRISK, SOON, Party
 
 ASLEEP = {"keep_alive_interval": 1000.0}
 """The session's own thread does not wake by itself during a test."""
@@ -95,3 +95,18 @@ def test_a_session_that_ends_in_another_thread_is_closed(party: Party):
     _, runner = resting_member(party)
     runner._deliver(Leave("it is time", SOON))
     assert runner.join(SOON)
+
+
+def test_rounds_go_on_while_no_thread_can_be_started_for_a_task_or_a_watcher(party: Party, monkeypatch):
+    start = threading.Thread.start
+
+    def refuse(thread):
+        if thread.name in ("rdzv-task", "rdzv-register"):
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    guests = [party.guest(2, 2, options=BRISK) for _ in range(2)]
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        assert [info.rank for info in party.meet(*guests)] == [0, 1]
+    party.until("each node has its watcher", lambda: party.threads().count("rdzv-register") == 2)
