@@ -70,6 +70,8 @@ class Losses:
         self._retry_at = 0.0
         self._silent: dict[str, float] = {}
         """Still to be asked, and since when."""
+        self._postponed: set[str] = set()
+        """The register had no room for them. They are asked next if others were dead: a whole rack may be dark."""
         self._questions: dict[str, _Question] = {}
         self._listed: set[str] = set()
         """The ids that this node has written into the register, and must remove from it."""
@@ -87,6 +89,7 @@ class Losses:
                     self._silent[node_id] = now
             case PeerHeard(node_id):
                 self._silent.pop(node_id, None)
+                self._postponed.discard(node_id)
                 self._questions.pop(node_id, None)
 
     def look_on_this_host(self) -> Steps[None]:
@@ -104,7 +107,8 @@ class Losses:
     def wake_at(self) -> list[float]:
         """When :meth:`act` has something to do."""
         retry = [self._retry_at] if self._dead else []
-        return [*retry, *self._looks[:1], *(question.due for question in self._questions.values())]
+        answers = [question.due for question in self._questions.values()]
+        return [*retry, *self._looks[:1], *self._silent.values(), *answers]
 
     def act(self) -> Steps[None]:
         """Do what is due."""
@@ -120,6 +124,8 @@ class Losses:
         if settled := self._listed - self._questions.keys():
             yield from self._write_asked(remove=settled)
             self._listed -= settled
+        if not self._questions:
+            self._postponed.clear()
 
     def _withdraw_dead(self) -> Steps[None]:
         now = self._clock.monotonic()
@@ -139,6 +145,10 @@ class Losses:
             return
         records = [*readable_records((yield from read_roster()))]
         seqs = {record.node_id: record.seq for record in records if record.node_id in silent}
+        room = MOST_NAMES - len(self._replica.stored.asked if self._replica.stored is not None else ())
+        for node_id in [*seqs][room:]:
+            self._postponed.add(node_id)
+            del seqs[node_id]
         if not seqs or common_minor(records) < 1:
             return
         self._listed |= seqs.keys()
@@ -155,6 +165,8 @@ class Losses:
             question = questions.get(record.node_id) if record.node_id in asked else None
             if question is not None and record.seq == question.seq and self._is_reliable(question.due):
                 yield from self._withdraw(record, HostSilent)
+                self._silent |= dict.fromkeys(self._postponed, self._clock.monotonic())
+                self._postponed.clear()
 
     def _is_reliable(self, due: float) -> bool:
         """This node is on time, and the store has neither failed it nor lost data of late."""

@@ -360,6 +360,8 @@ class Session:
             self.follower.has_rank(seats.index(self.reporter.node_id))
         if seats and before is not None and before.closed is not None:
             self.presence.keep_alive_soon()  # the register still has the short time to live of the run that had ended
+        if seats:
+            yield from self.follower.react()
 
     # --- what users ask for ------------------------------------------------------------------------------
 

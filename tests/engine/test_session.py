@@ -23,6 +23,7 @@ from rdzv_core.engine.orders import (
     Leave,
     Look,
     PeerDied,
+    PeerSilent,
     StateSeen,
     WorkersEnded,
 )
@@ -968,3 +969,41 @@ def test_news_that_came_while_a_node_connected_count_as_soon_as_it_is_a_member(h
     hall.settle()
     assert joined.done()
     assert effect(b.session.follower)
+
+
+def test_a_leader_needs_no_push_to_open_the_store_of_its_own_round(hall: Hall):
+    hall.pushes = False
+    hall.node("a").join()
+    hall.settle()
+    assert hall.register.bootstrap is not None
+
+
+@pytest.mark.parametrize("are_dead", [True, False])
+def test_more_silent_hosts_than_the_register_takes_are_asked_in_turn_if_the_first_are_dead(hall: Hall, are_dead):
+    first, *others = in_a_round(hall, *(f"n{number}" for number in range(71)), low=71)
+    revision = hall.register.revision
+    for node in others:
+        node.over = are_dead
+        first.tell(PeerSilent(node.session.reporter.node_id, True))
+    hall.advance(4.5)
+    assert len(hall.back_door.roster().withdrawn) == (70 if are_dead else 0)
+    assert are_dead or hall.register.revision == revision + 2
+    assert not hall.register.asked
+
+
+def test_a_node_that_closes_an_old_round_after_a_loss_of_data_does_not_end_the_newer_one(hall: Hall):
+    old, survivor = in_a_round(hall, "old", "survivor")
+    old.cut = True
+    survivor.join()
+    hall.advance(40.0)
+    assert hall.register.round == 2
+    hall.store.wipe()
+    old.cut, survivor.cut = False, True
+    old.close()
+    hall.advance(2.0)
+    assert (hall.register.round, hall.register.closed.by) == (1, "old")
+    old.leave()
+    survivor.cut = False
+    hall.advance(6.0)
+    assert (hall.register.round, hall.register.closed) == (2, None)
+    assert not survivor.session.follower.is_closed

@@ -175,6 +175,17 @@ def test_a_host_without_power_is_missed_before_its_ttl(over_redis, lan, end, los
     wait_for_world(job, 2, *(name for name in job.nodes if name != lost))
 
 
+@pytest.mark.exhaustive  # on a busy machine, a node may answer too late
+def test_hosts_that_lose_each_other_but_reach_the_store_restart_nobody(over_redis, lan, end):
+    job = over_redis("2:3", worker="alone", conf=BY_CONNECTION, max_restarts=3, arguments=[f"--until={end}"])
+    start(job, *gpus(lan))
+    wait_for_world(job, 3, *job.nodes)
+    job.wait(lambda: all(len(node.progress("step")) > 5 for node in job.nodes.values()), "some steps")
+    lan.hosts["gpu-a"].let_through("6379")
+    job.let_pass(10)
+    assert [node.lives() for node in job.nodes.values()] == [1, 1, 1]
+
+
 def test_nodes_that_cannot_reach_each_other_both_end_with_the_cause(over_redis, lan):
     lan.hosts["gpu-b"].let_through("6379")
     job = over_redis("2", worker="alone", conf={**CONF, "join_timeout": 10})
