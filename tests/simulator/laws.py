@@ -201,7 +201,9 @@ class Laws:
         elif before is not None:
             if after.revision <= before.revision:
                 raise Broken("I3", f"{node} wrote revision {after.revision} over revision {before.revision}")
-            if (
+            if before.closed is not None and after.round > before.round and after.round_id in self.rounds:
+                self.closed.pop(after.life, None)  # the store had lost this round when an older one was closed
+            elif (
                 before.closed is not None
                 and after.closed != before.closed
                 and not (after.closed and after.closed.by_hand)
