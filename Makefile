@@ -91,13 +91,14 @@ test-exhaustive: venv servers conda ## Not in CI: each server version and settin
 fuzz: venv ## Not in CI: give EXAMPLES random inputs to everything that reads what others wrote
 	RDZV_FUZZ_EXAMPLES=$(EXAMPLES) $(PYTEST) $(SPREAD) -m fuzz --timeout 0 $(ARGS)
 
-chaos: venv servers ## Not in CI: 600 random faults on real jobs: kill -9, SIGSTOP, stores cut off (30 minutes)
+chaos: venv servers ## Not in CI: 600 random faults on real jobs: kill -9, SIGSTOP, stores cut off (15 minutes)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
 bench: venv conda ## What a round costs and how soon it is released, beside the floor and torch; what imports cost
 	$(RUN) benchmarks/handlers.py
 	$(RUN) benchmarks/release.py
-	$(RUN) benchmarks/crowd.py
+	$(RUN) benchmarks/crowd.py --nodes 100 1000 10000
+	$(RUN) benchmarks/crowd.py --nodes 1000 --handlers --processes 4
 	$(RUN) benchmarks/server_cpu.py
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py

@@ -33,3 +33,13 @@ def test_a_round_costs_a_node_the_same_however_many_there_are(backend: str, node
         assert 1 < row["commands_per_node"] <= spare * commands, row
         assert 100 < row["bytes_per_node"] <= spare * size, row
     assert not ended.stderr
+
+
+@pytest.mark.exhaustive
+@pytest.mark.needs_torch
+@pytest.mark.timeout(1000)
+def test_a_thousand_whole_handlers_meet_with_the_usual_limit_of_files():
+    program = [sys.executable, "benchmarks/crowd.py", "--nodes", "1000", "--handlers", "--processes", "4", "--json"]
+    ended = subprocess.run(program, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert [(row["round"], row["connections"]) for row in json.loads(ended.stdout)] == [(1, 1), (2, 1)]
