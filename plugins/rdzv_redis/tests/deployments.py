@@ -151,6 +151,15 @@ class Single:
 
                 until("the replica has all writes", has_all)
 
+    def stall_replicas(self, primary):
+        """Its replicas have all writes so far, and get no later ones. They can still take over. Return them."""
+        self.wait_for_replicas()
+        replicas = [server for server in self.servers if self.replication(server).get("master_port") == primary.port]
+        for replica in replicas:
+            self.ask(replica, "CONFIG", "SET", "masterauth", "wrong")
+        self.ask(primary, "CLIENT", "KILL", "TYPE", "replica")
+        return replicas
+
     def fail_over(self, run_id, harm=RedisServer.kill):
         """Harm the primary of the run, and wait until another has taken over. Return the old one."""
         old = self.primary(run_id)
