@@ -8,6 +8,7 @@ from rdzv_core.backend import Finding
 from rdzv_core.doctor.findings import warn_if
 from rdzv_core.limits import MORE_FILES, files_of_rank_0, raise_file_limit, read_sysctl
 from rdzv_core.runtime.bootstrap import ports_of_stores
+from rdzv_core.tcp_store import BACKLOG
 
 SMALL_JOB = 16
 """Up to this many nodes, limits that are high enough are not listed."""
@@ -15,7 +16,12 @@ SMALL_JOB = 16
 
 def check_capacity(nodes: int, workers: int, ports: range | None) -> Iterator[Finding]:
     """Name each limit that ``nodes`` nodes would meet, with ``workers`` workers each and these ``bootstrap_ports``."""
-    for finding in (_check_files(nodes, workers), *_check_kernel(nodes, workers), *_check_ports(nodes, ports)):
+    for finding in (
+        _check_files(nodes, workers),
+        *_check_backlog(nodes * max(workers, 2)),
+        *_check_neighbours(nodes),
+        *_check_ports(nodes, ports),
+    ):
         if finding.level != "ok" or nodes > SMALL_JOB:
             yield finding
 
@@ -29,15 +35,28 @@ def _check_files(nodes: int, workers: int) -> Finding:
     return Finding(level="failure" if is_hopeless else "warning", check="files", text=text, advice=MORE_FILES)
 
 
-def _check_kernel(nodes: int, workers: int) -> Iterator[Finding]:
-    for check, setting, needed, what, effect in (
-        ("backlog", "net.core.somaxconn", nodes * max(workers, 2), "connections at once", "each retry costs seconds"),
-        ("neighbours", "net.ipv4.neigh.default.gc_thresh3", nodes, "hosts in its subnet", "packets are lost"),
-    ):
-        for limit in read_sysctl(setting):
-            text = f"Rank 0 can meet {needed} {what}; {setting} is {limit}."
-            advice = f"Above the limit, {effect}. On every node: sysctl -w {setting}={2 * needed}"
-            yield warn_if(needed > limit, check, text, advice)
+def _check_backlog(needed: int) -> Iterator[Finding]:
+    setting, text = "net.core.somaxconn", f"Rank 0 may get {needed} connections at once"
+    for limit in read_sysctl(setting):
+        if limit < BACKLOG:
+            advice = _advise("each retry costs seconds", setting, min(2 * needed, BACKLOG))
+            yield warn_if(needed > limit, "backlog", f"{text}; {setting} is {limit}.", advice)
+        else:  # no warning: no setting gives more room
+            rest = " The others are retried." if needed > BACKLOG else ""
+            yield Finding(
+                level="ok", check="backlog", text=f"{text}; its backlog is {BACKLOG}, the largest possible.{rest}"
+            )
+
+
+def _check_neighbours(nodes: int) -> Iterator[Finding]:
+    setting = "net.ipv4.neigh.default.gc_thresh3"
+    for limit in read_sysctl(setting):
+        text = f"Rank 0 can meet {nodes} hosts in its subnet; {setting} is {limit}."
+        yield warn_if(nodes > limit, "neighbours", text, _advise("packets are lost", setting, 2 * nodes))
+
+
+def _advise(effect: str, setting: str, value: int) -> str:
+    return f"Above the limit, {effect}. On every node: sysctl -w {setting}={value}"
 
 
 def _check_ports(nodes: int, ports: range | None) -> Iterator[Finding]:

@@ -203,6 +203,24 @@ def test_each_limit_of_a_large_job_is_named(redis: RedisServer, examine, monkeyp
     assert limits("--nodes=10000", "--bootstrap-ports=29500-29501") == ["failure", *["warning"] * 4]
 
 
+@pytest.mark.parametrize(
+    ("nodes", "somaxconn", "limit", "advised"),
+    [
+        (1000, 4096, "net.core.somaxconn is 4096.", "16000"),
+        (10_000, 4096, "net.core.somaxconn is 4096.", "65535"),
+        (1000, 131_072, "its backlog is 65535, the largest possible.", ""),
+        (10_000, 65_535, "its backlog is 65535, the largest possible. The others are retried.", ""),
+        (10_000, 131_072, "its backlog is 65535, the largest possible. The others are retried.", ""),
+    ],
+)
+def test_no_backlog_is_larger_than_that_of_our_listeners(monkeypatch, nodes, somaxconn, limit, advised):
+    monkeypatch.setattr(capacity, "read_sysctl", lambda name: (somaxconn,))
+    monkeypatch.setattr(capacity, "raise_file_limit", lambda: 4096)
+    (found,) = (found for found in capacity.check_capacity(nodes, 8, None) if found.check == "backlog")
+    assert found.text == f"Rank 0 may get {8 * nodes} connections at once; {limit}"
+    assert (found.level, found.advice.partition("somaxconn=")[2]) == ("warning" if advised else "ok", advised)
+
+
 def test_a_peer_that_does_not_come(examine, monkeypatch):
     monkeypatch.setenv("RDZV_READ_TIMEOUT", "60")
     with RedisServer() as server:

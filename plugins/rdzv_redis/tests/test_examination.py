@@ -131,3 +131,17 @@ def test_settings_that_lose_nodes(examine):
     )
     assert "failure  server      The server takes 20 connections and has " in said
     assert "and 30 nodes need 30." in said
+
+
+def test_more_nodes_than_the_backlog_of_the_server(examine):
+    user = ["--user", "plain", "on", ">secret", "~*", "&*", "+@all", "-config"]
+    with RedisServer(arguments=["--tcp-backlog", "511", *user]) as server:
+        where = f"redis://{server.endpoint}"
+        said = examine(where, "--nodes=512")[1]
+        assert "warning  server      512 nodes may connect at once; the server's tcp-backlog is 511." in said
+        assert "Set tcp-backlog in redis.conf, and net.core.somaxconn on its host, to 512 or more." in said
+        assert "tcp-backlog" not in examine(where, "--nodes=511")[1]
+        assert "to 600 or more." in examine(f"{where}?redis_protocol=2", "--nodes=300")[1]
+        said = examine(f"redis://plain:secret@{server.endpoint}", "--nodes=512")[1]
+        assert "ok       round trip " in said
+        assert "tcp-backlog" not in said

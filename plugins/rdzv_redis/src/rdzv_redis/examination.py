@@ -38,7 +38,9 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     yield from _examine_protection(link)
     yield from _examine_rights(link, runs_scripts)
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
-    yield from _examine_server(link, info, nodes, nodes if stream.takes_both else 2 * nodes)
+    connections = nodes if stream.takes_both else 2 * nodes
+    yield from _examine_server(link, info, nodes, connections)
+    yield from _examine_backlog(link, nodes, connections)
     yield from examine_failover(link, info, needs_functions=not runs_scripts)
 
 
@@ -184,6 +186,19 @@ def _examine_server(link: Link, info: Mapping[str, str], nodes: int, connections
             text=f"The server takes {limit} connections and has {used} now, and {nodes} nodes need {connections}.",
             advice=f"Set maxclients to {connections + int(used)} or more, and the server's limit of open files higher.",
         )
+
+
+def _examine_backlog(link: Link, nodes: int, connections: int) -> Iterator[Finding]:
+    match _ask(link, "CONFIG", "GET", "tcp-backlog"):
+        case [_, bytes(limit)] if re.fullmatch(rb"\d{1,10}", limit) and int(limit) < connections:
+            each = "" if connections == nodes else ", each twice"
+            yield Finding(
+                level="warning",
+                check="server",
+                text=f"{nodes} nodes may connect at once{each}; the server's tcp-backlog is {int(limit)}.",
+                advice="Above the limit, each retry costs seconds. Set tcp-backlog in redis.conf, and "
+                f"net.core.somaxconn on its host, to {connections} or more. Then restart the server.",
+            )
 
 
 def _ask(link: Link, *command: Word) -> Any:
