@@ -15,6 +15,7 @@ from redis.crc import key_slot
 from rdzv_core.command import main
 from rdzv_core.errors import RendezvousConnectionError
 
+from .conftest import redis_binary
 from .deployments import VERSIONS, Cluster, MovingAddress, Sentinels, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -64,6 +65,12 @@ def doctor(capsys):
     return findings
 
 
+@pytest.mark.needs_redis_server
+def test_sentinels_fail_over_with_tls(certificates, connect, run_id):
+    with Sentinels(redis_binary(), certificates) as servers:
+        goes_on_after(servers.fail_over, servers, connect, run_id)
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("binary", VERSIONS)
 @pytest.mark.parametrize("kind", [MovingAddress, Sentinels, Cluster])
@@ -98,6 +105,16 @@ def test_a_wrong_setting_for_sentinels_is_named(sentinels, connect, old, new, wo
     assert words in str(error)
     assert "s3cret" not in str(error)
     assert error.permanent
+
+
+def test_the_password_of_the_sentinels_is_read_from_its_file(sentinels, connect, tmp_path):
+    file = tmp_path / "password"
+    file.write_text("outdated\n")
+    url = sentinels.url().replace("&sentinel_password=SENTINEL_PASSWORD", "")
+    backend = connect(url, sentinel_password_file=str(file))
+    assert "sentinel_password_file" in str(refusal(backend.get_state))
+    file.write_text("SENTINEL_PASSWORD\n")
+    assert backend.set_state(b"state")[2]
 
 
 def test_an_endpoint_of_another_kind_is_named(sentinels, cluster, valkey, connect, run_id):
