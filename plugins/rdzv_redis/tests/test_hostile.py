@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 import socketserver
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import repeat
 
 import pytest
+import rdzv_redis
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rdzv_testing.conformance import Waiting, eventually
@@ -186,3 +187,27 @@ def test_a_connection_whose_answers_are_out_of_step_is_closed(connect, proxy, ca
     assert "has the wrong form" in dropped.result()
     assert not stream.is_usable()
     assert next_call.result().records == ()
+
+
+@pytest.mark.needs_torch
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda s: s.set("key", "value"),
+        lambda s: s.append("key", "value"),
+        lambda s: s.queue_push("key", "value"),
+        lambda s: s.delete_key("key"),
+    ],
+    ids=["set", "append", "queue_push", "delete_key"],
+)
+def test_a_write_of_a_store_must_be_answered_with_a_number(liar, run_id, call):
+    from torch.distributed import DistNetworkError
+
+    with closing(rdzv_redis.RedisStore(liar.endpoint, run_id, options={"read_timeout": LONG})) as store:
+        liar.answer = (b":1\r\n",)
+        call(store)
+        stream = store._link._stream
+        liar.answer = (encode([b"value"]),)
+        with pytest.raises(DistNetworkError, match="has the wrong form"):
+            call(store)
+        assert not stream.is_usable()

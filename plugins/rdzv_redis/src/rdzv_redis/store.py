@@ -86,7 +86,7 @@ class RedisStore(ServerStore):
 
     def add(self, key: str, amount: int) -> int:
         """Add to the number under ``key``, or to 0 if the key is missing. Return the sum."""
-        return int(self._run("add to a key", "store_add", [key, addend(amount)], read=int))
+        return int(self._run("add to a key", "store_add", [key, addend(amount)]))
 
     def append(self, key: str, value: Value) -> None:
         """Append ``value`` to the value of the key."""
@@ -104,12 +104,12 @@ class RedisStore(ServerStore):
 
     def delete_key(self, key: str) -> bool:
         """Delete a key. Return whether it existed."""
-        reply, _ = self._asked(
+        reply, attempt = self._asked(
             lambda: self._link.run(
                 "delete a key", "store_delete", [self._keys.store], [key], writes=True, repeatable=False
             )
         )
-        return bool(reply)
+        return bool(self._asked(lambda: attempt.understand(int, reply)))
 
     def num_keys(self) -> int:
         """The number of keys in the store, under all prefixes."""
@@ -238,7 +238,7 @@ class RedisStore(ServerStore):
         *,
         repeatable: bool = False,
         queues: bool = False,
-        read: Callable[[Any], Any] = lambda reply: reply,
+        read: Callable[[Any], Any] = int,
     ) -> Any:
         keys = [self._keys.store, self._keys.queues] if queues else [self._keys.store]
 
