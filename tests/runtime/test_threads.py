@@ -38,12 +38,19 @@ def hang_once(guest) -> tuple[threading.Event, list[threading.Thread]]:
     return goes_on, hanging
 
 
-def with_a_hanging_watcher(party: Party):
+@pytest.fixture
+def hanging_watcher(party: Party, monkeypatch):
     """Repeats rounds until a watcher connects: it does not if the push finds the session busy."""
-    first, second = (party.guest(2, 2, **ASLEEP) for _ in range(2))
+    monkeypatch.setattr("rdzv_core.engine.waiting.WaitReports.report", lambda _: ())  # its timer would wake the session
+    first, second = (party.guest(2, 2, join=1000.0, bootstrap_timeout=1000.0, **ASLEEP) for _ in range(2))
+    leading = first.joins()
+    party.seen(first)
+    party.meet(second)
+    leading.result(within=SOON)
     for _ in range(100):
         goes_on, hanging = hang_once(second)
         joining = second.joins()
+        party.until("it is back", lambda: party.register.waiting)
         first.joins().result(within=SOON)
         (thread,) = party.until("it connects", hanging.copy)
         if thread.name == "rdzv-register":
@@ -53,8 +60,8 @@ def with_a_hanging_watcher(party: Party):
     raise AssertionError("the thread that reads the push never connects")
 
 
-def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(party: Party):
-    first, _, joining, goes_on = with_a_hanging_watcher(party)
+def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(party: Party, hanging_watcher):
+    first, _, joining, goes_on = hanging_watcher
     first.handler.set_closed()
     with pytest.raises(RendezvousClosedError):
         joining.result(within=SOON)
@@ -62,8 +69,8 @@ def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(party: Par
     party.until("each node has one watcher", lambda: party.threads().count("rdzv-register") == 2)
 
 
-def test_a_connection_that_hangs_does_not_delay_the_next_round(party: Party):
-    first, second, joining, goes_on = with_a_hanging_watcher(party)
+def test_a_connection_that_hangs_does_not_delay_the_next_round(party: Party, hanging_watcher):
+    first, second, joining, goes_on = hanging_watcher
     party.lose(first)
     third = party.guest(2, 2, **ASLEEP).joins()
     assert {joining.result(within=SOON).rank, third.result(within=SOON).rank} == {0, 1}
