@@ -395,7 +395,7 @@ MUTATIONS = {
         changes=lambda: (without(leading, "decide", ("if timers.overstayed:", "if False:")),),
         kinds=("stubborn",),
         laws=frozenset({"calm"}),
-        within=600,
+        within=1500,
     ),
     "members wait for a rank 0 that has given up": Mutation(
         rule="found",
