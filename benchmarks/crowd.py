@@ -32,7 +32,7 @@ from handlers import NoStores
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
 from rdzv_core import DynamicRendezvousHandler
-from rdzv_core.engine.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
+from rdzv_core.dynamic.engine.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
 from rdzv_core.errors import RendezvousError
 
 DEADLINE = 300.0

@@ -23,7 +23,7 @@ from pathlib import Path
 from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import PATIENCE, Job, MakeJob
 from tests.torchrun.looking import wait_for_world

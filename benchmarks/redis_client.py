@@ -25,7 +25,7 @@ from rdzv_redis.link import Link
 
 REPEATS = 5
 LOAD = """
-import time, rdzv_core.runtime.handler
+import time, rdzv_core.dynamic.runtime.handler
 began = time.process_time()
 import {}
 print(time.process_time() - began)

@@ -27,7 +27,7 @@ from typing import Any
 from handlers import NoStores
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 
 DEADLINE = 120.0
 

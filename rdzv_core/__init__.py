@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         RosterEntry,
         Token,
     )
+    from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
     from rdzv_core.errors import (
         RendezvousClosedError,
         RendezvousConnectionError,
@@ -40,16 +41,17 @@ if TYPE_CHECKING:
         RendezvousTimeoutError,
         RendezvousVetoError,
     )
+    from rdzv_core.kit.key_value import KeyValueBackend
+    from rdzv_core.kit.register_coordination import RegisterCoordination
     from rdzv_core.registry import (
         RendezvousHandlerRegistry,
         get_rendezvous_handler,
         rendezvous_handler_registry,
     )
-    from rdzv_core.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
-    from rdzv_core.runtime.key_value import KeyValueBackend
-    from rdzv_core.runtime.register_coordination import RegisterCoordination
 
 __version__ = "0.1.0"
+
+__path__.append(f"{__path__[0]}/_old")  # the import paths of earlier releases
 
 __all__ = [
     "CoordinationBackend",
@@ -90,9 +92,9 @@ _HOMES = (
     "errors",
     "backend",
     "api",
-    "runtime.key_value",
-    "runtime.register_coordination",
-    "runtime.handler",
+    "kit.key_value",
+    "kit.register_coordination",
+    "dynamic.runtime.handler",
     "registry",
 )
 """The modules that define these names, from the lowest layer up."""

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
+from rdzv_core.dynamic.machine.placement import Placed
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.errors import RendezvousStateError, RendezvousTimeoutError
 from rdzv_core.events import EventSink
-from rdzv_core.machine.placement import Placed
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.rules import Rules
-from rdzv_core.tcp_store import listen_everywhere
+from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_core.text import clean, mask_secrets, show, unexpanded
 
 __all__ = [

@@ -22,7 +22,7 @@ from story import CHAPTERS, DemoError, Story
 
 from rdzv_core import RendezvousError
 from rdzv_core.discovery import SERVERS, Discovery
-from rdzv_core.servers import DevServer
+from rdzv_core.kit.servers import DevServer
 
 OPTIONS = {
     "keep_alive_interval": 1,  # a lost node is missed after three of these

@@ -17,7 +17,7 @@ from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
 from rdzv_core.endpoint import parse_endpoint
-from rdzv_core.servers import ProgramServer
+from rdzv_core.kit.servers import ProgramServer
 
 
 class NatsServer(ProgramServer):

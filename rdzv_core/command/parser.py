@@ -24,7 +24,7 @@ OWN = {
     "close": ("changing", "End a run on all its nodes"),
     "free": ("changing", "Delete what the store holds of a run without nodes, so that its id can be used again"),
     "drain": ("changing", "Take a host or a node out of a run, and keep it out"),
-    "doctor": ("doctor", "Check whether nodes can meet on a store, from this machine"),
+    "doctor": ("doctor.command", "Check whether nodes can meet on a store, from this machine"),
     "serve": ("serve", "Start a server for development"),
 }
 """The core's commands, each with the module that has its function ``NAME_command``, and its help."""

@@ -7,8 +7,8 @@ import shutil
 import sys
 from collections.abc import Sequence
 
+from rdzv_core.dynamic.machine.overview import NodeOverview, Overview
 from rdzv_core.errors import visible
-from rdzv_core.machine.overview import NodeOverview, Overview
 
 MANY = 30
 """The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""

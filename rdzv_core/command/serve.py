@@ -7,7 +7,7 @@ from argparse import REMAINDER, ArgumentParser, ArgumentTypeError, Namespace
 from rdzv_core.command.parser import Action
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.discovery.extras import Installation
-from rdzv_core.servers import serve
+from rdzv_core.kit.servers import serve
 
 
 def serve_command(parser: ArgumentParser) -> Action:

@@ -17,10 +17,10 @@ import pluggy
 
 from rdzv_core.api import JoinedRound, Observers, Placed
 from rdzv_core.discovery import HOOKS, Discovery
+from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.events import Event
 from rdzv_core.hooks import specs
 from rdzv_core.hooks.background import Background
-from rdzv_core.machine.record import Record
 from rdzv_core.text import clean, is_on
 
 __all__ = ["Hooks"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rdzv_core.machine.rules import PLACEMENTS, RESTARTS
+from rdzv_core.dynamic.machine.rules import PLACEMENTS, RESTARTS
 from rdzv_core.options.option import Derived, Option
 from rdzv_core.options.reading import OptionValues
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.discovery import PluginError
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.registry import rendezvous_handler_registry as registry
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.text import clean
 
 

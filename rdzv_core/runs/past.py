@@ -11,6 +11,10 @@ from dataclasses import replace
 import msgspec
 
 from rdzv_core.backend import CoordinationBackend
+from rdzv_core.dynamic.machine.attendance import NAMED, count_nodes, some
+from rdzv_core.dynamic.machine.overview import GAVE_UP, NodeOverview, Past
+from rdzv_core.dynamic.machine.register import Closed
+from rdzv_core.dynamic.runtime.history import KINDS
 from rdzv_core.errors import visible
 from rdzv_core.events import (
     Event,
@@ -22,10 +26,6 @@ from rdzv_core.events import (
     RoundStalled,
     RunClosed,
 )
-from rdzv_core.machine.attendance import NAMED, count_nodes, some
-from rdzv_core.machine.overview import GAVE_UP, NodeOverview, Past
-from rdzv_core.machine.register import Closed
-from rdzv_core.runtime.history import KINDS
 
 _KINDS = {kind.__name__: kind for kind in KINDS}
 

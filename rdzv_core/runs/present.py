@@ -13,15 +13,15 @@ from secrets import token_hex
 from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.engine.lists import readable_records
+from rdzv_core.dynamic.engine.lists import readable_records
+from rdzv_core.dynamic.machine.overview import Overview, overview
+from rdzv_core.dynamic.machine.register import Register, page_count, rewritten
+from rdzv_core.dynamic.machine.standing import View
+from rdzv_core.dynamic.wire import decode_page, decode_register, encode_register
 from rdzv_core.errors import RendezvousError, RendezvousStateError
 from rdzv_core.events import Event, RoundDecided
-from rdzv_core.machine.overview import Overview, overview
-from rdzv_core.machine.register import Register, page_count, rewritten
-from rdzv_core.machine.standing import View
 from rdzv_core.runs.past import hosts_of, past_of, read_history
 from rdzv_core.text import read_time
-from rdzv_core.wire import decode_page, decode_register, encode_register
 
 READERS = 8
 """Threads that read the members of a run: a run of 1,000 nodes has 125 pages of them."""

@@ -7,10 +7,10 @@ import os
 import zlib
 from typing import Any
 
+from rdzv_core.dynamic.runtime import slurm
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry as registry
-from rdzv_core.runtime import slurm
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.text import clean, is_on
 from rdzv_core.torchrun import agent
 from rdzv_core.worker.board import find_board

@@ -15,8 +15,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from rdzv_core.tcp_store import await_keys
-from rdzv_core.torchrun.store_call import call_store
+from rdzv_core.kit.store_call import call_store
+from rdzv_core.kit.tcp_store import await_keys
 
 COUNT, VERDICT = "rdzv/arrived", "rdzv/verdict"
 ALL_CAME, GIVEN_UP = b"all came", b"given up"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rdzv_core.torchrun.store_call import await_count
+from rdzv_core.kit.store_call import await_count
 
 COUNT = "rdzv/told"
 

@@ -8,10 +8,10 @@ import sys
 from typing import Any
 
 from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.events import log_events
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.text import clean
 from rdzv_core.torchrun import arguments
 

@@ -17,10 +17,10 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.api import Observers, RendezvousInfo
+from rdzv_core.dynamic.machine.reach import UNREACHABLE
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousTimeoutError
 from rdzv_core.events import Event, NodeSpare
-from rdzv_core.machine.reach import UNREACHABLE
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.torchrun import agent
 from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told

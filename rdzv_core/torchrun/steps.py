@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import Literal
 
-from rdzv_core.machine.report import Stall
+from rdzv_core.dynamic.machine.report import Stall
 from rdzv_core.worker.board import Slot
 
 AUTO_STEPS, AUTO_SHORTEST = 10, 30.0

@@ -24,10 +24,10 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.tcp_store import await_keys
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.kit.store_call import await_count, call_store
+from rdzv_core.kit.tcp_store import await_keys
 from rdzv_core.torchrun.failures import torch_errors
-from rdzv_core.torchrun.store_call import await_count, call_store
 
 T = TypeVar("T")
 

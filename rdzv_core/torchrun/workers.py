@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.torchrun import processes
 from rdzv_core.torchrun.agent import describe_exit, last_failure
 from rdzv_core.torchrun.steps import StepTimes, furthest_step

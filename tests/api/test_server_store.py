@@ -10,7 +10,7 @@ import pytest
 import torch.distributed as dist
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
-from rdzv_core.server_store import ServerStore, addend, key_list, value_bytes
+from rdzv_core.kit.server_store import ServerStore, addend, key_list, value_bytes
 
 
 class DictStore(ServerStore):

@@ -20,8 +20,8 @@ from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
 from rdzv_core.command.parser import make_parser
 from rdzv_core.command.screen import screen
+from rdzv_core.dynamic.machine.overview import NodeOverview, Overview
 from rdzv_core.errors import RendezvousGracefulExitError
-from rdzv_core.machine.overview import NodeOverview, Overview
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import look, open_run
 

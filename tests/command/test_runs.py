@@ -8,12 +8,12 @@ import threading
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
-from rdzv_core.engine.lists import publish
+from rdzv_core.dynamic.engine.lists import publish
+from rdzv_core.dynamic.machine.register import Page, Register
+from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.dynamic.wire import encode_register
 from rdzv_core.events import Event, JoinGivenUp, JoinVetoed, MembersLost, RoundDecided, RunClosed
-from rdzv_core.machine.register import Page, Register
-from rdzv_core.machine.rules import Rules
 from rdzv_core.runs import look, read_history, sentences
-from rdzv_core.wire import encode_register
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
 

@@ -15,8 +15,8 @@ import pytest
 import redis
 
 from rdzv_core.discovery import SERVERS, Discovery
+from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run
-from rdzv_core.servers import free_port
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import FEWER_AT_FIRST, Job, Node

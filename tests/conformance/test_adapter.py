@@ -4,8 +4,8 @@ import msgspec
 import pytest
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
-from rdzv_core.runtime.register_coordination import RegisterCoordination
-from rdzv_core.runtime.register_coordination.value import EMPTY, Kept, decode, encode
+from rdzv_core.kit.register_coordination import RegisterCoordination
+from rdzv_core.kit.register_coordination.value import EMPTY, Kept, decode, encode
 from tests.conformance import test_memory
 
 

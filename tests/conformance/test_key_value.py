@@ -12,7 +12,7 @@ import pytest
 from rdzv_testing.conformance import CoordinationConformance, Power
 
 from rdzv_core import KeyValueBackend, RendezvousStateError
-from rdzv_core.runtime import key_value
+from rdzv_core.kit import key_value
 from tests.between_waits import BetweenWaits
 
 

@@ -16,9 +16,9 @@ from rdzv_testing.conformance import Power
 
 from rdzv_core import RendezvousConnectionError, RendezvousParameters
 from rdzv_core.command import main
+from rdzv_core.dynamic.runtime.localhost import own_address
 from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.options import OptionError
-from rdzv_core.runtime.localhost import own_address
 
 ROOT = Path(__file__).parents[2]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from rdzv_testing.memory import MemoryBackend
 
-from rdzv_core.runtime.signed import SignedBackend
-from rdzv_core.wire import SIGNATURE_LENGTH
+from rdzv_core.dynamic.runtime.signed import SignedBackend
+from rdzv_core.dynamic.wire import SIGNATURE_LENGTH
 from tests.conformance import test_memory
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 from tests.torchrun.fork_server import begin_like_a_command
 from tests.torchrun.launcher import MARK, Job
 

@@ -12,7 +12,7 @@ from typing import Any
 from rdzv_testing.memory import Change, MemoryBackend, MemoryStore
 
 from rdzv_core.api import Placed
-from rdzv_core.engine.orders import (
+from rdzv_core.dynamic.engine.orders import (
     Call,
     Close,
     Connect,
@@ -29,8 +29,12 @@ from rdzv_core.engine.orders import (
     StateSeen,
     WatchRoster,
 )
-from rdzv_core.engine.session import Session
-from rdzv_core.engine.settings import SessionSettings
+from rdzv_core.dynamic.engine.session import Session
+from rdzv_core.dynamic.engine.settings import SessionSettings
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Bootstrap, Register
+from rdzv_core.dynamic.machine.rules import Policy, Rules
+from rdzv_core.dynamic.wire import decode_register
 from rdzv_core.errors import (
     RendezvousConnectionError,
     RendezvousError,
@@ -38,10 +42,6 @@ from rdzv_core.errors import (
 from rdzv_core.events import (
     Event,
 )
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.register import Bootstrap, Register
-from rdzv_core.machine.rules import Policy, Rules
-from rdzv_core.wire import decode_register
 
 RUN = "job-7"
 

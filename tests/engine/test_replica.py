@@ -6,11 +6,11 @@ import math
 
 import pytest
 
-from rdzv_core.engine.replica import Replica
-from rdzv_core.machine.register import Closed, Register
-from rdzv_core.machine.rules import Rules
-from rdzv_core.runtime.clock import Clock
-from rdzv_core.wire import encode_register
+from rdzv_core.dynamic.engine.replica import Replica
+from rdzv_core.dynamic.machine.register import Closed, Register
+from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.dynamic.runtime.clock import Clock
+from rdzv_core.dynamic.wire import encode_register
 
 RULES = Rules(min_nodes=1, max_nodes=2, interval=5.0, ttl=15.0)
 ENDED = Closed(by="n1", outcome="failed", reason="workers failed", at="noon")

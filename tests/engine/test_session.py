@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from rdzv_testing.memory import Change, MemoryBackend
 
-from rdzv_core.engine.orders import (
+from rdzv_core.dynamic.engine.orders import (
     Abandon,
     Call,
     Close,
@@ -27,6 +27,11 @@ from rdzv_core.engine.orders import (
     StateSeen,
     WorkersEnded,
 )
+from rdzv_core.dynamic.machine.record import Claim, Record
+from rdzv_core.dynamic.machine.register import Closed, Register, rewritten
+from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.dynamic.machine.rules import Policy
+from rdzv_core.dynamic.wire import decode_record, decode_register, encode_record, encode_register
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -47,11 +52,6 @@ from rdzv_core.events import (
     StoreBack,
     StoreLost,
 )
-from rdzv_core.machine.record import Claim, Record
-from rdzv_core.machine.register import Closed, Register, rewritten
-from rdzv_core.machine.report import Notice
-from rdzv_core.machine.rules import Policy
-from rdzv_core.wire import decode_record, decode_register, encode_record, encode_register
 from tests.engine.hall import RUN, Hall, Puppet
 
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_core.engine.orders import (
+from rdzv_core.dynamic.engine.orders import (
     Call,
     Connected,
     Finish,
@@ -33,10 +33,10 @@ from rdzv_core.engine.orders import (
     WorkersSaved,
     WorkersStalled,
 )
+from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinGivenUp, NodeJoining, RoundAwaited, RoundCompleted, RoundDecided
-from rdzv_core.machine.report import Notice, Stall
-from rdzv_core.machine.rules import Policy
 from tests.engine.hall import Hall, Puppet
 from tests.machine.script import Stanza, stanzas
 

@@ -14,7 +14,7 @@ import pytest
 from rdzv_testing.conformance import CoordinationConformance, Power, RegisterConformance
 
 from rdzv_core import RegisterCoordination, RendezvousConnectionError
-from rdzv_core.runtime.register_coordination.value import EMPTY, Kept, decode, encode
+from rdzv_core.kit.register_coordination.value import EMPTY, Kept, decode, encode
 from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import Job
 from tests.torchrun.looking import replace_a_killed_node

@@ -14,8 +14,8 @@ import psutil
 import pytest
 from rdzv_testing.conformance import eventually
 
-from rdzv_core.runtime.slurm import numbers_all_nodes
-from rdzv_core.servers import spawn
+from rdzv_core.dynamic.runtime.slurm import numbers_all_nodes
+from rdzv_core.kit.servers import spawn
 
 mark = pytest.mark
 pytestmark = [mark.exhaustive, mark.needs_slurm, mark.needs_namespaces, mark.needs_torch, mark.timeout(600)]

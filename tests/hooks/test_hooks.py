@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from rdzv_core.discovery import HOOKS, Discovery, Offer, PluginError
+from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.hooks import Hooks, JoinedRound, Member, hookimpl
-from rdzv_core.machine.record import Record
 
 SOON = 30.0
 """Seconds within which what must happen has happened, also on a busy machine."""

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
-from rdzv_core.machine.decide import Fresh, Hold, Timers
-from rdzv_core.machine.follow import Me, PageLookup, PageState, Seat
-from rdzv_core.machine.record import Claim, Record
-from rdzv_core.machine.register import Bootstrap, Closed, Register
-from rdzv_core.machine.rules import PLACEMENTS, RESTARTS, Policy, Rules
-from rdzv_core.machine.standing import View
+from rdzv_core.dynamic.machine.decide import Fresh, Hold, Timers
+from rdzv_core.dynamic.machine.follow import Me, PageLookup, PageState, Seat
+from rdzv_core.dynamic.machine.record import Claim, Record
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.rules import PLACEMENTS, RESTARTS, Policy, Rules
+from rdzv_core.dynamic.machine.standing import View
 
 IDS = [*"abcdef"]
 ROUND_IDS = ["r1", "r2", "r3", "other"]

@@ -25,11 +25,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from rdzv_core.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_core.machine.record import Claim, Record
-from rdzv_core.machine.register import Bootstrap, Closed, Register
-from rdzv_core.machine.rules import Policy, Rules
-from rdzv_core.machine.standing import View
+from rdzv_core.dynamic.machine.decide import Decision, Fresh, Timers, decide
+from rdzv_core.dynamic.machine.record import Claim, Record
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.rules import Policy, Rules
+from rdzv_core.dynamic.machine.standing import View
 
 LEADER = "leader"
 AT = "2026-11-30 12:00:00 UTC"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.machine.attendance import attendance
-from rdzv_core.machine.record import Claim, Record
-from rdzv_core.machine.register import Register
-from rdzv_core.machine.rules import Rules
-from rdzv_core.machine.standing import View
+from rdzv_core.dynamic.machine.attendance import attendance
+from rdzv_core.dynamic.machine.record import Claim, Record
+from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.dynamic.machine.standing import View
 
 RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
 

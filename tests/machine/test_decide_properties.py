@@ -8,11 +8,11 @@ from itertools import pairwise
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from rdzv_core.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.register import Closed, Register
-from rdzv_core.machine.rules import Policy, Rules
-from rdzv_core.machine.standing import View
+from rdzv_core.dynamic.machine.decide import Decision, Fresh, Timers, decide
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Closed, Register
+from rdzv_core.dynamic.machine.rules import Policy, Rules
+from rdzv_core.dynamic.machine.standing import View
 from tests.machine.draw import FRESH, IDS, TIMES, all_rules, policies, timers, views
 
 

@@ -9,9 +9,19 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from rdzv_core.machine import follow as module
-from rdzv_core.machine.follow import BeginAnew, Completed, Ended, Me, PageLookup, PageState, Republish, Seat, follow
-from rdzv_core.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine import follow as module
+from rdzv_core.dynamic.machine.follow import (
+    BeginAnew,
+    Completed,
+    Ended,
+    Me,
+    PageLookup,
+    PageState,
+    Republish,
+    Seat,
+    follow,
+)
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
 from tests.machine.draw import known_registers, lookups, nodes, registers
 from tests.machine.script import rules
 

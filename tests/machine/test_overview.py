@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.machine.overview import overview
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.register import Closed, Register
-from rdzv_core.machine.report import Report, Stall
-from rdzv_core.machine.rules import Rules
-from rdzv_core.machine.standing import View
+from rdzv_core.dynamic.machine.overview import overview
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Closed, Register
+from rdzv_core.dynamic.machine.report import Report, Stall
+from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.dynamic.machine.standing import View
 
 RULES = Rules(min_nodes=2, max_nodes=3, interval=5.0, ttl=15.0)
 MEMBERS = {"a": 0, "b": 1, "c": 2}

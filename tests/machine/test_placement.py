@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_core.machine.placement import choose, place, shared_hints
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.rules import PLACEMENTS
+from rdzv_core.dynamic.machine.placement import choose, place, shared_hints
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.rules import PLACEMENTS
 
 
 def node(node_id: str, addr: str = "h", pid: int = 1, local_id: int = 0, hint: int | None = None) -> Record:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 
-from rdzv_core.machine.standing import Standing, View, stand
+from rdzv_core.dynamic.machine.standing import Standing, View, stand
 from tests.machine.draw import views
 from tests.machine.script import Scene, record
 

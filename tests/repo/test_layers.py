@@ -22,27 +22,29 @@ CORE = ROOT / "rdzv_core"
 # room of the layers below and the rooms to its left in its own lane; lanes have no door between them. A name
 # stands for the module or package and all that is in it.
 LAYERS: dict[str, tuple[tuple[str, ...], ...]] = {
-    "ground": (("lazy", "compat", "text", "errors", "machine", "wire"),),
+    "ground": (("kit", "dynamic", "kit.lazy", "compat", "text", "errors", "dynamic.machine", "dynamic.wire"),),
     "contracts": (("endpoint", "options", "events", "backend"),),
-    "engine": (("engine",),),
+    "engine": (("dynamic.engine",),),
     "shell": (
-        ("servers",),
+        ("kit.servers",),
         (
-            "limits",
-            "interfaces",
-            "dialling",
-            "tls",
+            "kit.limits",
+            "kit.interfaces",
+            "kit.dialling",
+            "kit.tls",
             "worker",
-            "tcp_store",
-            "store_tls",
-            "server_store",
-            "store_values",
+            "kit.tcp_store",
+            "kit.store_tls",
+            "kit.server_store",
+            "kit.store_call",
+            "kit.key_value",
+            "kit.register_coordination",
             "api",
-            "runtime",
+            "dynamic.runtime",
         ),
     ),
     "assembly": (("discovery", "hooks", "registry", "runs"),),
-    "doors": (("torchrun",), ("testing",), ("doctor", "command")),
+    "doors": (("torchrun",), ("command", "_old")),
 }
 ROOF = "rdzv_core"
 """``rdzv_core/__init__``: gathers names from every layer but the doors."""
@@ -60,16 +62,24 @@ FOREIGN: dict[str, frozenset[str]] = {
     "argcomplete": frozenset({"command"}),
     "importlib_metadata": frozenset({"discovery"}),
     "pluggy": frozenset({"hooks"}),
-    "rdzv_testing": frozenset({"testing"}),
-    "torch": frozenset({"tcp_store", "server_store", "torchrun", "worker.training"}),
+    "rdzv_testing": frozenset({"_old.testing"}),
+    "torch": frozenset({"kit.tcp_store", "kit.server_store", "kit.store_call", "torchrun", "worker.training"}),
     "lightning": frozenset({"worker.lightning"}),
     "pytorch_lightning": frozenset({"worker.lightning"}),
     "transformers": frozenset({"worker.huggingface"}),
     "msgspec": frozenset(
-        {"machine", "wire", "engine", "runtime.key_value", "runtime.register_coordination", "runs", "doctor"}
+        {
+            "dynamic.machine",
+            "dynamic.wire",
+            "dynamic.engine",
+            "kit.key_value",
+            "kit.register_coordination",
+            "runs",
+            "command.doctor",
+        }
     ),
 }
-LAZY = {"torch": "tcp_store"}
+LAZY = {"torch": "kit.tcp_store"}
 """Where a guest is imported inside functions only, so that the rest of the core works without it."""
 
 
@@ -239,7 +249,7 @@ def test_foreign_modules_stay_where_they_belong():
 
 def test_plugins_see_contracts_but_not_the_protocol():
     """A backend keeps bytes and a token; it cannot peek."""
-    closed = ("machine", "wire", "engine", "runtime")
+    closed = ("dynamic",)
     complaints = []
     for path in sorted(ROOT.glob("plugins/*/src/**/*.py")):
         for found in read_imports("", path.read_text(), is_package=True):
@@ -252,22 +262,22 @@ def test_plugins_see_contracts_but_not_the_protocol():
 @pytest.mark.parametrize(
     ("module", "source", "said"),
     [
-        ("errors", "from rdzv_core.machine import rules", "stands above errors, or to its right"),
-        ("wire", "from rdzv_core import machine", None),
-        ("machine.decide", "from .register import Register", None),
-        ("machine.decide", "from ..backend import Token", "stands above machine"),
+        ("errors", "from rdzv_core.dynamic.machine import rules", "stands above errors, or to its right"),
+        ("dynamic.wire", "from rdzv_core.dynamic import machine", None),
+        ("dynamic.machine.decide", "from .register import Register", None),
+        ("dynamic.machine.decide", "from ...backend import Token", "stands above dynamic.machine"),
         ("backend", "from rdzv_core import RendezvousError", "the roof is above every layer"),
         ("torchrun.entry", "def f():\n    import rdzv_core.command", "lanes without a door"),
-        ("machine.decide", "import time", "'ground' is pure"),
-        ("machine.decide", "if True:\n    from os import path", "'ground' is pure"),
+        ("dynamic.machine.decide", "import time", "'ground' is pure"),
+        ("dynamic.machine.decide", "if True:\n    from os import path", "'ground' is pure"),
         ("events", "import threading", "'contracts' is pure"),
         ("events", "import logging", None),
-        ("engine.session", "import socket", "'engine' is pure"),
-        ("engine.session", "from rdzv_core.runtime.clock import Clock", "stands above engine"),
-        ("tcp_store", "import torch", "inside functions only"),
-        ("tcp_store", "def f():\n    import torch", None),
-        ("engine.session", "def f():\n    import torch", "belongs to server_store, tcp_store, torchrun"),
-        ("engine.session", "from rdzv_core.engine.session import nobody", None),
+        ("dynamic.engine.session", "import socket", "'engine' is pure"),
+        ("dynamic.engine.session", "from rdzv_core.dynamic.runtime.clock import Clock", "stands above dynamic.engine"),
+        ("kit.tcp_store", "import torch", "inside functions only"),
+        ("kit.tcp_store", "def f():\n    import torch", None),
+        ("dynamic.engine.session", "def f():\n    import torch", "belongs to kit.server_store"),
+        ("dynamic.engine.session", "from rdzv_core.dynamic.engine.session import nobody", None),
         ("registry", "import requests", "no layer is open to requests"),
         ("", "from rdzv_core.torchrun import entry", "every layer but the doors"),
         ("errors", "if TYPE_CHECKING:\n    from rdzv_core.registry import R", None),
@@ -275,7 +285,7 @@ def test_plugins_see_contracts_but_not_the_protocol():
 )
 def test_the_laws_themselves(module: str, source: str, said: str | None):
     """Each law is seen to fail, on a line that breaks it."""
-    known = frozenset({*ROOMS, "machine.register"})
+    known = frozenset({*ROOMS, "dynamic.machine.register"})
     answers = [
         complaint_about_arrow(found, known) if found.target.startswith(ROOF) else complaint_about_foreigner(found)
         for found in read_imports(module, source, is_package=module == "")

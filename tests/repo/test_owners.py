@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 CORE = Path(__file__).parents[2] / "rdzv_core"
-PATHS = sorted([*CORE.glob("engine/*.py"), *CORE.glob("runtime/**/*.py")])
+OWNERS = ("dynamic/engine/*.py", "dynamic/runtime/*.py", "kit/key_value.py", "kit/register_coordination/*.py")
+PATHS = sorted(path for pattern in OWNERS for path in CORE.glob(pattern))
 SOURCES = {str(path.relative_to(CORE)): ast.parse(path.read_text()) for path in PATHS}
 CLASSES = {
     node.name

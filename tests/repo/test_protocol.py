@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.machine import follow
+from rdzv_core.dynamic.machine import follow
 
 ROOT = Path(__file__).parents[2]
 PROTOCOL = (ROOT / "docs" / "protocol.md").read_text()

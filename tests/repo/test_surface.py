@@ -33,6 +33,7 @@ MODULES = (
     "rdzv_core.options",
     "rdzv_core.registry",
     "rdzv_core.runs",
+    "rdzv_core.kit.servers",
     "rdzv_core.servers",
 )
 

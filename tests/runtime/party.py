@@ -13,13 +13,13 @@ from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import Observers, RendezvousInfo, RendezvousTimeout
+from rdzv_core.dynamic.machine.follow import Seat
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Bootstrap, Register
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.wire import decode_record, decode_register
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import Event
-from rdzv_core.machine.follow import Seat
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.register import Bootstrap, Register
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.wire import decode_record, decode_register
 
 RUN = "job-7"
 SOON = 60.0

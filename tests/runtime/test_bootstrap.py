@@ -16,17 +16,17 @@ import pytest
 from rdzv_testing.memory import MemoryBackend
 from rdzv_testing.suite import Waiting, together
 
-from rdzv_core import tcp_store
 from rdzv_core.api import RendezvousInfo
+from rdzv_core.dynamic.machine.follow import Seat
+from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, shares_agent_store
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.runtime.localhost import check_own_address, own_address
 from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import RoundGivenUp
-from rdzv_core.machine.follow import Seat
-from rdzv_core.machine.register import Bootstrap
-from rdzv_core.runtime.bootstrap import TCPBootstrap, shares_agent_store
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.runtime.localhost import check_own_address, own_address
-from rdzv_core.tcp_store import listen_at, listen_everywhere, serve_tcp_store
+from rdzv_core.kit import tcp_store
+from rdzv_core.kit.tcp_store import listen_at, listen_everywhere, serve_tcp_store
 from tests.runtime.party import PATIENT, RUN, SOON, Guest, Party
 
 HERE = "127.0.0.1"
@@ -368,8 +368,8 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
     real, known = socket.getaddrinfo, {HERE: HERE, "127.0.0.9": "127.0.0.9", "localhost": HERE}
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    monkeypatch.setattr("rdzv_core.interfaces._ipv4_interfaces", dict)
-    monkeypatch.setattr("rdzv_core.interfaces._ipv6_interfaces", dict)
+    monkeypatch.setattr("rdzv_core.kit.interfaces._ipv4_interfaces", dict)
+    monkeypatch.setattr("rdzv_core.kit.interfaces._ipv6_interfaces", dict)
     return known
 
 
@@ -432,7 +432,7 @@ def test_a_name_that_means_this_machine_alone_is_no_address_for_others(dns):
 @pytest.mark.parametrize(("interfaces", "found"), [(["10.0.0.7"], "10.0.0.7"), (["10.0.0.7", "172.17.0.1"], None)])
 def test_without_a_default_route_the_only_interface_has_the_own_address(dns, monkeypatch, interfaces, found):
     dns["node-0"] = "127.0.1.1"
-    monkeypatch.setattr("rdzv_core.interfaces._ipv4_interfaces", lambda: dict.fromkeys(interfaces, "eth0"))
+    monkeypatch.setattr("rdzv_core.kit.interfaces._ipv4_interfaces", lambda: dict.fromkeys(interfaces, "eth0"))
     if found is not None:
         assert own_address(at("node-0:29400"), shared=True) == found
     else:

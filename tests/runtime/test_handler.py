@@ -12,14 +12,14 @@ from rdzv_testing.memory import MemoryBackend, MemoryRegister, MemoryStore
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import RendezvousParameters, RendezvousTimeout
+from rdzv_core.dynamic.engine.reporter import LENGTH, Reporter
+from rdzv_core.dynamic.runtime.clock import Clock
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
+from rdzv_core.dynamic.wire import decode_record
 from rdzv_core.endpoint import Endpoint, parse_endpoint
-from rdzv_core.engine.reporter import LENGTH, Reporter
 from rdzv_core.errors import RendezvousError
+from rdzv_core.kit.register_coordination import RegisterCoordination
 from rdzv_core.options import Option, OptionError
-from rdzv_core.runtime.clock import Clock
-from rdzv_core.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
-from rdzv_core.runtime.register_coordination import RegisterCoordination
-from rdzv_core.wire import decode_record
 from tests.runtime.party import RUN, SOON, Stores
 
 
@@ -88,7 +88,7 @@ def test_a_creator_reads_the_options_and_tells_what_is_doubtful(backend: MemoryB
     )
     assert handler.options["join_timeout"] == 900
     assert handler.settings.keep_alive_interval == timedelta(seconds=2)
-    ours = [r for r in caplog.records if r.name == "rdzv_core.runtime.handler"]
+    ours = [r for r in caplog.records if r.name == "rdzv_core.dynamic.runtime.handler"]
     (doubt,) = [r.getMessage() for r in ours if r.levelno == logging.WARNING]
     assert doubt.startswith("run 'job-7': last_call_timeout (900 s) is not below join_timeout (900 s)")
     (told,) = [r.getMessage() for r in ours if r.levelno == logging.INFO]

@@ -8,9 +8,9 @@ import pytest
 from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
+from rdzv_core.dynamic.runtime.history import History
 from rdzv_core.events import JoinGivenUp, NodeLeft, RoundAwaited, RoundCompleted, RunClosed
 from rdzv_core.runs import read_history
-from rdzv_core.runtime.history import History
 
 ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "memory", "at": "noon"}
 CLOSED = RunClosed(**ABOUT, by="n1", outcome="success", reason="done")
@@ -62,7 +62,7 @@ def test_the_history_of_a_long_round_is_kept(backend: MemoryBackend):
 
 
 def test_a_store_that_hangs_does_not_hold_up_the_end(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("rdzv_core.runtime.history.CLOSE_SECONDS", 0.05)
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.history.CLOSE_SECONDS", 0.05)
     backend.remember = lambda *_: threading.Event().wait()
     history = History(backend, 60.0)
     history(CLOSED)

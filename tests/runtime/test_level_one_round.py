@@ -7,8 +7,8 @@ from typing import Any
 from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
-from rdzv_core.machine.register import Bootstrap
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 
 NODES = 4
 

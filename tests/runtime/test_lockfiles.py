@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.runtime import lockfiles
-from rdzv_core.runtime.lockfiles import LockFiles
+from rdzv_core.dynamic.runtime import lockfiles
+from rdzv_core.dynamic.runtime.lockfiles import LockFiles
 
 HOLD = """
 import sys, pathlib
-from rdzv_core.runtime.lockfiles import LockFiles
+from rdzv_core.dynamic.runtime.lockfiles import LockFiles
 files = LockFiles("run", sys.argv[1], pathlib.Path(sys.argv[2]))
 print(sorted(files.find_dead()), flush=True)
 sys.stdin.read()

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from rdzv_core.api import Observers, Placed
+from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
 from rdzv_core.events import (
     Event,
@@ -19,7 +20,6 @@ from rdzv_core.events import (
     RoundCompleted,
     RoundDecided,
 )
-from rdzv_core.machine.record import Record
 from tests.runtime.party import RUN, Guest, Party
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_core.engine.orders import Nudge
+from rdzv_core.dynamic.engine.orders import Nudge
 from rdzv_core.errors import (
     RendezvousConnectionError,
     RendezvousError,
@@ -167,7 +167,7 @@ def test_a_join_timeout_tells_its_story(party: Party):
 @pytest.fixture
 def alone(party: Party, monkeypatch: pytest.MonkeyPatch) -> Guest:
     """A node with a short TTL. After a fault it rests for a moment, and leads again after a TTL."""
-    monkeypatch.setattr("rdzv_core.runtime.runner.FAULT_PAUSE", 0.1)
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.runner.FAULT_PAUSE", 0.1)
     return party.guest(1, 1, options=PATIENT, keep_alive_interval=0.2, keep_alive_max_attempt=3)
 
 
@@ -207,7 +207,7 @@ def test_a_fault_of_ours_leaves_the_workers_alone_and_the_node_is_heard_of_again
         rests.set()
         may_go_on.wait(SOON)
 
-    monkeypatch.setattr("rdzv_core.runtime.runner.time", SimpleNamespace(sleep=rest))
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.runner.time", SimpleNamespace(sleep=rest))
     monkeypatch.setattr(guests[1].line, "keep_alive", faulty_once)
     guests[1].handler._runner.post(Nudge())
     assert rests.wait(SOON)
@@ -226,7 +226,7 @@ def test_a_leader_that_meets_a_fault_lets_another_lead(party: Party, monkeypatch
     party.meet(*guests)
     (leader,) = [guest for guest in guests if guest.handler._session.lease.tenure is not None]
     other, doomed = [guest for guest in guests if guest is not leader]
-    monkeypatch.setattr("rdzv_core.runtime.runner.FAULT_PAUSE", 0.1)
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.runner.FAULT_PAUSE", 0.1)
     monkeypatch.setattr(leader.handler._session, "_lead", lambda *_, **__: 1 / 0)
     doomed.handler.leave("its machine is needed elsewhere")
     party.until("another has led", lambda: other.handler.num_nodes_waiting() > 0)

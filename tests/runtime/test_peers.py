@@ -13,10 +13,10 @@ import pytest
 from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import eventually
 
-from rdzv_core.machine.follow import Seat
-from rdzv_core.machine.register import Bootstrap
-from rdzv_core.runtime.peers import Peers
-from rdzv_core.tcp_store import listen_everywhere
+from rdzv_core.dynamic.machine.follow import Seat
+from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.runtime.peers import Peers
+from rdzv_core.kit.tcp_store import listen_everywhere
 
 
 class Launcher:
@@ -112,7 +112,7 @@ def test_a_member_connects_to_a_new_rank_0_at_the_address_of_the_last(launcher, 
 
 
 def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, monkeypatch):
-    monkeypatch.setattr("rdzv_core.runtime.peers.RECONNECT_SECONDS", 3.0)  # for busy machines
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.RECONNECT_SECONDS", 3.0)  # for busy machines
     one, other = launcher("a"), launcher("b")
     one.joins(way.port)
     rank_0.meets("a")
@@ -252,7 +252,7 @@ def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
 
 
 def test_few_files_are_left_to_the_store(rank_0, monkeypatch, caplog):
-    monkeypatch.setattr("rdzv_core.runtime.peers.raise_file_limit", lambda: 1024)
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.raise_file_limit", lambda: 1024)
     assert [rank_0.peers.listen("127.0.0.1", 500) for _ in range(2)] == [0, 0]
     assert caplog.text.count("it may have 1024 open files, and 500 nodes need 1564") == 1
 
@@ -267,7 +267,7 @@ def test_a_lack_of_files_is_said_once_and_members_are_accepted_later(launcher, r
         return accept(listener)
 
     monkeypatch.setattr(socket.socket, "accept", accept_or_fail)
-    monkeypatch.setattr("rdzv_core.runtime.peers.ACCEPT_PAUSE", 0.01)
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.ACCEPT_PAUSE", 0.01)
     launcher("a").joins(port)
     rank_0.meets("a")
     assert caplog.text.count("Too many open files") == 1

@@ -24,8 +24,8 @@ def look():  # registered first, so it is called last
 
 atexit.register(look)
 
-from rdzv_core.machine.register import Bootstrap
-from rdzv_core.runtime import handler as module
+from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.runtime import handler as module
 
 module.LEAVE_SECONDS = 20.0
 

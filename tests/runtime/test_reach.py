@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 from rdzv_testing.suite import Waiting
 
-from rdzv_core import interfaces
+from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.runtime import bootstrap, reach
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.machine.register import Bootstrap
-from rdzv_core.runtime import bootstrap, reach
+from rdzv_core.kit import interfaces
 from tests.runtime.test_bootstrap import HERE, seat, tcp
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")

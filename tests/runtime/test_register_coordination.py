@@ -17,8 +17,8 @@ import pytest
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
-from rdzv_core.runtime.register_coordination import RegisterCoordination
-from rdzv_core.runtime.register_coordination.value import EMPTY, WRITES_KEPT, decode, encode
+from rdzv_core.kit.register_coordination import RegisterCoordination
+from rdzv_core.kit.register_coordination.value import EMPTY, WRITES_KEPT, decode, encode
 
 RUN = "job-7"
 TTL = 15.0

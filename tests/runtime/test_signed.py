@@ -9,9 +9,9 @@ from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_testing.suite import eventually
 
 from rdzv_core.backend import CoordinationBackend
+from rdzv_core.dynamic.runtime.signed import SignedBackend
+from rdzv_core.dynamic.wire import SIGNATURE_LENGTH
 from rdzv_core.errors import RendezvousStateError
-from rdzv_core.runtime.signed import SignedBackend
-from rdzv_core.wire import SIGNATURE_LENGTH
 from tests.runtime.party import PATIENT, Party
 
 LONG = 1000.0

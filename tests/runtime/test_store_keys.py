@@ -10,10 +10,10 @@ import pytest
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from rdzv_core import store_tls
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.store_tls import StoreTLS
-from rdzv_core.tcp_store import listen, serve_tcp_store
+from rdzv_core.kit import store_tls
+from rdzv_core.kit.store_tls import StoreTLS
+from rdzv_core.kit.tcp_store import listen, serve_tcp_store
 
 PSK = "TORCH_TCPSTORE_TLS_PSK"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core import tcp_store
-from rdzv_core.tcp_store import FIRST_PAUSE, LONGEST_PAUSE, await_keys
+from rdzv_core.kit import tcp_store
+from rdzv_core.kit.tcp_store import FIRST_PAUSE, LONGEST_PAUSE, await_keys
 
 
 class Clock:

@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
-from rdzv_core.engine.orders import Leave, Look, Nudge
+from rdzv_core.dynamic.engine.orders import Leave, Look, Nudge
+from rdzv_core.dynamic.runtime.promises import Reply
 from rdzv_core.errors import RendezvousClosedError
-from rdzv_core.runtime.promises import Reply
 from tests.runtime.party import BRISK, SOON, Party
 
 ASLEEP = {"keep_alive_interval": 1000.0}
@@ -41,7 +41,9 @@ def hang_once(guest) -> tuple[threading.Event, list[threading.Thread]]:
 @pytest.fixture
 def hanging_watcher(party: Party, monkeypatch):
     """Repeats rounds until a watcher connects: it does not if the push finds the session busy."""
-    monkeypatch.setattr("rdzv_core.engine.waiting.WaitReports.report", lambda _: ())  # its timer would wake the session
+    monkeypatch.setattr(
+        "rdzv_core.dynamic.engine.waiting.WaitReports.report", lambda _: ()
+    )  # its timer would wake the session
     first, second = (party.guest(2, 2, join=1000.0, bootstrap_timeout=1000.0, **ASLEEP) for _ in range(2))
     leading = first.joins()
     party.seen(first)

@@ -13,8 +13,8 @@ import pytest
 from rdzv_etcd import EtcdServer, EtcdV3RendezvousBackend
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
-from rdzv_core.dialling import dial, send
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.dialling import dial, send
 
 LONG = 60.0
 

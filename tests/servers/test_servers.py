@@ -11,7 +11,7 @@ import psutil
 import pytest
 from rdzv_testing.conformance import eventually
 
-from rdzv_core.servers import DevServer, free_port, spawn
+from rdzv_core.kit.servers import DevServer, free_port, spawn
 
 
 def test_a_free_port_can_be_listened_on_and_leaves_room_for_a_cluster_bus():
@@ -49,7 +49,7 @@ def test_what_is_spawned_says_into_the_file_and_runs_in_the_directory(tmp_path):
 
 PARENT = """
 import sys, time
-from rdzv_core.servers import spawn
+from rdzv_core.kit.servers import spawn
 with open(sys.argv[1], "wb") as output:
     process = spawn(["/bin/sh", "-c", "echo ready; exec sleep 60"], directory=".", output=output)
 print(process.pid, flush=True)

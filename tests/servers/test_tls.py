@@ -8,7 +8,7 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
-from rdzv_core.tls import client_context
+from rdzv_core.kit.tls import client_context
 
 CA = trustme.CA()
 CLIENT = CA.issue_cert("client")

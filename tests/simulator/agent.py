@@ -5,10 +5,10 @@ from __future__ import annotations
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from rdzv_core.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
-from rdzv_core.engine.orders import Leave as LeaveOrder
+from rdzv_core.dynamic.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
+from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
+from rdzv_core.dynamic.machine.report import Stall
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError
-from rdzv_core.machine.report import Stall
 from tests.simulator.job import Crew
 from tests.simulator.plan import STALL_TIMEOUT
 

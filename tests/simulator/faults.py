@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from rdzv_testing.memory import Snapshot
 
-from rdzv_core.machine.report import Notice
-from rdzv_core.wire import encode_register
+from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.dynamic.wire import encode_register
 from tests.simulator.plan import (
     BadHost,
     ClockStep,

@@ -11,13 +11,13 @@ import traceback
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
-from rdzv_core.engine.leading import STALE
-from rdzv_core.engine.orders import Call, Close, Joined
+from rdzv_core.dynamic.engine.leading import STALE
+from rdzv_core.dynamic.engine.orders import Call, Close, Joined
+from rdzv_core.dynamic.machine.decide import HOLD_INTERVALS
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.dynamic.wire import decode_page, decode_record, decode_register
 from rdzv_core.errors import RendezvousTimeoutError
-from rdzv_core.machine.decide import HOLD_INTERVALS
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.register import Register
-from rdzv_core.wire import decode_page, decode_record, decode_register
 from tests.simulator.journal import Broken
 from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, Weather
 

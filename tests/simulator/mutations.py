@@ -16,20 +16,20 @@ import pytest
 from rdzv_testing.memory import Change, MemoryBackend
 
 from rdzv_core.backend import KeepAliveAnswer, Token
-from rdzv_core.engine import following as acting
-from rdzv_core.engine import leading
-from rdzv_core.engine.contact import Contact
-from rdzv_core.engine.following import Follower
-from rdzv_core.engine.leading import Tenure
-from rdzv_core.engine.lease import Lease
-from rdzv_core.engine.losses import Losses
-from rdzv_core.engine.presence import Presence
-from rdzv_core.engine.session import Session
-from rdzv_core.engine.stage import Joining
-from rdzv_core.machine import decide as deciding
-from rdzv_core.machine import follow as following
-from rdzv_core.machine import verdicts
-from rdzv_core.machine.register import Register
+from rdzv_core.dynamic.engine import following as acting
+from rdzv_core.dynamic.engine import leading
+from rdzv_core.dynamic.engine.contact import Contact
+from rdzv_core.dynamic.engine.following import Follower
+from rdzv_core.dynamic.engine.leading import Tenure
+from rdzv_core.dynamic.engine.lease import Lease
+from rdzv_core.dynamic.engine.losses import Losses
+from rdzv_core.dynamic.engine.presence import Presence
+from rdzv_core.dynamic.engine.session import Session
+from rdzv_core.dynamic.engine.stage import Joining
+from rdzv_core.dynamic.machine import decide as deciding
+from rdzv_core.dynamic.machine import follow as following
+from rdzv_core.dynamic.machine import verdicts
+from rdzv_core.dynamic.machine.register import Register
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from rdzv_core.engine.orders import Call
+from rdzv_core.dynamic.engine.orders import Call
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from tests.simulator.plan import CALL_SECONDS, Partition, Stall, Weather
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv_core.api import Placed
 from rdzv_core.backend import Roster
-from rdzv_core.engine.leading import Tenure
-from rdzv_core.engine.orders import (
+from rdzv_core.dynamic.engine.leading import Tenure
+from rdzv_core.dynamic.engine.orders import (
     Call,
     Connect,
     Connected,
@@ -28,14 +28,14 @@ from rdzv_core.engine.orders import (
     Sleep,
     WatchRoster,
 )
-from rdzv_core.engine.session import Session
-from rdzv_core.engine.stage import Stage
+from rdzv_core.dynamic.engine.session import Session
+from rdzv_core.dynamic.engine.stage import Stage
+from rdzv_core.dynamic.machine.follow import Seat
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.runtime.peers import RECONNECT_SECONDS, REPORTERS
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import Event
-from rdzv_core.machine.follow import Seat
-from rdzv_core.machine.record import Record
-from rdzv_core.machine.register import Bootstrap
-from rdzv_core.runtime.peers import RECONNECT_SECONDS, REPORTERS
 from tests.simulator.agenda import NodeClock
 from tests.simulator.watchers import RosterWatcher, StateWatcher
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import Job, MakeJob
 

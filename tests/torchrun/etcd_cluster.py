@@ -12,7 +12,7 @@ from types import TracebackType
 from rdzv_etcd import EtcdServer
 from rdzv_etcd.server import _wheel_binary
 
-from rdzv_core.servers import _PortTakenError, free_port
+from rdzv_core.kit.servers import _PortTakenError, free_port
 
 
 class Cluster:

@@ -170,7 +170,7 @@ def become_torchrun(arguments: list[str], environment: dict[str, str], log: str)
 if __name__ == "__main__":
     # Not torch.distributed.run itself: it looks for the plugins, and those are the launcher's. _dynamo is imported by a
     # launcher that logs an exception.
-    for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo", "rdzv_core.runtime.handler"):
+    for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo", "rdzv_core.dynamic.runtime.handler"):
         importlib.import_module(name)
     gc.freeze()  # else the end of each fork visits, and so copies, all that torch has made
     asked_for = serve()

@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 from rdzv_c10d import C10dServer
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 from tests.torchrun.launcher import CONF, FEWER_AT_FIRST, MakeJob
 from tests.torchrun.looking import host, others, three_at_work, wait_for_world, work_in_one_round
 

@@ -15,8 +15,8 @@ from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 from rdzv_testing.proxy import FaultProxy
 
+from rdzv_core.kit.servers import ProgramServer, free_port
 from rdzv_core.runs import read_events
-from rdzv_core.servers import ProgramServer, free_port
 from tests.simulator.journal import Journal
 from tests.torchrun.launcher import FEWER_AT_FIRST, TTL, Job, MakeJob, Node
 from tests.torchrun.looking import work_in_one_round

@@ -26,11 +26,11 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
+from rdzv_core.dynamic.machine.reach import UNREACHABLE
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.events import JoinGivenUp, NodeSpare
-from rdzv_core.machine.reach import UNREACHABLE
 from rdzv_core.options import OptionError
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
 from tests.runtime.party import SOON, Party, Stores
 
 if importlib.util.find_spec("torch") is not None:
@@ -1067,7 +1067,7 @@ def log_of(program: str, **environ: str) -> str:
     return ended.stderr
 
 
-SPEAK = "_make_log_visible(); _make_log_visible(); logging.getLogger('rdzv_core.runtime').info('hello')"
+SPEAK = "_make_log_visible(); _make_log_visible(); logging.getLogger('rdzv_core.dynamic.runtime').info('hello')"
 
 
 def test_our_lines_are_seen_if_nobody_has_configured_logging():

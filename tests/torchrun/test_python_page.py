@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 
 PAGE = Path(__file__).parents[2] / "docs" / "python.md"
 

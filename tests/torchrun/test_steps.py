@@ -7,7 +7,7 @@ from itertools import accumulate
 
 import pytest
 
-from rdzv_core.machine.report import Stall
+from rdzv_core.dynamic.machine.report import Stall
 from rdzv_core.torchrun.steps import StepTimes, furthest_step
 from rdzv_core.worker.board import Slot
 

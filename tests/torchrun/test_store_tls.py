@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 from rdzv_redis import RedisServer
 
-from rdzv_core.servers import free_port
-from rdzv_core.store_tls import torch_has_tls
+from rdzv_core.kit.servers import free_port
+from rdzv_core.kit.store_tls import torch_has_tls
 from tests.torchrun.launcher import CONF, Job
 from tests.torchrun.looking import wait_for_world
 

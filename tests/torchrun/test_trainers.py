@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from rdzv_redis import RedisServer
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 from tests.torchrun import launcher
 from tests.torchrun.launcher import CONF
 from tests.torchrun.looking import last_to_say, wait_for_world

@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_core import wire
+from rdzv_core.dynamic import wire
+from rdzv_core.dynamic.machine.record import Claim, Record
+from rdzv_core.dynamic.machine.register import PAGE_SIZE, Bootstrap, Closed, Failure, Ledger, Page, Register
+from rdzv_core.dynamic.machine.report import Notice, Report, Stall
+from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.errors import RendezvousStateError
 from rdzv_core.hooks.manager import ATTRIBUTES_LIMIT
-from rdzv_core.machine.record import Claim, Record
-from rdzv_core.machine.register import PAGE_SIZE, Bootstrap, Closed, Failure, Ledger, Page, Register
-from rdzv_core.machine.report import Notice, Report, Stall
-from rdzv_core.machine.rules import Rules
 
 HERE = Path(__file__).parent
 DOC = (HERE.parents[1] / "docs" / "wire.md").read_text()

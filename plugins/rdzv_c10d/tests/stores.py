@@ -12,7 +12,7 @@ from rdzv_c10d.keys import RunKeys
 from rdzv_c10d.stores import peek
 from rdzv_c10d.values import RunState, random_word
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 
 TIMEOUT = timedelta(seconds=60)
 

@@ -15,7 +15,7 @@ from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
 from rdzv_core import CoordinationBackend, RegisterCoordination
 from rdzv_core.endpoint import parse_endpoint
-from rdzv_core.runtime.register_coordination.value import EMPTY, Kept, decode, encode
+from rdzv_core.kit.register_coordination.value import EMPTY, Kept, decode, encode
 
 from .stores import StateBackDoor, open_client, open_server, put
 

@@ -26,7 +26,7 @@ from rdzv_testing.suite import eventually, together
 from rdzv_core import RendezvousParameters
 from rdzv_core.endpoint import Address, parse_endpoint
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 
 from .stores import open_server
 
@@ -216,7 +216,7 @@ def test_a_torch_without_libuv_works(open_source, here, monkeypatch, caplog):
         return real(*args, **options)
 
     monkeypatch.setattr(dist, "TCPStore", without_libuv)
-    monkeypatch.setattr("rdzv_core.tcp_store._libuv_refused", threading.Event())
+    monkeypatch.setattr("rdzv_core.kit.tcp_store._libuv_refused", threading.Event())
     source = open_source(here, is_host=True)
     source.open()[0].set("key", b"value")
     assert asked == [None, False]

@@ -12,8 +12,8 @@ import rdzv_c10d
 from rdzv_c10d.options import C10D_OPTIONS
 
 from rdzv_core import RendezvousParameters, create_handler
+from rdzv_core.kit.servers import free_port
 from rdzv_core.options import HANDLER_OPTIONS, option_table, read_options
-from rdzv_core.servers import free_port
 
 ROOT = Path(__file__).parents[1]
 

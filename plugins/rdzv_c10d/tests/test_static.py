@@ -10,7 +10,7 @@ from rdzv_testing.suite import together
 
 from rdzv_core import RendezvousParameters, get_rendezvous_handler
 from rdzv_core.errors import RendezvousConnectionError, RendezvousTimeoutError
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.timeout(120)]
 

@@ -19,11 +19,11 @@ from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.wire import encode_record
 from rdzv_core.events import JoinVetoed, NodeFailed, RunClosed
-from rdzv_core.machine.record import Record
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import open_run
-from rdzv_core.wire import encode_record
 
 from .browser import Browser
 

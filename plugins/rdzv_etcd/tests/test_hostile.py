@@ -18,8 +18,8 @@ from rdzv_etcd.v2.access import clients_of
 from rdzv_testing.conformance import Waiting
 from rdzv_testing.proxy import FaultProxy
 
-from rdzv_core.dialling import LARGEST_ANSWER
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 from tests.damage import damaged
 
 pytestmark = [pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")]

@@ -26,7 +26,7 @@ from rdzv_k8s.target import find_target
 from rdzv_testing.conformance import eventually
 from rdzv_testing.proxy import FaultProxy
 
-from rdzv_core.servers import ProgramServer, spawn
+from rdzv_core.kit.servers import ProgramServer, spawn
 from tests.conda import conda_program
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "kubernetes"

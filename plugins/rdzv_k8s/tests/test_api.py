@@ -19,7 +19,7 @@ from rdzv_k8s.target import find_target
 
 from rdzv_core import RendezvousConnectionError
 from rdzv_core.endpoint import Address
-from rdzv_core.tls import client_context
+from rdzv_core.kit.tls import client_context
 
 MISSING = b'HTTP/1.0 404 Not Found\r\n\r\n{"kind": "Status", "message": "not found"}'
 EMPTY = b'HTTP/1.0 200 OK\r\n\r\n{"metadata": {"resourceVersion": "1"}, "items": []}'

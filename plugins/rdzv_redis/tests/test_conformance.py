@@ -12,7 +12,7 @@ from rdzv_redis import RedisRendezvousBackend
 from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
-from rdzv_core.dialling import dial
+from rdzv_core.kit.dialling import dial
 
 from .deployments import VERSIONS, Single
 

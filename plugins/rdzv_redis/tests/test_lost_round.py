@@ -9,8 +9,8 @@ import pytest
 from rdzv_redis.keys import RunKeys
 from rdzv_testing.conformance import Waiting
 
-from rdzv_core.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.wire import decode_register
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.wire import decode_register
 from tests.runtime.party import Stores
 
 from .deployments import PATIENCE, Cluster, Sentinels

@@ -17,9 +17,9 @@ from rdzv_redis import server as module
 from rdzv_redis.server import RedisServer, find_binary
 from rdzv_testing.conformance import Waiting, eventually
 
-from rdzv_core import servers
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.servers import DevServer
+from rdzv_core.kit import servers
+from rdzv_core.kit.servers import DevServer
 
 
 def program(folder: Path, name: str) -> Path:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from rdzv_core.dialling import keep_alive
+from rdzv_core.kit.dialling import keep_alive
 
 LOCK_TIMEOUT = 3.0
 """Seconds to wait while another thread creates a client; slow DNS may hold it up."""

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any, NoReturn, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
-from rdzv_core.tcp_store import await_keys
+from rdzv_core.kit.tcp_store import await_keys
 
 from .client_thread import ClientThread, Job, NotStarted
 from .source import Source

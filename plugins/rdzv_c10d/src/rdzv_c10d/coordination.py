@@ -25,7 +25,7 @@ from rdzv_core.backend import (
     live_run_error,
 )
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.limits import MORE_FILES, raise_file_limit
+from rdzv_core.kit.limits import MORE_FILES, raise_file_limit
 
 from .connection import Closed, StoreConnection
 from .hosted import files_of_host

@@ -10,9 +10,9 @@ from rdzv_core import open_handler
 from rdzv_core.api import RendezvousHandler, RendezvousParameters
 from rdzv_core.backend import RendezvousBackend
 from rdzv_core.endpoint import Endpoint
-from rdzv_core.interfaces import outer_address
+from rdzv_core.kit.interfaces import outer_address
+from rdzv_core.kit.store_tls import StoreTLS, run_key
 from rdzv_core.options import HANDLER_OPTIONS, OptionValues, read_options
-from rdzv_core.store_tls import StoreTLS, run_key
 
 from .backend import C10dRendezvousBackend
 from .coordination import C10dCoordinationBackend

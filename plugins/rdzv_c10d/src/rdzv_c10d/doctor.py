@@ -8,7 +8,7 @@ import secrets
 import sys
 from dataclasses import asdict, dataclass
 
-from rdzv_core.doctor import diagnose
+from rdzv_core.command.doctor import diagnose
 from rdzv_core.runs import open_run
 
 __all__ = ["Finding", "examine", "main"]

@@ -15,9 +15,9 @@ from typing import Any
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousError
-from rdzv_core.limits import files_of_rank_0, raise_file_limit
-from rdzv_core.store_tls import StoreTLS
-from rdzv_core.tcp_store import PORT_TAKEN, listen, listen_everywhere, serve_tcp_store
+from rdzv_core.kit.limits import files_of_rank_0, raise_file_limit
+from rdzv_core.kit.store_tls import StoreTLS
+from rdzv_core.kit.tcp_store import PORT_TAKEN, listen, listen_everywhere, serve_tcp_store
 
 from .keys import RunKeys
 from .reader import MembershipReader

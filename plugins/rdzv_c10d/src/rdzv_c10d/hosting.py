@@ -25,9 +25,9 @@ from typing import Any
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.interfaces import outer_address
-from rdzv_core.limits import MORE_FILES, raise_file_limit
-from rdzv_core.store_tls import StoreTLS, check_store, describe_refusal, wants_tls
+from rdzv_core.kit.interfaces import outer_address
+from rdzv_core.kit.limits import MORE_FILES, raise_file_limit
+from rdzv_core.kit.store_tls import StoreTLS, check_store, describe_refusal, wants_tls
 
 from .client_socket import ClientSocket, create_with_socket
 from .detection import HostCheck, Machine, check_host

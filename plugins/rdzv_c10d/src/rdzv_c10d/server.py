@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from rdzv_core.endpoint import Address, parse_endpoint
-from rdzv_core.servers import ProgramServer
+from rdzv_core.kit.servers import ProgramServer
 from rdzv_core.text import clean
 
 from .detection import Machine, check_host

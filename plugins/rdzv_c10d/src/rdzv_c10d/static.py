@@ -13,7 +13,7 @@ from typing import Any
 from rdzv_core.api import RendezvousHandler, RendezvousInfo, RendezvousParameters, RendezvousStoreInfo
 from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.errors import RendezvousConnectionError, RendezvousTimeoutError
-from rdzv_core.limits import raise_file_limit
+from rdzv_core.kit.limits import raise_file_limit
 from rdzv_core.options import read_options
 
 from .options import STATIC_OPTIONS

@@ -52,7 +52,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    from rdzv_core.lazy import load
+    from rdzv_core.kit.lazy import load
 
     return load(globals(), name, _HOMES)
 

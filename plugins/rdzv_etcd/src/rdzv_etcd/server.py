@@ -14,7 +14,7 @@ from typing import Any, ClassVar, TextIO
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.servers import ProgramServer, free_port, serve
+from rdzv_core.kit.servers import ProgramServer, free_port, serve
 from rdzv_core.text import clean
 
 __all__ = ["EtcdServer", "find_binary"]

@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
+from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
 from .gateway import EtcdError, Gateway
 from .keys import RunKeys

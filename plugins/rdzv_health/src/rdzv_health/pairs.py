@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 
 from rdzv_core.hooks import JoinedRound
+from rdzv_core.kit.store_call import call_store
+from rdzv_core.kit.tcp_store import await_keys, poll
 from rdzv_core.options import OptionValues
-from rdzv_core.tcp_store import await_keys, poll
-from rdzv_core.torchrun.store_call import call_store
 from rdzv_health.ring import Link, bad_ranks, turns, usual
 
 logger = logging.getLogger("rdzv_core.health")

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from time import monotonic
 
-from rdzv_core.dialling import dial
 from rdzv_core.endpoint import Address
+from rdzv_core.kit.dialling import dial
 
 from .response import Response
 

@@ -10,8 +10,8 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from rdzv_core.dialling import LARGEST_ANSWER
 from rdzv_core.errors import RendezvousStateError
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 from .objects import Owner
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from rdzv_core.dialling import LARGEST_ANSWER
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 _LARGEST_HEAD = 65536
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rdzv_core.endpoint import Endpoint, parse_endpoint
+from rdzv_core.kit.tls import client_context
 from rdzv_core.text import clean, read_secret_file, show
-from rdzv_core.tls import client_context
 
 _OPTION = "service_account"
 _OUTSIDE = "Outside a cluster, run `kubectl proxy`, and use the endpoint http://127.0.0.1:8001/NAMESPACE."

@@ -95,7 +95,7 @@ class Target:
         Raises:
             ValueError: A file cannot be used.
         """
-        from rdzv_core.tls import client_context
+        from rdzv_core.kit.tls import client_context
 
         return client_context(
             ca=self.ssl_ca_certs,

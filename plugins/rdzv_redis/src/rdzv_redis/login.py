@@ -9,8 +9,8 @@ from contextlib import ExitStack, suppress
 from time import monotonic
 from weakref import WeakSet
 
-from rdzv_core.dialling import dial
 from rdzv_core.endpoint import Address
+from rdzv_core.kit.dialling import dial
 
 from .answers import fields_in
 from .attempt import Obstacle

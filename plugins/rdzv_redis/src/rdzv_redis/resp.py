@@ -13,7 +13,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
-from rdzv_core.dialling import LARGEST_ANSWER
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 __all__ = ["NotRedis", "Push", "Reader", "Refusal", "TooLarge", "Word", "encode"]
 

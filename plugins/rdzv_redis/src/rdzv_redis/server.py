@@ -13,7 +13,7 @@ from secrets import token_urlsafe
 from urllib.parse import quote
 
 from rdzv_core.endpoint import is_loopback
-from rdzv_core.servers import ProgramServer, serve
+from rdzv_core.kit.servers import ProgramServer, serve
 from rdzv_core.text import clean
 
 __all__ = ["RedisServer", "find_binary"]

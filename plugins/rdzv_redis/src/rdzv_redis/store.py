@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.server_store import ServerStore, Value, addend, dist, key_list, value_bytes
+from rdzv_core.kit.server_store import ServerStore, Value, addend, dist, key_list, value_bytes
 
 from .answers import data_in, data_or_none, names_in
 from .connection import Target, target_of

@@ -6,8 +6,8 @@ import ssl
 from contextlib import ExitStack, suppress
 from time import monotonic
 
-from rdzv_core.dialling import dial
 from rdzv_core.endpoint import Address
+from rdzv_core.kit.dialling import dial
 
 from .attempt import Obstacle
 from .connection import Target

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import ClassVar
 
-from rdzv_core.servers import free_port
+from rdzv_core.kit.servers import free_port
 from rdzv_testing.tls_end import TlsEnd
 
 __all__ = ["FaultProxy", "ProxyBackDoor"]

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from rdzv_core.kit.tls import client_context
 from rdzv_core.text import read_secret_file
-from rdzv_core.tls import client_context
 
 from .errors import EtcdError
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import h11
 
-from rdzv_core.dialling import LARGEST_ANSWER, dial, send
+from rdzv_core.kit.dialling import LARGEST_ANSWER, dial, send
 
 from .cluster import host_and_port
 from .errors import Broken, broken_by, reject_grpc

@@ -8,7 +8,7 @@ from collections import deque
 from time import monotonic
 from typing import Any
 
-from rdzv_core.dialling import LARGEST_ANSWER
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 from .connection import Connection
 from .errors import Broken, Refusal

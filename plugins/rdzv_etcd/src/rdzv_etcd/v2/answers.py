@@ -14,7 +14,7 @@ from typing import Any
 
 from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 
-from rdzv_core.dialling import LARGEST_ANSWER
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 from ..gateway.errors import PASSING_STATUSES, reject_grpc
 

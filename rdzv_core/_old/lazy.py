@@ -1,0 +1,3 @@
+"""The earlier name of ``rdzv_core.kit.lazy``."""
+
+from rdzv_core.kit.lazy import *  # noqa: F403

@@ -1,0 +1,3 @@
+"""The earlier name of ``rdzv_core.kit.limits``."""
+
+from rdzv_core.kit.limits import *  # noqa: F403

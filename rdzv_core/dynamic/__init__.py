@@ -1,0 +1,1 @@
+"""The implementation of ``DynamicRendezvousHandler``. All of it is private."""

@@ -1,0 +1,123 @@
+"""The events that only the leader reports: what it has decided, and what it finds odd."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from rdzv_core.dynamic.engine.reporter import Reporter
+from rdzv_core.dynamic.engine.settings import SessionSettings
+from rdzv_core.dynamic.machine.fitness import failure_cause, stall_cause, stragglers
+from rdzv_core.dynamic.machine.placement import shared_hints
+from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.dynamic.machine.standing import View
+from rdzv_core.endpoint import is_loopback
+from rdzv_core.events import (
+    HintShared,
+    HostCrowded,
+    HostDrained,
+    MembersLost,
+    NodeFailed,
+    NodeSlow,
+    NodesWaiting,
+    NoticeGiven,
+    RoundDecided,
+    RoundStalled,
+)
+
+
+class Bulletin:
+    """Turns what one leader sees and writes into events."""
+
+    def __init__(self, settings: SessionSettings, reporter: Reporter) -> None:
+        self._settings = settings
+        self._node_id = reporter.node_id
+        self._tell = reporter.tell
+        self._has_told_of_crowd = False
+        self._slow: set[tuple[int, str]] = set()
+        """Round and id of the nodes that were reported as slow."""
+
+    def saw(self, view: View) -> None:
+        """Warn of slow nodes and of too many launchers, once each."""
+        register = view.register
+        if register is not None and register.closed is not None:
+            return  # old nodes may still be leaving
+        self._crowd(view)
+        if register is None or register.disturbed:
+            return
+        for node_id, factor in stragglers(view).items():
+            if (register.round, node_id) not in self._slow:
+                self._slow.add((register.round, node_id))
+                reason = f"its steps take {factor:.1f} times as long as those of the others"
+                self._tell(NodeSlow, round=register.round, host=view.hosts[node_id], reason=reason)
+
+    def wrote(self, register: Register, view: View, seats: Sequence[str]) -> None:
+        """Report the write that followed from ``view``. ``seats`` are the members of a new round."""
+        before = view.register
+        if before is not None and before.closed is None:
+            self._verdicts(before, register, view)
+        if seats:
+            self._round(register, view, seats)
+        elif before is not None:
+            self._restart(before, register, view)
+
+    def hints(self, number: int, view: View, seats: Sequence[str]) -> None:
+        """Warn if members of a new round ask for the same rank."""
+        chosen = set(seats)
+        for hint, node_ids in shared_hints([r for r in view.records if r.node_id in chosen]).items():
+            self._tell(HintShared, round=number, rank_hint=hint, node_ids=node_ids)
+
+    def _crowd(self, view: View) -> None:
+        """Somebody may have started a launcher for each GPU."""
+        most = self._settings.rules.max_nodes
+        if self._has_told_of_crowd or len(view.records) <= most:
+            return
+        host, launchers = Counter(record.addr for record in view.records).most_common(1)[0]
+        if launchers > 1 and not is_loopback(host):
+            self._has_told_of_crowd = True
+            self._tell(HostCrowded, host=host, launchers=launchers, max_nodes=most)
+
+    def _round(self, register: Register, view: View, seats: Sequence[str]) -> None:
+        old = view.members or {}
+        joined = sorted((n for n in seats if n not in old), key=view.hosts.__getitem__)
+        self._tell(
+            RoundDecided,
+            round=register.round,
+            round_id=register.round_id,
+            world=register.world,
+            reason=register.reason,
+            joined=_hosts(view, joined),
+            joined_ids=tuple(joined),
+            left=tuple(sorted(_hosts(view, old.keys() - seats))),
+            addr=view.hosts.get(self._node_id, ""),
+            keep=self._settings.keep,
+        )
+
+    def _restart(self, before: Register, register: Register, view: View) -> None:
+        if register.lost and not before.lost and not (before.notice and before.restart):
+            lost = tuple(n for n in view.gone if not register.drain_reason(n, view.hosts.get(n, "")))
+            count = register.lost - (len(view.gone) - len(lost))
+            if count > 0:  # else they were to leave
+                self._tell(MembersLost, round=register.round, lost=count, node_ids=lost, hosts=_hosts(view, lost))
+        if register.waiting and not register.lost and not before.disturbed:
+            new = len(view.records) - len(view.live_members)
+            if new:  # else only members have come back
+                self._tell(NodesWaiting, round=register.round, waiting=new)
+
+    def _verdicts(self, before: Register, register: Register, view: View) -> None:
+        number = before.round
+        working = [record for record in view.live_members if not record.done] if view.reporting else []
+        if register.notice and not before.notice:
+            self._tell(NoticeGiven, round=number, reason=register.notice.reason)
+        if register.restart and not before.restart and (cause := stall_cause(working, number)):
+            self._tell(RoundStalled, round=number, host=cause.host, reason=cause.reason)
+        has_ended = register.round != number or register.closed is not None
+        if has_ended and (cause := failure_cause(working, number)) and not view.gone:
+            self._tell(NodeFailed, round=number, host=cause.host, reason=cause.reason)
+        for name in register.drained.keys() - before.drained.keys():
+            self._tell(HostDrained, round=number, host=name, reason=register.drained[name])
+
+
+def _hosts(view: View, node_ids: Iterable[str]) -> tuple[str, ...]:
+    """Their addresses; the id of one whose address this leader does not know."""
+    return tuple(view.hosts.get(node_id, node_id) for node_id in node_ids)

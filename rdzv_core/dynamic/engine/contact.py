@@ -1,0 +1,91 @@
+"""How well a node reaches the store: outages, retries, and whether it may declare others dead."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from itertools import pairwise
+from random import Random
+
+from rdzv_core.dynamic.machine.rules import Rules
+
+FIRST_RETRY = 0.05
+"""Seconds, about, until a failed call is tried again; twice as many each time."""
+
+SLOWEST_RETRY = 1.0
+"""Seconds; a failed call is tried again within this time (rule 3)."""
+
+REMINDER = 60.0
+"""Seconds between two reports of an outage."""
+
+
+class Contact:
+    """Remembers which calls the store has answered."""
+
+    def __init__(self, rules: Rules, chance: Random) -> None:
+        self._rules = rules
+        self._chance = chance
+        self.outage_since: float | None = None
+        """When the current outage began, with its first failed call; None if the last call was answered."""
+        self.has_succeeded = False
+        """The store has answered at least once."""
+        self.attempts = 0
+        """How many calls have failed in a row."""
+        self.cause = ""
+        """Why the last failed call failed."""
+        self.retry_at = 0.0
+        """No call is tried before this time."""
+        self.failed_at = -math.inf
+        """When the last call failed."""
+        self._report_at = 0.0
+        self._kept_alive: deque[float] = deque()
+        """When the keep-alives of the last TTL were sent, without those before a break."""
+
+    def answered(self, now: float) -> float | None:
+        """The store has answered a call. Returns the length of the outage that this ends, if there was one."""
+        self.has_succeeded = True
+        self.attempts = 0
+        since, self.outage_since = self.outage_since, None
+        return None if since is None else now - since
+
+    def failed(self, cause: str, now: float) -> bool:
+        """The store has not answered a call. Returns whether to report that: at once, and then each minute."""
+        if self.outage_since is None:
+            self.outage_since = self._report_at = now
+        self.attempts += 1
+        self.cause, self.failed_at = cause, now
+        self.retry_within(min(SLOWEST_RETRY, FIRST_RETRY * 2 ** min(self.attempts, 10)), now)
+        if now < self._report_at:
+            return False
+        self._report_at = now + REMINDER
+        return True
+
+    def begin_join(self) -> None:
+        """Start ``connect_timeout`` again if the store has never answered."""
+        if not self.has_succeeded:
+            self.outage_since = None
+
+    def retry_within(self, seconds: float, now: float) -> None:
+        """Pause for half to all of ``seconds``, at random, so that not all nodes retry at the same moment."""
+        self.retry_at = now + self._chance.uniform(0.5, 1.0) * seconds
+
+    def retry_at_once(self, now: float) -> None:
+        """There is no time for a pause."""
+        self.retry_at = min(self.retry_at, now)
+
+    def kept_alive(self, sent: float) -> None:
+        """The store has renewed this node's record."""
+        self._kept_alive.append(sent)
+        while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
+            self._kept_alive.popleft()
+
+    def break_off(self) -> None:
+        """The store holds no record of this node."""
+        self._kept_alive.clear()
+
+    def is_fit(self, now: float) -> bool:
+        """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3)."""
+        sent, longest = self._kept_alive, 1.5 * self._rules.interval
+        if not sent or sent[0] > now - self._rules.ttl or now - sent[-1] > longest:
+            return False
+        return all(later - earlier <= longest for earlier, later in pairwise(sent))

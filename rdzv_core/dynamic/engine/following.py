@@ -1,0 +1,534 @@
+"""What the register asks of a node: to take its seat in a round, to stay, to go back to the barrier, or to end.
+
+:func:`rdzv_core.dynamic.machine.follow.follow` says what the register means; each of its answers has a method here.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+from rdzv_core.dynamic.engine.clock import Clock
+from rdzv_core.dynamic.engine.leading import word
+from rdzv_core.dynamic.engine.lease import Lease
+from rdzv_core.dynamic.engine.lists import publish, read_page, read_roster, readable_records
+from rdzv_core.dynamic.engine.orders import (
+    Connect,
+    Connected,
+    Host,
+    Hosted,
+    Join,
+    Joined,
+    Steps,
+    WorkerNews,
+    reject,
+    resolve,
+)
+from rdzv_core.dynamic.engine.presence import Presence
+from rdzv_core.dynamic.engine.replica import GRACE, Replica
+from rdzv_core.dynamic.engine.reporter import Reporter
+from rdzv_core.dynamic.engine.settings import SessionSettings
+from rdzv_core.dynamic.engine.stage import Joining, Stage
+from rdzv_core.dynamic.engine.workers import Workers, storable
+from rdzv_core.dynamic.machine.follow import (
+    PAGE_PATIENCE,
+    Answer,
+    BeginAnew,
+    Completed,
+    Drained,
+    Ended,
+    GiveUp,
+    Me,
+    Mismatch,
+    PageLookup,
+    PageState,
+    ReadPage,
+    Republish,
+    Seated,
+    Stay,
+    Superseded,
+    Wait,
+    follow,
+)
+from rdzv_core.dynamic.machine.reach import UNREACHABLE, ip_versions
+from rdzv_core.dynamic.machine.register import Bootstrap, Register, rewritten
+from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.errors import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousGracefulExitError,
+    RendezvousNoProgressError,
+    RendezvousStateError,
+    RendezvousVetoError,
+)
+from rdzv_core.events import (
+    HostKeptOut,
+    JoinGivenUp,
+    NodeDrained,
+    NodeSpare,
+    NodeSuperseded,
+    RankAssigned,
+    RegisterRepublished,
+    RoundCompleted,
+    RoundDisturbed,
+    RoundGivenUp,
+    RunBeginsAnew,
+    RunClosed,
+)
+
+PAGE_RETRY = 0.2
+"""Seconds between two tries to read a page that the register names and the store does not show yet."""
+
+
+class Follower:
+    """Does what the register asks for. Nobody else moves this node to another stage."""
+
+    def __init__(
+        self,
+        settings: SessionSettings,
+        *,
+        replica: Replica,
+        presence: Presence,
+        lease: Lease,
+        clock: Clock,
+        chance: Random,
+        reporter: Reporter,
+    ) -> None:
+        self._node_id = reporter.node_id
+        self._settings = settings
+        self._replica = replica
+        self._presence = presence
+        self._lease = lease
+        self._clock = clock
+        self._chance = chance
+        self._reporter = reporter
+        self.stage = Stage()
+        self.waiting = 0
+        """What ``num_nodes_waiting()`` answers."""
+        self.is_closed = False
+        """The run is closed, as far as this node knows."""
+        self.released: str | None = None
+        """Why this node, whose workers have finished, need not wait for the others; None if it must."""
+        self.left_behind: str | None = None
+        """Why this node, whose workers have finished, must not close the run: the others go on in it."""
+        self.last_trouble = ""
+        """Why the last round could not start, or had to restart."""
+        self.workers = Workers(clock, reporter)
+        self._loss_untold = ""
+        """The last round that this node has entered, until it has logged a lost member of it."""
+        self._fatal: RendezvousError | None = None
+        """Why this node can never connect to rank 0. The join fails when the others have been told."""
+        self._drained_names: frozenset[str] = frozenset()
+        self._versions: frozenset[int] = frozenset()
+        self._page = PageLookup()
+        self._hosted: Hosted | None = None
+        """The store that this node opens as rank 0. It has no address until it is open."""
+
+    # --- what users ask for ------------------------------------------------------------------------------
+
+    def join(self, join: Join) -> None:
+        """``next_rendezvous()``."""
+        self.fail(RendezvousError("Another next_rendezvous() of this handler has begun, and takes its place."))
+        now = self._clock.monotonic()
+        joining = Joining(promise=join.promise, since=now, deadline=now + join.timeout)
+        self.stage = self.workers.end(self.stage).joins(joining)
+        self.waiting, self.is_closed, self.released, self.left_behind = 0, False, None, None
+        self._hosted = None
+        self.obey_own_notice()
+
+    def report(self, news: WorkerNews | Notice) -> None:
+        """Tell the leader about the workers, or that this node leaves."""
+        self.stage = self.workers.report(self.stage, news, was_told=self.waiting > 0)
+        self.obey_own_notice()
+
+    def obey_own_notice(self) -> None:
+        """Leave at the barrier. As a member, stop the workers in time, also if leader or store is away (rule 19)."""
+        own = self.workers.own_notice
+        if own is not None and self.stage.join is not None:
+            self._drained(Drained(why=own.reason))
+        elif self.workers.are_out_of_time and self.stage.member_of is not None:
+            self.waiting = max(1, self.waiting)
+
+    def fail(self, error: RendezvousError) -> None:
+        """End the join, if there is one, with an error."""
+        joining = self.stage.join
+        if joining is None:
+            return
+        self.stage, self._fatal = self.stage.leaves(), None
+        self._reporter.note(f"the join ends: {error.message}")
+        waited = self._clock.monotonic() - joining.since
+        self._reporter.tell(JoinGivenUp, error=type(error).__name__, reason=error.message, waited=waited)
+        reject(joining.promise, self._reporter.sign(error))
+
+    def abandon(self) -> None:
+        """The join was interrupted: give up the seat, so that the others do not wait for this node."""
+        self.fail(RendezvousError("The wait for a round was interrupted."))
+        self.stage, self.waiting = self.stage.leaves(), 0
+        self._reporter.note("its user was interrupted and does not wait for a round any more")
+
+    def finish(self) -> None:
+        """The workers have succeeded."""
+        self.stage = self.stage.finishes()
+
+    def claim(self) -> None:
+        """Let the record name the round that this node is in."""
+        self.stage = self.stage.claims_seat()
+
+    def extend(self, seconds: float) -> None:
+        """Give the join so much time from now on."""
+        self.stage = self.stage.waits_until(self._clock.monotonic() + seconds)
+
+    # --- the register ------------------------------------------------------------------------------------
+
+    def react(self) -> Steps[None]:
+        """Follow the register until it asks for nothing more."""
+        if self._fatal is not None:
+            yield from self._report_and_fail(self._fatal)
+        for _ in range(16):
+            self._note_new_round()
+            answer = self._ask()
+            if not isinstance(answer, Republish):
+                self._replica.remember()
+            if not (yield from self._act(answer)):
+                return
+
+    def _note_new_round(self) -> None:
+        """Begin anew if the register names another round than before."""
+        stored, stage = self._replica.stored, self.stage
+        if stored is None:
+            return
+        if stored.drained or self._drained_names:
+            self._tell_drained(stored)
+        if stored.round_id != self._page.round_id:
+            self._page = PageLookup(round_id=stored.round_id, since=self._clock.monotonic())
+        if stage.join is not None and stage.seat is not None and stage.seat.round_id != stored.round_id:
+            self.stage = stage.loses_seat()
+
+    def _tell_drained(self, register: Register) -> None:
+        for name, reason in register.drained.items():
+            is_own = name in (self._node_id, self._presence.identity.addr)
+            if name not in self._drained_names and not is_own and register.closed is None:
+                self._reporter.tell(HostKeptOut, round=register.round, host=name, reason=reason)
+        self._drained_names = frozenset(register.drained)
+
+    def _ask(self) -> Answer:
+        stage = self.stage
+        me = Me(
+            node_id=self._node_id,
+            addr=self._presence.identity.addr,
+            rules=self._settings.rules,
+            last_round=stage.last_round,
+            last_round_id=stage.last_round_id,
+            seat=stage.member_of,
+            joining=stage.join is not None,
+            bootstrap_timeout=self._settings.bootstrap_timeout,
+        )
+        return follow(me, self._replica.stored, self._replica.known, self._page, self._clock.monotonic())
+
+    def _act(self, answer: Answer) -> Steps[bool]:
+        """Do what the register asks for; returns True if it is to be followed again at once."""
+        joining = self.stage.join
+        if joining is not None and joining.spare_since is not None and not (isinstance(answer, Wait) and answer.spare):
+            self.stage = self.stage.becomes_needed(self._clock.monotonic())
+        match answer:
+            case ReadPage():
+                return (yield from self._read_page(answer))
+            case Completed():
+                yield from self._connect(answer)
+            case Seated():
+                yield from self._sit_down(answer)
+            case Wait():
+                self._wait(answer)
+            case GiveUp():
+                self._give_up(answer.round, answer.why)
+                return True
+            case Stay():
+                self._stay(answer)
+                yield from self._publish_pages_again()
+            case Superseded():
+                self._superseded(answer)
+                yield from self._publish_pages_again()
+            case Drained():
+                self._drained(answer)
+            case Ended():
+                self._ended(answer)
+            case BeginAnew():
+                self._begin_anew(answer)
+            case Republish():
+                return (yield from self._republish(answer))
+            case Mismatch():
+                raise RendezvousStateError(
+                    f"Run '{self._settings.run_id}' uses other settings ({answer.theirs}) than this node was "
+                    f"given ({self._settings.rules}). Start every node with the same --nnodes and keep-alive options, "
+                    f"or use another run id."
+                )
+        return False
+
+    def wake_at(self) -> list[float | None]:
+        """When time alone changes what is to be done."""
+        joining, seat, page = self.stage.join, self.stage.seat, self._page
+        if joining is None:
+            own = self.workers.own_notice
+            return [own.deadline] if own is not None and seat is not None and not self.waiting else []
+        times = [self._steady_at()] if seat is None else []
+        if joining.spare_since is None and self.stage.is_join_timed:
+            times.append(joining.deadline)
+        stored = self._replica.stored
+        if stored is not None and stored.round > self.stage.last_round:
+            if page.state is PageState.MISSING:
+                times.append(page.retry_at)
+            elif seat is not None and self.stage.address is None:
+                times.append(page.since + self._settings.bootstrap_timeout)
+        return times
+
+    # --- at the barrier ----------------------------------------------------------------------------------
+
+    def _wait(self, answer: Wait) -> None:
+        now, joining, steady_at = self._clock.monotonic(), self.stage.join, self._steady_at()
+        if answer.spare and joining is not None and joining.spare_since is None:
+            self.stage = self.stage.becomes_spare(now)
+            assert self._replica.stored is not None
+            admitted_in = steady_at - now if steady_at is not None and not self._settings.policy.segment else None
+            self._reporter.tell(NodeSpare, round=self._replica.stored.round, admitted_in=admitted_in)
+        self._reporter.note(answer.why)
+        self._tell_restart(is_news=False)
+        if steady_at is not None and now >= steady_at:
+            self.stage = self.stage.becomes_steady()
+
+    def _steady_at(self) -> float | None:
+        """When this newcomer becomes steady (rule 7); None if that would change nothing."""
+        register, stage, page = self._replica.stored, self.stage, self._page
+        if register is None or stage.join is None or stage.steady:
+            return None
+        if register.round_id in ("", stage.last_round_id) or register.world >= self._settings.rules.max_nodes:
+            return None  # no round to disturb, or a member of it, who counts at once, or no room
+        if register.round > stage.last_round and (page.state is not PageState.READ or page.rank is not None):
+            return None  # it may be a member yet
+        return stage.join.since + self._settings.scale_up_delay
+
+    def _begin_anew(self, answer: BeginAnew) -> None:
+        self._reporter.note(answer.why)
+        if self.stage.after != answer.life:
+            self.stage = self.stage.comes_after(answer.life)
+            self._reporter.tell(RunBeginsAnew, reason=answer.why)
+
+    def _read_page(self, answer: ReadPage) -> Steps[bool]:
+        now, page, register = self._clock.monotonic(), self._page, self._replica.stored
+        assert register is not None
+        if page.state is PageState.MISSING and now < page.retry_at:
+            return False
+        self._reporter.note(answer.why)
+        found = yield from read_page(register, self._node_id)
+        if found is None:
+            retry_at = now + PAGE_RETRY
+            if page.state is PageState.MISSING:
+                retry_at = min(retry_at, page.since + PAGE_PATIENCE)
+            self._page = page.missing(retry_at)
+            self._replica.read_soon()
+            return False
+        rank = found.ranks.get(self._node_id) if found.round_id == register.round_id else None
+        self._page = page.found(rank)
+        if rank is not None and register.bootstrap is not None and self._clock.monotonic() - now > GRACE:
+            # The store may have moved on while the page was read. Without a bootstrap a newer one comes by itself.
+            yield from self._replica.read()
+        return True
+
+    def has_rank(self, rank: int) -> None:
+        """This node has written the pages as leader, and need not read its own."""
+        self._note_new_round()
+        self._page = self._page.found(rank)
+
+    # --- on the way into a round -------------------------------------------------------------------------
+
+    def _sit_down(self, answer: Seated) -> Steps[None]:
+        seat, hosted = answer.seat, self._hosted
+        self._take_seat(answer)
+        self._answer_rollcall()
+        if seat.rank != 0:
+            return
+        if hosted is None or hosted.round_id != seat.round_id:
+            versions = yield from self._ip_versions()
+            self._hosted = Hosted(seat.round_id, None)
+            yield Host(seat, versions)
+        elif hosted.address is not None:
+            yield from self._publish_bootstrap(hosted.address)
+
+    def _ip_versions(self) -> Steps[frozenset[int]]:
+        """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
+        assert self._replica.stored is not None
+        if UNREACHABLE in self._replica.stored.reason:
+            self._versions = ip_versions(readable_records((yield from read_roster())))
+        return self._versions if len(self._versions) > 1 else frozenset()
+
+    def _take_seat(self, answer: Seated | Completed, address: Bootstrap | None = None) -> None:
+        seat = answer.seat
+        if seat != self.stage.seat:
+            self._reporter.tell(RankAssigned, round=seat.round, rank=seat.rank, world=seat.world)
+        self.stage = self.stage.sits_down(seat, address)
+        self._reporter.note(answer.why)
+
+    def hosted(self, message: Hosted) -> None:
+        """Rank 0's store is open, or could not be opened."""
+        if self._hosted is None or message.round_id != self._hosted.round_id or self.stage.join is None:
+            return
+        if message.error is not None:
+            self.fail(_as_rendezvous_error(message.error))
+        else:
+            self._hosted = message
+
+    def _publish_bootstrap(self, address: Bootstrap) -> Steps[None]:
+        assert self._replica.stored is not None
+        yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))
+        self._reporter.note(f"as rank 0 published the store at {address.addr}:{address.port}")
+        self._replica.read_soon(GRACE)
+
+    def _connect(self, answer: Completed) -> Steps[None]:
+        if self.stage.address is None:
+            self._take_seat(answer, answer.bootstrap)
+            self.workers.begin(self._replica.changed_at)
+            yield Connect(answer.seat, answer.bootstrap)
+
+    def connected(self, message: Connected) -> None:
+        """The store of the round is connected, or could not be."""
+        joining, seat, address, register = self.stage.join, self.stage.seat, self.stage.address, self._replica.stored
+        if joining is None or seat is None or address is None or message.round_id != seat.round_id:
+            return
+        if register is not None and (register.round_id != seat.round_id or register.closed is not None):
+            return  # too late: the register names another round by now, or is closed
+        if message.error is not None:
+            self._give_up(seat.round, f"the store of round {seat.round} could not be reached: {message.error}")
+            self.stage = self.stage.cannot_connect(storable(str(message.error)))
+            if isinstance(message.error, RendezvousStateError) or getattr(message.error, "permanent", False):
+                self._fatal = _as_rendezvous_error(message.error)
+            return
+        self.stage = self.stage.enters()
+        self._loss_untold = seat.round_id
+        waited = self._clock.monotonic() - joining.since
+        self._reporter.tell(
+            RoundCompleted, round=seat.round, round_id=seat.round_id, rank=seat.rank, world=seat.world, waited=waited
+        )
+        resolve(joining.promise, Joined(seat, message.address or address, message.store))
+
+    def _report_and_fail(self, error: RendezvousError) -> Steps[None]:
+        """Write the cause into the register: this node's record may be gone before the leader has read it."""
+        register = self._replica.stored
+        if (
+            register is not None
+            and register.round == self.stage.last_round
+            and not (register.disturbed or register.closed)
+        ):
+            reason = f"{UNREACHABLE} from {self._presence.identity.addr}: {self.stage.report.unreachable.rstrip('.')}"
+            yield from self._replica.write(rewritten(register, word(self._chance), restart=True, reason=reason))
+        self.fail(error)
+
+    def _give_up(self, number: int, why: str) -> None:
+        self.stage = self.stage.gives_up(number)
+        self._hosted, self.last_trouble = None, why
+        self._reporter.note(f"gives up round {number}: {why}")
+        self._reporter.tell(RoundGivenUp, round=number, reason=why)
+
+    # --- in a round --------------------------------------------------------------------------------------
+
+    def _stay(self, answer: Stay) -> None:
+        assert self.stage.seat is not None
+        if answer.waiting and not self.waiting:
+            self.last_trouble = answer.why
+        self._tell_restart(is_news=bool(answer.waiting and not self.waiting))
+        self.waiting = answer.waiting or int(self.workers.are_out_of_time)
+        self.workers.read_notice(self._replica.stored)
+        self._answer_rollcall()
+        self._reporter.note(answer.why)
+
+    def _tell_restart(self, *, is_news: bool) -> None:
+        """Log why the round restarts. Workers often fail before a loss is known: then log that too, once."""
+        register = self._replica.stored
+        if register is None:
+            return
+        if register.lost and not register.restart and register.round_id == self._loss_untold:
+            self._loss_untold, is_news = "", True
+        if is_news:
+            self._reporter.tell(RoundDisturbed, round=register.round, reason=register.reason)
+
+    def _answer_rollcall(self) -> None:
+        stored = self._replica.stored
+        if stored is not None and (stored.rollcall or self._node_id in stored.asked):
+            self.claim()
+
+    def _superseded(self, answer: Superseded) -> None:
+        assert self.stage.seat is not None
+        if self.waiting == 0 or not self.stage.claims:
+            self._reporter.tell(NodeSuperseded, round=self.stage.seat.round, reason=answer.why)
+        self.waiting = max(1, self.waiting)
+        self.claim()
+        if self.stage.done and self.left_behind is None:
+            self.left_behind = answer.why
+            self.released = self.released or answer.why
+            self._reporter.note(f"need not wait for the others any longer: {answer.why}")
+        self._reporter.note(answer.why)
+
+    def _drained(self, answer: Drained) -> None:
+        self._reporter.tell(NodeDrained, reason=answer.why)
+        kind = RendezvousVetoError if self._settings.fail_when_drained else RendezvousGracefulExitError
+        self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
+
+    def _ended(self, answer: Ended) -> None:
+        closed, stage, run = answer.closed, self.stage, self._settings.run_id
+        seat, known = stage.member_of, self._replica.known
+        self._reporter.note(answer.why)
+        stored = self._replica.stored
+        if seat is not None and stored is not None and stored.life != seat.life:
+            self.claim()  # adrift: the next life must not take this node for a newcomer
+        if not self.is_closed:
+            self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason)
+        self.is_closed = True
+        # torch's agent stops its workers and joins again if nodes are waiting; that join then fails, with the reason.
+        is_superseded = seat is not None and known is not None and known.round_id != seat.round_id
+        self.waiting = int(seat is not None and not stage.done and (closed.stops_workers or is_superseded))
+        if stage.done:
+            self.released = self.released or answer.why
+        if known is not None and known.ledger is not None and known.ledger.gave_up:
+            self.fail(RendezvousNoProgressError(f"Run '{run}' was {answer.why}."))
+            return
+        if answer.spare:
+            self.fail(
+                RendezvousGracefulExitError(
+                    f"This node was a spare of run '{run}', which has ended without it: {answer.why}."
+                )
+            )
+            return
+        remedy = "To run the job again, start torchrun again on all nodes."
+        if closed.by_hand:
+            remedy = (
+                f"Its id is free again {self._settings.closed_ttl:g} s after its last node has left; until then use "
+                f"another."
+            )
+        self.fail(RendezvousClosedError(f"Run '{run}' was {answer.why}. {remedy}"))
+
+    # --- data that the store has lost --------------------------------------------------------------------
+
+    def _publish_pages_again(self) -> Steps[None]:
+        """Publish the pages once more if the leader misses them and this node, which once led, holds them."""
+        register, members = self._replica.stored, self._lease.members
+        if self._lease.tenure is not None or register is None or members is None or not register.rollcall:
+            return
+        if members.round_id == register.round_id:
+            yield from publish(members, self._settings.keep)
+            self._lease.forget_members()  # only once: rollcall stays set until the round ends
+            self._reporter.note(f"published the members of round {register.round} again, as the former leader")
+
+    def _republish(self, answer: Republish) -> Steps[bool]:
+        known, members = self._replica.known, self._lease.members
+        assert known is not None
+        if members is not None and members.round_id == known.round_id:
+            yield from publish(members, self._settings.keep)
+        self._reporter.note(f"{answer.why}; writing it again")
+        if (yield from self._replica.write(replace(known, write_id=word(self._chance)))):
+            self._reporter.tell(RegisterRepublished, revision=known.revision)
+        return True
+
+
+def _as_rendezvous_error(error: Exception) -> RendezvousError:
+    if isinstance(error, RendezvousError):
+        return error
+    return RendezvousConnectionError(f"{type(error).__name__}: {error}")

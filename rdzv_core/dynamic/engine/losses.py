@@ -1,0 +1,188 @@
+"""Withdraws the records of nodes that have died, so that nobody waits for their TTL (rule 8).
+
+A closed connection or a free lock file proves a death. A silent connection is only a suspicion: this node then asks
+the other through the register. In any doubt it does nothing, and the TTL decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from random import Random
+
+from msgspec import Struct
+
+from rdzv_core.backend import CoordinationBackend
+from rdzv_core.dynamic.engine.clock import Clock
+from rdzv_core.dynamic.engine.contact import Contact
+from rdzv_core.dynamic.engine.leading import word
+from rdzv_core.dynamic.engine.lists import read_roster, readable_records
+from rdzv_core.dynamic.engine.orders import FindDead, FromPeers, PeerDied, PeerHeard, PeerSilent, Steps, ask
+from rdzv_core.dynamic.engine.replica import Replica
+from rdzv_core.dynamic.engine.reporter import Reporter
+from rdzv_core.dynamic.engine.settings import SessionSettings
+from rdzv_core.dynamic.machine.record import Record, common_minor
+from rdzv_core.dynamic.machine.register import MOST_NAMES, rewritten
+from rdzv_core.errors import RendezvousError
+from rdzv_core.events import HostSilent, LauncherDied
+
+DEAD_RETRY = 0.5
+"""Seconds between two attempts to withdraw the nodes that have died."""
+
+ANSWER_PATIENCE = 1.4
+"""Seconds that a silent member has to answer."""
+
+PROMPT = 0.5
+"""Seconds within which this node must ask, and again check the answer. If it is slower, the trouble may be its own."""
+
+LOOKS = (0.0, 0.4, 0.8, 1.2, 1.6, 2.0)
+"""Seconds after a silence at which this node reads the register: it may be asked itself, and may get no pushes."""
+
+
+class _Question(Struct, frozen=True, kw_only=True):
+    seq: int
+    """Of the member's record when it was asked."""
+    due: float
+
+
+class Losses:
+    """What this node knows or suspects of the deaths of others."""
+
+    def __init__(
+        self,
+        settings: SessionSettings,
+        *,
+        replica: Replica,
+        contact: Contact,
+        clock: Clock,
+        chance: Random,
+        reporter: Reporter,
+    ) -> None:
+        self._ttl = settings.rules.ttl
+        self._replica = replica
+        self._contact = contact
+        self._clock = clock
+        self._chance = chance
+        self._reporter = reporter
+        self._has_looked_on_this_host = False
+        self._dead: set[str] = set()
+        """Still to be withdrawn."""
+        self._retry_at = 0.0
+        self._silent: dict[str, float] = {}
+        """Still to be asked, and since when."""
+        self._postponed: set[str] = set()
+        """The register had no room for them. They are asked next if others were dead: a whole rack may be dark."""
+        self._questions: dict[str, _Question] = {}
+        self._listed: set[str] = set()
+        """The ids that this node has written into the register, and must remove from it."""
+        self._looks: list[float] = []
+
+    def take(self, message: FromPeers) -> None:
+        """Note what the connections between launchers show."""
+        now = self._clock.monotonic()
+        match message:
+            case PeerDied(node_id):
+                self._dead.add(node_id)
+            case PeerSilent(node_id, reports):
+                self._looks = self._looks or [now + delay for delay in LOOKS]
+                if reports and node_id not in self._questions:
+                    self._silent[node_id] = now
+            case PeerHeard(node_id):
+                self._silent.pop(node_id, None)
+                self._postponed.discard(node_id)
+                self._questions.pop(node_id, None)
+
+    def look_on_this_host(self) -> Steps[None]:
+        """Before this node first announces itself: withdraw the earlier launchers of this host."""
+        if not self._has_looked_on_this_host:
+            self._dead |= yield from FindDead().ask()
+            self._has_looked_on_this_host = True
+            yield from self._withdraw_dead()
+
+    @property
+    def has_work(self) -> bool:
+        """:meth:`act` has something to do, now or later."""
+        return bool(self._dead or self._looks or self._silent or self._questions or self._listed)
+
+    def wake_at(self) -> list[float]:
+        """When :meth:`act` has something to do."""
+        retry = [self._retry_at] if self._dead else []
+        answers = [question.due for question in self._questions.values()]
+        return [*retry, *self._looks[:1], *self._silent.values(), *answers]
+
+    def act(self) -> Steps[None]:
+        """Do what is due."""
+        yield from self._withdraw_dead()
+        now = self._clock.monotonic()
+        if self._looks and now >= self._looks[0]:
+            self._looks = [at for at in self._looks if at > now]
+            self._replica.read_soon()
+        if self._silent:
+            yield from self._ask_silent()
+        if due := [node_id for node_id, question in self._questions.items() if now >= question.due]:
+            yield from self._check_answers({node_id: self._questions.pop(node_id) for node_id in due})
+        if settled := self._listed - self._questions.keys():
+            yield from self._write_asked(remove=settled)
+            self._listed -= settled
+        if not self._questions:
+            self._postponed.clear()
+
+    def _withdraw_dead(self) -> Steps[None]:
+        now = self._clock.monotonic()
+        if not self._dead or now < self._retry_at:
+            return
+        self._retry_at = now + DEAD_RETRY
+        with suppress(RendezvousError):  # an error only delays it
+            for record in readable_records((yield from read_roster())):
+                if record.node_id in self._dead:
+                    yield from self._withdraw(record, LauncherDied)
+            self._dead.clear()
+
+    def _ask_silent(self) -> Steps[None]:
+        silent, self._silent = self._silent, {}
+        since = min(silent.values())
+        if not self._is_reliable(since):
+            return
+        records = [*readable_records((yield from read_roster()))]
+        seqs = {record.node_id: record.seq for record in records if record.node_id in silent}
+        room = MOST_NAMES - len(self._replica.stored.asked if self._replica.stored is not None else ())
+        for node_id in [*seqs][room:]:
+            self._postponed.add(node_id)
+            del seqs[node_id]
+        if not seqs or common_minor(records) < 1:
+            return
+        self._listed |= seqs.keys()
+        if (yield from self._write_asked(add=seqs)) and self._is_reliable(since):
+            due = self._clock.monotonic() + ANSWER_PATIENCE
+            self._questions |= {node_id: _Question(seq=seq, due=due) for node_id, seq in seqs.items()}
+            self._reporter.note(f"asks whether these silent nodes live: {', '.join(seqs)}")
+
+    def _check_answers(self, questions: dict[str, _Question]) -> Steps[None]:
+        roster = yield from read_roster()
+        yield from self._replica.read()
+        asked = self._replica.stored.asked if self._replica.stored is not None else ()
+        for record in readable_records(roster):
+            question = questions.get(record.node_id) if record.node_id in asked else None
+            if question is not None and record.seq == question.seq and self._is_reliable(question.due):
+                yield from self._withdraw(record, HostSilent)
+                self._silent |= dict.fromkeys(self._postponed, self._clock.monotonic())
+                self._postponed.clear()
+
+    def _is_reliable(self, due: float) -> bool:
+        """This node is on time, and the store has neither failed it nor lost data of late."""
+        now = self._clock.monotonic()
+        return now - due <= PROMPT and now - max(self._contact.failed_at, self._replica.lost_at) > self._ttl
+
+    def _write_asked(self, *, add: Collection[str] = (), remove: Collection[str] = ()) -> Steps[bool]:
+        """Change the list in the register. Each question is a write of its own, since a member answers each write."""
+        while (register := self._replica.stored) is not None and register.closed is None:
+            asked = tuple(sorted({*register.asked, *add} - {*remove}))
+            if len(asked) > MOST_NAMES or (asked == register.asked and not add):
+                break
+            if (yield from self._replica.write(rewritten(register, word(self._chance), asked=asked))):
+                return True
+        return False
+
+    def _withdraw(self, record: Record, event: type[LauncherDied | HostSilent]) -> Steps[None]:
+        self._reporter.tell(event, dead=record.node_id, addr=record.addr)
+        yield from ask(CoordinationBackend.withdraw, record.node_id, record.seq, self._ttl)

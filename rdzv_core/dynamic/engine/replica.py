@@ -1,0 +1,123 @@
+"""The register as one node knows it."""
+
+from __future__ import annotations
+
+import math
+
+from rdzv_core.backend import Audience, CoordinationBackend
+from rdzv_core.dynamic.engine.clock import Clock
+from rdzv_core.dynamic.engine.orders import StateSeen, Steps, ask
+from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.dynamic.wire import decode_register, encode_register
+
+GRACE = 0.2
+"""Seconds that a pushed register may lag behind the token that a keep-alive reported before it is read."""
+
+
+class Replica:
+    """Reads and writes the register, and knows when to read it again."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.stored: Register | None = None
+        """As last read; None if the store held none."""
+        self.known: Register | None = None
+        """The newest one that this node has acted on. None for a node that has never seen the run open."""
+        self.token: object = None
+        self.is_read = False
+        """``stored`` and ``token`` come from the store; False until the first look."""
+        self.read_at: float | None = None
+        """When to read it; None if a push will do."""
+        self.changes = 0
+        """Grows whenever ``stored`` changes."""
+        self.changed_at = 0.0
+        """When ``stored`` came."""
+        self.lost_at = -math.inf
+        """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
+
+    def read_soon(self, delay: float = 0.0) -> None:
+        """Read within ``delay`` seconds."""
+        at = self._clock.monotonic() + delay
+        self.read_at = at if self.read_at is None else min(self.read_at, at)
+
+    @property
+    def is_due(self) -> bool:
+        """It is to be read now."""
+        return self.read_at is not None and self._clock.monotonic() >= self.read_at
+
+    def read(self) -> Steps[None]:
+        """Read the register."""
+        found = yield from ask(CoordinationBackend.get_state)
+        self.read_at = None
+        self.adopt(*found if found is not None else (None, None))
+
+    def write(self, register: Register, audience: Audience | None = None) -> Steps[bool]:
+        """Write the register if the store still holds ``stored``; returns whether it did."""
+        state = encode_register(register)
+        if audience is None:
+            written = yield from ask(CoordinationBackend.set_state, state, self.token)
+        else:
+            written = yield from ask(CoordinationBackend.set_state_for, state, self.token, audience)
+        data, token, did = written if written is not None else (None, None, False)
+        self.adopt(data, token)
+        return did
+
+    def adopt(self, data: bytes | None, token: object) -> None:
+        """Take in what the store holds; None if it holds nothing."""
+        if data is None:
+            self.stored, self.token, self.is_read, self.read_at = None, None, True, None
+            self.changes += 1
+            if self.known is not None:
+                self.lost_at = self._clock.monotonic()
+            return
+        if self.is_read and token == self.token:
+            return  # nothing new; a read that is due for a newer one stays due
+        self._take(decode_register(data), token)
+
+    def _take(self, register: Register, token: object) -> None:
+        if _replaced(self.stored, register) or (self.known is not self.stored and _replaced(self.known, register)):
+            self.lost_at = self._clock.monotonic()
+        self.stored, self.token, self.is_read, self.read_at = register, token, True, None
+        self.changed_at = self._clock.monotonic()
+        self.changes += 1
+
+    def saw(self, seen: StateSeen) -> None:
+        """A watcher saw the register."""
+        if self.is_read and seen.token == self.token:
+            return
+        register, stored = decode_register(seen.data), self.stored
+        if stored is not None and register.precedes(stored):
+            self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
+        else:
+            self._take(register, seen.token)
+
+    def compare(self, token: object) -> None:
+        """A keep-alive has shown the register's present token."""
+        if token != self.token:
+            self.read_soon(GRACE)
+        elif token is None:
+            self.is_read = True
+
+    def remember(self, *, own: bool = False) -> None:
+        """Set ``known`` to the register as last read, unless that is of another life of the run than this node.
+
+        A node is of the life that it finds open, or that it closes itself (``own``), and of no later one.
+        """
+        stored, known = self.stored, self.known
+        if stored is None or stored is known:
+            return
+        if known is None:
+            belongs = own or stored.closed is None
+        else:
+            belongs = stored.life == known.life or (known.closed is None and stored.after != known.life)
+        if belongs:
+            self.known = stored
+
+
+def _replaced(old: Register | None, found: Register) -> bool:
+    """Whether the store fell back from ``old``, or somebody had to write ``old`` again."""
+    if old is None:
+        return False
+    return found.precedes(old) or (
+        (found.life, found.revision) == (old.life, old.revision) and found.write_id != old.write_id
+    )

@@ -1,0 +1,537 @@
+"""One node's part in a run: the loop that announces it, follows the register and, when it leads, decides.
+
+Users and watchers only change what is *wanted* or *known*. Each turn of the loop then does what is due, in one order:
+say who this node is and that it lives, read what may have changed, follow it, do what users asked for, lead. A call
+that fails is due again after a moment, so there is no half-done state. Nothing here blocks, sleeps, or knows a thread.
+
+Each fact has one owner, and only the owner changes it:
+
+* :mod:`~rdzv_core.dynamic.engine.contact`: how well the store can be reached
+* :mod:`~rdzv_core.dynamic.engine.replica`: the register, as last read
+* :mod:`~rdzv_core.dynamic.engine.presence`: this node's record in the store
+* :mod:`~rdzv_core.dynamic.engine.lease`: whether this node leads
+* :mod:`~rdzv_core.dynamic.engine.following`: the stage of this node, from the barrier into a round
+* :mod:`~rdzv_core.dynamic.engine.losses`: other nodes that have died, or may have
+* :mod:`~rdzv_core.dynamic.engine.workers`: what this node reports of its workers, and their notices
+* :class:`Session`: what users have asked for
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from random import Random
+
+from rdzv_core.backend import KeepAliveAnswer
+from rdzv_core.dynamic.engine.clock import Clock
+from rdzv_core.dynamic.engine.contact import FIRST_RETRY, SLOWEST_RETRY, Contact
+from rdzv_core.dynamic.engine.following import Follower
+from rdzv_core.dynamic.engine.leading import word
+from rdzv_core.dynamic.engine.lease import Lease
+from rdzv_core.dynamic.engine.lists import read_page, read_view
+from rdzv_core.dynamic.engine.losses import Losses
+from rdzv_core.dynamic.engine.orders import (
+    Abandon,
+    Call,
+    Close,
+    Connected,
+    Finish,
+    Hosted,
+    Join,
+    Leave,
+    Look,
+    Message,
+    Nudge,
+    PeerDied,
+    PeerHeard,
+    PeerSilent,
+    RosterSeen,
+    Sleep,
+    StateSeen,
+    Steps,
+    WorkersEnded,
+    WorkersPaced,
+    WorkersSaved,
+    WorkersStalled,
+    reject,
+    resolve,
+)
+from rdzv_core.dynamic.engine.presence import Presence
+from rdzv_core.dynamic.engine.replica import GRACE, Replica
+from rdzv_core.dynamic.engine.reporter import Reporter
+from rdzv_core.dynamic.engine.settings import SessionSettings
+from rdzv_core.dynamic.engine.trace import Trace
+from rdzv_core.dynamic.engine.waiting import WaitReports
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Closed, Register, closing
+from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.errors import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousStateError,
+    RendezvousTimeoutError,
+)
+from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreLost
+
+NAMED_WORLD = 256
+"""Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
+
+
+class Session:
+    """One node in one run. Put messages into ``inbox``; drive :meth:`run`."""
+
+    def __init__(
+        self, identity: Record, settings: SessionSettings, *, clock: Clock, chance: Random, emit: EventSink
+    ) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._chance = chance
+        self.reporter = Reporter(
+            clock, emit, run_id=settings.run_id, node_id=identity.node_id, backend=settings.backend
+        )
+        self.trace = Trace(clock)
+        self.contact = Contact(settings.rules, chance)
+        self.replica = Replica(clock)
+        self.presence = Presence(identity, settings, clock)
+        self.lease = Lease(settings, clock=clock, chance=chance, reporter=self.reporter)
+        self.follower = Follower(
+            settings,
+            replica=self.replica,
+            presence=self.presence,
+            lease=self.lease,
+            clock=clock,
+            chance=chance,
+            reporter=self.reporter,
+        )
+        self.losses = Losses(
+            settings, replica=self.replica, contact=self.contact, clock=clock, chance=chance, reporter=self.reporter
+        )
+        self.inbox: deque[Message] = deque()
+        """Messages, oldest first. Appending is atomic; the driver is to be woken after it."""
+        self.requests: dict[Close | Look, float] = {}
+        """What users wait for, besides a round, oldest first; and until when."""
+        self.leaving: Leave | None = None
+        """The request that this node leaves, if there is one."""
+        self.leave_by = 0.0
+        """When this node stops trying to withdraw."""
+        self.has_withdrawn = False
+        """This node has withdrawn, and the store knows."""
+        self.failure: RendezvousError | None = None
+        """What the next call of a user is to raise: the store was away for too long, or this session has broken."""
+        self._has_closed = False
+        """This node has closed the run, and sets how long the closed register is kept."""
+        self._waiting = WaitReports(
+            settings, follower=self.follower, lease=self.lease, clock=clock, reporter=self.reporter
+        )
+        self._is_over = False
+        self._faulty_since: float | None = None
+        """Since when no turn has gone well, by a fault of our own."""
+
+    # --- the loop ----------------------------------------------------------------------------------------
+
+    def run(self) -> Steps[None]:
+        """Yield orders until the node has left. The driver sends back what each order answers, or its error."""
+        while not self._is_over:
+            try:
+                self._take_messages()
+                if self._clock.monotonic() >= self.contact.retry_at:
+                    yield from self._noting_answers(self._turn())
+                    self._faulty_since = None
+            except RendezvousConnectionError as error:
+                self._lost_store(error)
+            except RendezvousStateError as error:
+                self._refuse(error)
+            self._check_deadlines()
+            if not self._is_over and not self.inbox:
+                yield from self._sleep()
+        gone = RendezvousClosedError(f"This node has left run '{self._settings.run_id}'.")
+        self.follower.fail(gone)
+        self._fail_requests(gone)
+
+    def _sleep(self) -> Steps[None]:
+        """Sleep until a turn is needed. Entering a quiet round needs none, so the user returns sooner."""
+        sleep = Sleep(self._wake_at())
+        yield sleep
+        if len(self.inbox) == 1 and isinstance(self.inbox[0], Connected):
+            self._take_messages()
+            register = self.replica.stored
+            if self.follower.stage.member_of is not None and register is not None and register.is_quiet:
+                yield sleep
+
+    def _noting_answers(self, steps: Steps[None]) -> Steps[None]:
+        """Hand the orders of ``steps`` on, and note that the store has answered."""
+        answer: object = None
+        error: RendezvousError | None = None
+        while True:
+            try:
+                order = steps.throw(error) if error is not None else steps.send(answer)
+            except StopIteration:
+                return
+            answer, error = None, None
+            self.trace.add(order)
+            try:
+                answer = yield order
+            except RendezvousError as failure:
+                error = failure
+                self.trace.add(failure)
+            else:
+                if isinstance(order, Call):
+                    self._store_answers()
+
+    def _store_answers(self) -> None:
+        outage = self.contact.answered(self._clock.monotonic())
+        if outage is not None:
+            self.failure = None
+            self.replica.read_soon()
+            self.reporter.note(f"the store answers again after {outage:.1f} s")
+            self.reporter.tell(StoreBack, outage=outage)
+
+    def _turn(self) -> Steps[None]:
+        if self.leaving is not None:
+            yield from self._leave(self.leaving)
+            return
+        yield from self._be_present()
+        if self.replica.is_due:
+            yield from self.replica.read()
+        yield from self.follower.react()
+        for request in [*self.requests]:
+            yield from self._answer(request)
+            del self.requests[request]
+        joining, now = self.follower.stage.join, self._clock.monotonic()
+        if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
+            yield from self._run_out_of_time()
+        if self.lease.is_due(self.replica):
+            yield from self._lead()
+        if self.losses.has_work:
+            yield from self.losses.act()
+        self.presence.answer_if_asked(self.replica.stored)
+        yield from self._waiting.report()
+
+    def _wake_at(self) -> float | None:
+        now = self._clock.monotonic()
+        if now < self.contact.retry_at:
+            return self.contact.retry_at
+        if self.presence.is_outdated(self.follower.stage) or self._must_give_up_lease:
+            return now  # found out in this turn; the next one begins with it
+        times = [
+            self._waiting.report_at,
+            self.replica.read_at,
+            self.lease.wake_at(self.replica),
+            *self.follower.wake_at(),
+        ]
+        if self.presence.is_there:
+            times.append(self.presence.keep_alive_at)
+        if self.losses.has_work:
+            times += self.losses.wake_at()
+        if self.leaving is not None:
+            times.append(self.leave_by)
+        return min([t for t in times if t is not None], default=None)
+
+    def _take_messages(self) -> None:
+        while self.inbox:
+            message, now = self.inbox.popleft(), self._clock.monotonic()
+            self.trace.add(message)
+            match message:
+                case StateSeen():
+                    self.replica.saw(message)
+                case Connected():
+                    self.follower.connected(message)
+                case Hosted():
+                    self.follower.hosted(message)
+                case Join():
+                    self.follower.join(message)
+                    self.contact.begin_join()
+                    if self.presence.identity.addr:
+                        self._tell_joining()
+                case Abandon():
+                    self.follower.abandon()
+                case Leave():
+                    self.leaving = self.leaving or message
+                    self.leave_by = now + message.timeout
+                    self.contact.retry_at_once(now)
+                case Close() | Look():
+                    self.requests[message] = now + message.timeout
+                case Finish():
+                    self.follower.finish()
+                case Nudge():
+                    # A leader may have gone; or the register was lost. A keep-alive finds out either.
+                    self.presence.keep_alive_soon(self._chance.random() * GRACE)
+                case RosterSeen():
+                    self._saw_roster(message)
+                case PeerDied() | PeerSilent() | PeerHeard():
+                    self.losses.take(message)
+                case WorkersEnded() | WorkersStalled() | WorkersPaced() | WorkersSaved() | Notice():
+                    self.follower.report(message)
+
+    def _saw_roster(self, message: RosterSeen) -> None:
+        tenure = self.lease.tenure
+        if tenure is not None:
+            tenure.saw_roster(message.roster, message.at)
+            self.lease.roster_changed()
+            if not tenure.sees_itself:
+                self.presence.keep_alive_soon()  # the store has lost our record
+
+    # --- this node in the store --------------------------------------------------------------------------
+
+    def _be_present(self) -> Steps[None]:
+        """Announce, renew or withdraw this node's record, whichever is due."""
+        if self.presence.is_outdated(self.follower.stage):
+            if self.follower.stage.is_idle:
+                yield from self._withdraw()
+            else:
+                yield from self._announce()
+        due = self._clock.monotonic() >= self.presence.keep_alive_at or self._must_give_up_lease
+        if self.presence.is_there and due:
+            yield from self._keep_alive()
+
+    @property
+    def _must_give_up_lease(self) -> bool:
+        return self.lease.tenure is not None and not self.lease.is_wanted
+
+    def _tell_joining(self) -> None:
+        stage = self.follower.stage
+        self.reporter.tell(NodeJoining, addr=self.presence.identity.addr, last_round=stage.last_round)
+
+    def _announce(self) -> Steps[None]:
+        if not self.presence.identity.addr:
+            yield from self.presence.locate()
+            self._tell_joining()
+        yield from self.losses.look_on_this_host()
+        sent = self._clock.monotonic()
+        answer = yield from self.presence.announce(self.follower.stage, lead=self.lease.is_wanted)
+        if not answer.known:
+            self.contact.retry_within(2 * GRACE, sent)
+        yield from self._took(answer, sent)
+
+    def _keep_alive(self) -> Steps[None]:
+        interval, tenure, stored = self._settings.rules.interval, self.lease.tenure, self.replica.stored
+        if tenure is not None and tenure.roster_age > 2.5 * interval:  # an idle leader reads it every two intervals
+            self.lease.decline("its roster is old")
+        sent = self._clock.monotonic()
+        group = stored.round_id if stored is not None else ""
+        answer = yield from self.presence.keep_alive(group, lead=self.lease.is_wanted)
+        if not answer.known:
+            self.reporter.note("the store does not know this node any more; announcing again")
+            self.contact.break_off()
+            self.follower.claim()
+            self.replica.read_soon()
+        yield from self._took(answer, sent)
+        if self.lease.tenure is not None and self.lease.tenure.roster_age > interval:
+            yield from self.lease.tenure.refresh()
+
+    def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
+        """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
+        if answer.known:
+            self.contact.kept_alive(sent)
+        self.replica.compare(answer.token)
+        yield from self.lease.took(leads=answer.leads)
+
+    def _withdraw(self) -> Steps[None]:
+        yield from self.lease.end("it withdraws")
+        # Only a node of the closed run sets how long its register is kept, not one that was refused.
+        known, stored = self.replica.known, self.replica.stored
+        ended = known is not None and known.closed is not None and (stored is None or stored.life == known.life)
+        keep = self._settings.closed_ttl if ended else None
+        yield from self.presence.withdraw(keep)
+        self.contact.break_off()
+        self._has_closed = False
+
+    def _leave(self, leave: Leave) -> Steps[None]:
+        """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
+        if self.lease.tenure is not None and self.replica.is_read:
+            yield from self.lease.resign(self.replica, fit=self._is_fit())
+        if self.presence.is_there or self._has_closed:
+            yield from self._withdraw()
+        self.reporter.tell(NodeLeft, reason=leave.reason)
+        self._is_over = self.has_withdrawn = True
+
+    # --- leading -----------------------------------------------------------------------------------------
+
+    def _is_fit(self) -> bool:
+        """This node may take the silence of others for their death (rule 3)."""
+        now = self._clock.monotonic()
+        return self.contact.is_fit(now) and now - self.replica.lost_at > self._settings.rules.ttl
+
+    def _lead(self) -> Steps[None]:
+        before = self.replica.stored
+        seats = yield from self.lease.decide(self.replica, fit=self._is_fit())
+        if self.reporter.node_id in seats:
+            self.follower.has_rank(seats.index(self.reporter.node_id))
+        if seats and before is not None and before.closed is not None:
+            self.presence.keep_alive_soon()  # the register still has the short time to live of the run that had ended
+        if seats:
+            yield from self.follower.react()
+
+    # --- what users ask for ------------------------------------------------------------------------------
+
+    def _answer(self, message: Close | Look) -> Steps[None]:
+        if isinstance(message, Look):
+            yield from self.replica.read()
+            stored = self.replica.stored
+            resolve(message.promise, stored is not None and stored.closed is not None)
+        else:
+            yield from self._close(message)
+
+    def _close(self, close: Close) -> Steps[None]:
+        """Close the run, by compare-and-set from what is stored at each attempt (rule 9)."""
+        while True:
+            if not self.replica.is_read:
+                yield from self.replica.read()
+            register = self.replica.stored
+            if close.only_own and not self._owns(register):
+                self.reporter.note("does not close the run: it is in another round, or another life, by now")
+                resolve(close.promise, False)
+                return
+            if register is not None and register.closed is not None and (close.only_own or register.closed.by_hand):
+                yield from self.follower.react()  # before this node goes, it tells its own watchers too
+                resolve(close.promise, True)
+                return
+            if (yield from self.replica.write(self._closed(register, close))):
+                self.replica.remember(own=True)
+                self._has_closed = True
+                if not self.presence.is_there:  # no keep-alive will give the register a time to live
+                    yield from self.presence.withdraw(self._settings.closed_ttl)
+
+    def _owns(self, register: Register | None) -> bool:
+        seat = self.follower.stage.member_of
+        return seat is not None and register is not None and register.round_id == seat.round_id
+
+    def _closed(self, register: Register | None, close: Close) -> Register:
+        reason = f"{close.reason} (host {self.presence.identity.addr})" if close.outcome == "failed" else close.reason
+        closed = Closed(by=self.reporter.node_id, outcome=close.outcome, reason=reason, at=self._clock.wall())
+        if register is None:
+            first = Register(life=word(self._chance), revision=0, write_id="", rules=self._settings.rules)
+            register = self.replica.known or first
+        return closing(register, word(self._chance), closed)
+
+    # --- a join that runs out of time ----------------------------------------------------------------------
+
+    def _run_out_of_time(self) -> Steps[None]:
+        """Look, withdraw, look once more, and only then give up (rule 9).
+
+        The first look spares the others a member that seems to leave; only the second one can be relied on.
+        """
+        view = yield from read_view(self.replica.stored, largest=NAMED_WORLD)
+        if (yield from self._find_seat()):
+            return
+        if self.presence.is_there:
+            yield from self._withdraw()
+        if not (yield from self._find_seat()):
+            self.follower.fail(RendezvousTimeoutError((yield from self._waiting.explain_timeout(view))))
+
+    def _find_seat(self) -> Steps[bool]:
+        """Look whether a round lists this node by now; if so, give it the time to go into it."""
+        yield from self.replica.read()
+        register = self.replica.stored
+        if register is None or register.closed is not None or register.lost:
+            return False
+        if register.round <= self.follower.stage.last_round or self.follower.stage.report.attempts:
+            return False
+        page = yield from read_page(register, self.reporter.node_id)
+        if page is None or self.reporter.node_id not in page.ranks:
+            return False
+        self.reporter.note("was seated at the last moment; goes on")
+        self.follower.extend(self._settings.bootstrap_timeout)
+        yield from self.follower.react()
+        return True
+
+    # --- what goes wrong ---------------------------------------------------------------------------------
+
+    def _lost_store(self, error: RendezvousConnectionError) -> None:
+        now = self._clock.monotonic()
+        if self.contact.outage_since is None:
+            self.reporter.note(f"the store does not answer: {error.message}")
+        is_news = self.contact.failed(error.message, now)
+        self.replica.read_soon()
+        assert self.contact.outage_since is not None
+        outage = now - self.contact.outage_since
+        if self.contact.has_succeeded:
+            name, patience = "store_outage_timeout", self._settings.store_outage_timeout
+        else:
+            name, patience = "connect_timeout", self._settings.connect_timeout
+        if is_news:
+            self._tell_outage(error, patience - outage)
+        if error.permanent:
+            self._fail_all(error)
+        if outage > patience:
+            what = "refused this node" if error.permanent else "not answered"
+            gone = RendezvousConnectionError(
+                f"The store of run '{self._settings.run_id}' (backend '{self._settings.backend}') has {what} for "
+                f"{outage:.0f} s, longer than {name}; the last cause: {self.contact.cause}"
+            )
+            self.failure = self.reporter.sign(gone)
+            self._fail_all(gone)
+        if self.leaving is not None and (error.permanent or not self.contact.has_succeeded):
+            self._is_over = True  # the store refuses this node, or has never heard of it
+
+    def _tell_outage(self, error: RendezvousConnectionError, patience: float) -> None:
+        stage, now = self.follower.stage, self._clock.monotonic()
+        if stage.join is not None:
+            patience = 0.0 if error.permanent else min(patience, stage.join.due(now) - now)
+        at_work = stage.member_of is not None
+        self.reporter.tell(StoreLost, error=error.message, at_work=at_work, patience=max(0.0, patience))
+
+    def _refuse(self, error: RendezvousStateError) -> None:
+        """What is stored is unreadable or contradicts us: fail all pending calls."""
+        self.reporter.note(error.message)
+        self._fail_all(error)
+        if self.leaving is not None and not self.presence.is_there:
+            self._is_over = True
+        self.contact.retry_within(SLOWEST_RETRY if self.leaving is None else FIRST_RETRY, self._clock.monotonic())
+
+    def _check_deadlines(self) -> None:
+        now, since = self._clock.monotonic(), self.contact.outage_since
+        self.follower.obey_own_notice()
+        if since is not None:
+            joining = self.follower.stage.join
+            if joining is not None and now >= joining.due(now):
+                self.follower.fail(self._unreachable(now - joining.since))
+            for request in [request for request, deadline in self.requests.items() if now >= deadline]:
+                del self.requests[request]
+                reject(request.promise, self.reporter.sign(self._unreachable(now - since)))
+        if self.leaving is not None and now >= self.leave_by and not self._is_over:
+            self.reporter.note("left without being able to say so: the store does not answer")
+            self._is_over = True
+
+    def _unreachable(self, waited: float) -> RendezvousConnectionError:
+        settings, contact = self._settings, self.contact
+        return RendezvousConnectionError(
+            f"The store of run '{settings.run_id}' (backend '{settings.backend}') could not be reached in "
+            f"{waited:.0f} s and {contact.attempts} attempts; the last cause: {contact.cause}"
+        )
+
+    def _fail_all(self, error: RendezvousError) -> None:
+        self.follower.fail(error)
+        self._fail_requests(error)
+
+    def _fail_requests(self, error: RendezvousError) -> None:
+        for request in self.requests:
+            reject(request.promise, self.reporter.sign(error))
+        self.requests.clear()
+
+    def handle_fault(self, error: BaseException, package: str = "rdzv_core") -> None:
+        """Tell everybody who waits of a fault in a package's code; :meth:`run` may be begun anew after a while.
+
+        Running workers are left alone, and the node stays known if it can. It stops leading; and if no turn has gone
+        well for a TTL, it ends, so that the others can do without it.
+        """
+        now = self._clock.monotonic()
+        fault = RendezvousError(
+            f"The rendezvous of run '{self._settings.run_id}' met a fault in the code of {package}: "
+            f"{type(error).__name__}: {error}. Please report it to the authors of {package}, with the trace in the log."
+        )
+        self._fail_all(fault)
+        self.lease.decline("it met a fault of its own")
+        self._faulty_since = self._faulty_since or now
+        if now - self._faulty_since > self._settings.rules.ttl:
+            self.failure, self._is_over = self.reporter.sign(fault), True
+
+    def reject_pending(self) -> None:
+        """Refuse the messages that came too late: the session is over."""
+        text = f"This node has left run '{self._settings.run_id}'; make a new handler to join again."
+        with suppress(IndexError):
+            while True:
+                message = self.inbox.popleft()
+                if isinstance(message, Join | Close | Look):
+                    reject(message.promise, self.failure or self.reporter.sign(RendezvousClosedError(text)))

@@ -1,0 +1,441 @@
+"""What a leader writes.
+
+``decide`` implements rules 3, 4, 5, 7, 8, 13 and 15 to 19 of the protocol: may a new round form, when, and with which
+nodes? Must the current round restart? The leader calls it when the roster changes, when a keep-alive is answered, and
+at the time that the last decision asked for. It returns the next register, or the reason why there is none. It reads
+no clock: ``now`` is the leader's monotonic time.
+
+If several rules apply, this order decides: a closed run stays closed; during a hold (rule 13) nothing is written; if
+all remaining members are done, the run ends, even if other nodes wait; a round forms if it may; only then are members
+told to restart; bad nodes and notices come last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from rdzv_core.dynamic.machine.attendance import some
+from rdzv_core.dynamic.machine.fitness import failure_cause, futility
+from rdzv_core.dynamic.machine.placement import choose, place
+from rdzv_core.dynamic.machine.reach import retry_pause, unreachable
+from rdzv_core.dynamic.machine.record import Record, common_minor, most_common_nnodes
+from rdzv_core.dynamic.machine.register import WITH_TLS, Closed, Register, closing, rewritten
+from rdzv_core.dynamic.machine.rules import Policy, Rules
+from rdzv_core.dynamic.machine.standing import Standing, View, next_life, stand
+from rdzv_core.dynamic.machine.verdicts import intervention, settle_round
+
+HOLD_INTERVALS = 2.0
+"""Keep-alive intervals that a leader waits after a loss of data, so that nodes can write what they know (rule 13)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fresh:
+    """New random names that a decision can write, and who decides and when, for people."""
+
+    life: str
+    round_id: str
+    write_id: str
+    by: str
+    """The leader's id."""
+    at: str
+    """Wall time as text."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hold:
+    """Something that the leader waits for, until this time."""
+
+    cause: str
+    until: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timers:
+    """What a leader remembers between decisions. A new leader starts with the defaults."""
+
+    min_since: float | None = None
+    """Since when ``min_nodes`` candidates have been at the barrier."""
+    min_round: str = ""
+    told_since: float | None = None
+    """Since when the members have known that they must restart, or that the run is closed."""
+    told_round: str = ""
+    short_since: float | None = None
+    """Since when too few nodes are left for a round, because others are done."""
+    hold: Hold | None = None
+    pending: Hold | None = None
+    """The intervention that waits for its time."""
+    overstayed: frozenset[tuple[str, int]] = frozenset()
+    """Id and ``seq`` of members that did not leave in time: ignored until they announce again."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """The result of :func:`decide`."""
+
+    register: Register | None = None
+    """The register to write, or None."""
+    seats: tuple[str, ...] = ()
+    """The members of a new round in order of rank. Publish their pages before you write the register."""
+    wake_at: float | None = None
+    """When to decide again, even if nothing changes."""
+    outvoted: bool = False
+    """Most nodes have other rules than this leader, and there is no register yet: another node should lead."""
+    timers: Timers
+    why: str
+
+
+def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh) -> Decision:
+    """Decide what the leader writes. This function itself writes nothing.
+
+    Args:
+        view: The register and the roster, both just read.
+        rules: The leader's rules. If they differ from the register's, the leader writes nothing.
+        policy: The leader's policy.
+        timers: The ``timers`` of this leader's last decision.
+        now: Seconds on the leader's monotonic clock.
+        fresh: New for each decision.
+    """
+    timers = _told(view.register, timers, now)
+    if view.register is not None and view.register.closed is not None:
+        if view.register.closed.by_hand:
+            return Decision(timers=timers, why="the run was closed by hand")
+        view, leaving = next_life(view)
+        assert timers.told_since is not None
+        due = timers.told_since + policy.leave_timeout
+        if leaving and now < due:
+            why = f"the run has ended, but not all of its nodes have left: {_names(leaving)}"
+            return Decision(wake_at=due, timers=timers, why=why)
+        timers = replace(timers, overstayed=timers.overstayed | {(r.node_id, r.seq) for r in leaving})
+    register = view.register
+    if register is not None:
+        if register.rules != rules:
+            return Decision(timers=timers, why="the run uses other settings")
+    elif _outvoted(view.records, rules):
+        return Decision(outvoted=True, timers=timers, why="most nodes use other settings")
+    downgraded = _downgrade(view, fresh)
+    if downgraded is not None:
+        return Decision(register=downgraded, timers=timers, why="a node of an older version has come")
+    if timers.overstayed:
+        view = replace(view, records=tuple(r for r in view.records if (r.node_id, r.seq) not in timers.overstayed))
+    loss = _loss(view)
+    if loss is None:
+        timers = replace(timers, hold=None)
+    else:
+        held = _hold(loss, view, rules, timers, now, fresh)
+        if held is not None:
+            return held
+
+    overstay_at = None if timers.told_since is None else timers.told_since + policy.leave_timeout
+    standing = stand(view, overstayed=overstay_at is not None and now >= overstay_at)
+    finish = _finish(view, standing, timers, fresh)
+    if finish is not None:
+        return finish
+    completion = _complete(view, standing, rules, policy, timers, now, fresh)
+    if completion.register is not None:
+        return completion
+    short = _fall_short(view, standing, rules, policy, completion.timers, now, fresh)
+    if short is not None:
+        return short
+    completion = replace(completion, timers=replace(completion.timers, short_since=None))
+    told = _tell(view, standing, rules, policy, fresh)
+    if told is not None:
+        return replace(completion, register=told, why=told.reason or "the round need not restart any more")
+    wake_at = _earliest(completion.wake_at, overstay_at if standing.inside else None)
+    return _intervene(view, standing, policy, replace(completion, wake_at=wake_at), now, fresh)
+
+
+def _downgrade(view: View, fresh: Fresh) -> Register | None:
+    """Remove the fields that a live node cannot read; None if the register has none."""
+    register = view.register
+    if register is None or not view.records or register.for_minor(0) == register:
+        return None
+    readable = register.for_minor(common_minor(view.records))
+    if readable == register:
+        return None
+    if register.notice is not None and not register.disturbed:  # without its notice, the round restarts at once
+        readable = replace(readable, restart=True, planned=True)
+    return rewritten(readable, fresh.write_id)
+
+
+def _told(register: Register | None, timers: Timers, now: float) -> Timers:
+    if register is None or not (register.disturbed or register.closed):
+        return replace(timers, told_since=None, told_round="")
+    if timers.told_since is None or timers.told_round != register.round_id:
+        return replace(timers, told_since=now, told_round=register.round_id)
+    return timers
+
+
+# --- rule 13: the store has lost data -----------------------------------------------------------------------
+
+
+def _hold(cause: str, view: View, rules: Rules, timers: Timers, now: float, fresh: Fresh) -> Decision | None:
+    """Decide nothing for two intervals after a loss, once per loss, so that nodes can write what they know."""
+    rollcall = _rollcall(view, fresh)
+    if timers.hold is None or timers.hold.cause != cause or rollcall is not None:
+        # Start again with each roll call: the last one may have been lost together with the register.
+        hold = Hold(cause=cause, until=now + HOLD_INTERVALS * rules.interval)
+        timers = replace(timers, hold=hold)
+        return Decision(register=rollcall, wake_at=hold.until, timers=timers, why=f"holding: {cause}")
+    if now < timers.hold.until:
+        return Decision(wake_at=timers.hold.until, timers=timers, why=f"holding: {cause}")
+    return None
+
+
+def _loss(view: View) -> str | None:
+    register = view.register
+    if register is None:
+        if any(r.last_round > 0 or r.claim is not None for r in view.records):
+            return "the register is empty, yet nodes have been in rounds"
+        return None
+    if register.round_id and view.members is None:
+        return f"the members of round {register.round} ({register.round_id}) cannot be read"
+    for record in view.records:
+        claim = record.claim
+        if claim is not None and claim.round >= register.round and claim.round_id != register.round_id:
+            return f"a node claims round {claim.round} ({claim.round_id}), which the register does not know"
+    return None
+
+
+def _rollcall(view: View, fresh: Fresh) -> Register | None:
+    register = view.register
+    if register is None or view.members is not None or not register.round_id or register.rollcall:
+        return None
+    return rewritten(
+        register, fresh.write_id, rollcall=True, reason="the list of members is lost: every member announces itself"
+    )
+
+
+# --- rules 3, 4, 5: a new round ------------------------------------------------------------------------------
+
+
+def _complete(
+    view: View, standing: Standing, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh
+) -> Decision:
+    """Form a round if it may form now; otherwise say what is missing."""
+    candidates = [r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)]
+    count = len(choose(candidates, rules.max_nodes, policy.segment))
+    if count < rules.min_nodes:
+        why = f"{count} of at least {rules.min_nodes} nodes are at the barrier"
+        return Decision(timers=replace(timers, min_since=None), why=why)
+    round_id = view.register.round_id if view.register is not None else ""
+    if timers.min_since is None or timers.min_round != round_id:
+        timers = replace(timers, min_since=now, min_round=round_id)
+    if standing.inside:
+        return Decision(timers=timers, why=f"still in the round: {_names(standing.inside)}")
+    if not standing.settled:
+        why = f"silent members that are not yet known to be dead: {standing.absent - standing.lost}"
+        return Decision(timers=timers, why=why)
+    full = count + (policy.segment or 1) > rules.max_nodes
+    patience = min(policy.regroup, policy.last_call) if standing.returned else policy.last_call
+    assert timers.min_since is not None
+    due = timers.min_since + patience
+    if not full and now < due:
+        why = f"{count} of at most {rules.max_nodes} nodes are at the barrier; last call ends in {due - now:.1f} s"
+        return Decision(wake_at=due, timers=timers, why=why)
+    retry_at = timers.min_since + retry_pause(standing.returned)
+    if now < retry_at and not standing.lost:
+        return Decision(wake_at=retry_at, timers=timers, why=unreachable(standing.returned))
+    return _form(view, standing, candidates, rules, policy, timers, fresh)
+
+
+def _form(
+    view: View,
+    standing: Standing,
+    candidates: Sequence[Record],
+    rules: Rules,
+    policy: Policy,
+    timers: Timers,
+    fresh: Fresh,
+) -> Decision:
+    last = max((r.last_round for r in view.records), default=0)
+    register = view.register
+    if register is None:
+        ended = next((r.after for r in candidates if r.after), "")
+        register = Register(life=fresh.life, revision=0, write_id="", rules=rules, after=ended)
+    else:
+        register = settle_round(register, view, candidates, policy)
+    if register.ledger is not None and register.ledger.gave_up:
+        return _close(register, "failed", futility(register.ledger), timers, fresh)
+    if newly_drained := register.drained.keys() - (view.register or register).drained.keys():
+        candidates = [r for r in candidates if newly_drained.isdisjoint((r.node_id, r.addr))]
+    chosen = choose(candidates, rules.max_nodes, policy.segment)
+    seats = place(policy.placement, chosen, view.members or {})
+    number = 1 + max(last, register.round)
+    reason = f"round {number} with {len(seats)} {'member' if len(seats) == 1 else 'members'}"
+    if register.restart:
+        reason += f"; {register.reason}"
+    if trouble := unreachable(standing.returned):
+        reason += f"; in the last one: {trouble}"
+    if standing.overstayers:
+        reason += f"; overstayed in the last one: {_names(standing.overstayers)}"
+    formed = Register(
+        life=register.life,
+        revision=register.revision + 1,
+        write_id=fresh.write_id,
+        rules=rules,
+        after=register.after,
+        round=number,
+        round_id=fresh.round_id + (WITH_TLS if all(r.tls for r in chosen) else ""),
+        world=len(seats),
+        drained=register.drained,
+        ledger=register.ledger,
+        reason=reason,
+    )
+    overstayed = timers.overstayed | {(r.node_id, r.seq) for r in standing.overstayers}
+    return Decision(register=formed, seats=seats, timers=replace(timers, overstayed=overstayed), why=reason)
+
+
+def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
+    """Whether most nodes have other rules. If there are equally many, the first node to arrive decides."""
+    return bool(records) and most_common_nnodes(records) != (rules.min_nodes, rules.max_nodes)
+
+
+# --- rule 15: the end of a job -------------------------------------------------------------------------------
+
+
+def _finish(view: View, standing: Standing, timers: Timers, fresh: Fresh) -> Decision | None:
+    """Close the run if its work is done, but some members are missing at the end.
+
+    The work is done when all members that are left have finished. If a member was lost, or the round had to restart,
+    torch's exit barrier cannot end the job, and a round of new nodes would start the finished job again.
+    """
+    register = view.register
+    if register is None or not (standing.lost or register.disturbed):
+        return None
+    if not standing.settled or standing.returned:
+        return None
+    present = (*standing.inside, *standing.finished)
+    if not present or not all(r.done for r in present):
+        return None
+    reason = f"all who are left of round {register.round} have finished ({len(present)}); lost: {standing.lost}"
+    return _close(register, "success", reason, timers, fresh)
+
+
+def _fall_short(
+    view: View, standing: Standing, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh
+) -> Decision | None:
+    """Close the run if too few nodes are left to go on, because others are done."""
+    register = view.register
+    at_barrier = (*standing.returned, *standing.newcomers)
+    candidates = len(choose(at_barrier, rules.max_nodes, policy.segment))
+    if (
+        register is None
+        or not register.finished
+        or standing.inside
+        or not standing.settled
+        or not at_barrier
+        or candidates >= rules.min_nodes
+    ):
+        return None
+    short_since = now if timers.short_since is None else timers.short_since
+    timers = replace(timers, short_since=short_since)
+    due = short_since + policy.last_call
+    why = (
+        f"{candidates} of at least {rules.min_nodes} nodes are left to go on after round {register.round}, "
+        f"in which {register.finished} had already finished"
+    )
+    if now < due:
+        return Decision(wake_at=due, timers=timers, why=why)
+    return _close(register, "failed", why, timers, fresh)
+
+
+def _close(register: Register, outcome: str, why: str, timers: Timers, fresh: Fresh) -> Decision:
+    closed = Closed(by=fresh.by, outcome=outcome, reason=why, at=fresh.at)
+    return Decision(register=closing(register, fresh.write_id, closed), timers=timers, why=why)
+
+
+# --- rules 7, 8: must the current round restart? ---------------------------------------------------------------
+
+
+def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: Fresh) -> Register | None:
+    """Write ``waiting`` and ``lost`` when they change between zero and not zero, and ``finished`` with them."""
+    register = view.register
+    if register is None or not register.round_id:
+        return None
+    waiting, lost = _waiting(register, standing, rules, policy), _lost(standing, rules, policy)
+    finished = sum(1 for r in (*standing.inside, *standing.finished) if r.done) if waiting or lost else 0
+    same = bool(waiting) == bool(register.waiting) and bool(lost) == bool(register.lost)
+    if same and finished <= register.finished:
+        return None
+    return rewritten(
+        register,
+        fresh.write_id,
+        waiting=waiting,
+        lost=lost,
+        finished=max(finished, register.finished) if waiting or lost else 0,
+        planned=(bool(waiting) or register.restart) and not (standing.broken or finished),
+        reason=register.reason if register.restart else _told_why(view, standing, waiting, lost),
+    )
+
+
+def _waiting(register: Register, standing: Standing, rules: Rules, policy: Policy) -> int:
+    newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
+    if newcomers and not standing.broken:
+        finishing = register.notice is not None or any(r.done for r in (*standing.inside, *standing.finished))
+        # The round ends soon after a notice, or once a member is done: do not restart it to admit a new node.
+        newcomers = [] if finishing else [r for r in newcomers if r.steady]
+    if policy.segment and not standing.returned:
+        grown = choose([*standing.inside, *newcomers], rules.max_nodes, policy.segment)
+        if len(grown) <= len(standing.inside):
+            return 0  # they complete no domain that there is room for
+    waiting = len(standing.returned) + len(newcomers)
+    inside = len(standing.inside)
+    # A member that has left always counts, because fewer than the maximum are then inside.
+    return waiting if min(rules.max_nodes, inside + waiting) > inside else 0
+
+
+def _lost(standing: Standing, rules: Rules, policy: Policy) -> int:
+    if policy.restart_on_node_loss == "never":
+        return 0
+    if policy.restart_on_node_loss == "if_possible":
+        left = choose([*standing.inside, *standing.returned, *standing.newcomers], rules.max_nodes, policy.segment)
+        return standing.lost if len(left) >= rules.min_nodes else 0
+    return standing.lost
+
+
+def _told_why(view: View, standing: Standing, waiting: int, lost: int) -> str:
+    parts = []
+    if lost and view.members is not None:
+        silent = {node_id: "" if node_id in view.withdrawn else ", silent" for node_id in view.gone}
+        gone = [f"{view.hosts.get(n, n)} (rank {view.members[n]}{silent[n]})" for n in view.gone]
+        parts.append(f"lost: {some(gone, 4)}")
+    elif lost:
+        parts.append(f"members lost: {lost}")
+    if trouble := unreachable(standing.returned):
+        parts.append(trouble)
+    elif not lost and view.register and (cause := failure_cause(view.live_members, view.register.round)):
+        parts.append(cause.reason)
+    elif waiting:
+        parts.append("waiting: " + some([r.addr for r in (*standing.returned, *standing.newcomers)], 4))
+    return "; ".join(parts)
+
+
+# --- rules 17, 19: bad nodes and notices ---------------------------------------------------------------------
+
+
+def _intervene(view: View, standing: Standing, policy: Policy, rest: Decision, now: float, fresh: Fresh) -> Decision:
+    """Write what the reports of the members ask for, when its time has come. Otherwise return ``rest``."""
+    wanted, pending = intervention(view, standing, policy), rest.timers.pending
+    if wanted is None:
+        return rest if pending is None else replace(rest, timers=replace(rest.timers, pending=None))
+    timers = rest.timers
+    if wanted.delay:
+        cause, due = f"{wanted.about} in {wanted.register.round_id}", now + wanted.delay
+        if pending is not None and pending.cause == cause:
+            due = min(due, pending.until)
+        timers = replace(timers, pending=Hold(cause=cause, until=due))
+        if now < due:
+            return replace(rest, wake_at=_earliest(rest.wake_at, due), timers=timers)
+    return Decision(register=rewritten(wanted.register, fresh.write_id), timers=timers, why=wanted.register.reason)
+
+
+# --- small pieces --------------------------------------------------------------------------------------------
+
+
+def _names(records: Sequence[Record]) -> str:
+    return some([r.who for r in records], 4)
+
+
+def _earliest(*times: float | None) -> float | None:
+    return min((t for t in times if t is not None), default=None)

@@ -1,0 +1,90 @@
+"""What a node says about itself."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from rdzv_core.dynamic.machine.report import NO_REPORT, Report
+from rdzv_core.dynamic.machine.rules import Rules
+
+LONGEST_DOMAIN = 64
+"""Characters. Of a longer name that was found out, the end counts."""
+
+MINOR = 1
+"""The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """The round that a node is in, if it must announce again during a round."""
+
+    round: int
+    round_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """One node's record. ``node_id`` identifies the node; each handler has a new one."""
+
+    node_id: str
+    seq: int
+    """Grows with each write of this record."""
+    addr: str
+    pid: int
+    local_id: int
+    last_round: int = 0
+    """The highest round that this node has left or given up."""
+    claim: Claim | None = None
+    steady: bool = False
+    """This new node has been at the barrier for ``scale_up_delay``, on its own clock."""
+    after: str = ""
+    """The life that had already ended when this node came. The node waits for the next one."""
+    done: bool = False
+    """This node's workers have succeeded. It takes part in no other round."""
+    rank_hint: int | None = None
+    domain: str = ""
+    attrs: dict[str, str] = field(default_factory=dict)
+    min_nodes: int
+    max_nodes: int
+    minor: int = 0
+    """The :data:`MINOR` of this node."""
+    tls: bool = False
+    """This node can use TLS for rank 0's store."""
+    report: Report = NO_REPORT
+
+    def report_on(self, number: int) -> Report:
+        """What this node says about that round."""
+        return self.report if self.report.round == number else NO_REPORT
+
+    @property
+    def highest_round(self) -> int:
+        """The highest round that this node says it was in."""
+        return max(self.last_round, self.claim.round if self.claim is not None else 0)
+
+    def plays_by(self, rules: Rules) -> bool:
+        """Whether this node has the same minimum and maximum of nodes."""
+        return self.min_nodes == rules.min_nodes and self.max_nodes == rules.max_nodes
+
+    @property
+    def who(self) -> str:
+        """The node's id, address and process, for people."""
+        return f"{self.node_id} ({self.addr}, pid {self.pid})"
+
+
+def common_minor(records: Sequence[Record]) -> int:
+    """The minor version that all these nodes know. The register may have no field of a later one."""
+    return min((record.minor for record in records), default=0)
+
+
+def split_by_nnodes(records: Sequence[Record], rules: Rules) -> tuple[tuple[Record, ...], tuple[Record, ...]]:
+    """Split records into those with the ``--nnodes`` of ``rules``, which count for a round, and the others."""
+    same = tuple(record for record in records if record.plays_by(rules))
+    return same, tuple(record for record in records if not record.plays_by(rules))
+
+
+def most_common_nnodes(records: Sequence[Record]) -> tuple[int, int]:
+    """The minimum and maximum of nodes that most records have. In a tie the first one decides."""
+    votes = Counter((record.min_nodes, record.max_nodes) for record in records)
+    return max(votes, key=votes.__getitem__)

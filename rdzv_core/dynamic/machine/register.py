@@ -1,0 +1,183 @@
+"""The value that all nodes of a run agree on, and the pages with a round's members."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+from zlib import crc32
+
+from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.dynamic.machine.rules import Rules
+
+PAGE_SIZE = 8
+"""Members per page, on average. A node reads one page to learn its rank, so small pages make a round cheap. A new
+leader reads all pages: 1,250 for 10,000 members."""
+
+WITH_TLS = "tls"
+"""Ends the id of a round whose store uses TLS. A field of the register would keep older nodes from reading it."""
+
+MOST_NAMES = 32
+"""The most entries of each list in the register."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bootstrap:
+    """The address of rank 0's store."""
+
+    addr: str
+    port: int
+    peer_port: int = 0
+    """Where rank 0's launcher takes connections of the others; 0 if it takes none."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Closed:
+    """Which node closed the run, when and why."""
+
+    by: str
+    outcome: str
+    """``success``, ``failed``, ``ended`` (``shutdown()`` did not say how), or ``closed`` by hand (``set_closed()``)."""
+    reason: str
+    at: str
+    """Wall time as text, for people only."""
+
+    @property
+    def by_hand(self) -> bool:
+        """``set_closed()`` was called, so the run id stays closed for ``closed_ttl``."""
+        return self.outcome == "closed"
+
+    @property
+    def stops_workers(self) -> bool:
+        """Whether members must stop their workers."""
+        return self.outcome in ("failed", "closed")
+
+    def __str__(self) -> str:
+        how = "" if self.by_hand else f" ({self.outcome})"
+        return f"closed by {self.by} at {self.at}{how}: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """A round has ended because of one node."""
+
+    name: str
+    """Its host; its id if the host has other nodes too."""
+    reason: str
+    age: float = 0.0
+    """Seconds from the failure to the start of the current round."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ledger:
+    """What leaders remember of the rounds that have failed."""
+
+    failures: tuple[Failure, ...] = ()
+    step: int | None = None
+    """The furthest step of any round."""
+    futile: int = 0
+    """How many rounds have failed since the job last got further."""
+    gave_up: bool = False
+    """The run was closed for that."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Register:
+    """The register: the current round, and news for its members.
+
+    ``revision`` grows with every write of a ``life``. ``write_id`` is new for every write: a writer whose answer was
+    lost can find out whether it succeeded.
+    """
+
+    life: str
+    revision: int
+    write_id: str
+    rules: Rules
+    after: str = ""
+    """The life that ended before this one."""
+    round: int = 0
+    round_id: str = ""
+    world: int = 0
+    bootstrap: Bootstrap | None = None
+    waiting: int = 0
+    """Nodes at the barrier for which the round must restart."""
+    lost: int = 0
+    """Lost members of the round."""
+    finished: int = 0
+    """Members whose workers had succeeded when the others were told to restart. They do not return."""
+    restart: bool = False
+    """Somebody has asked for a new round."""
+    planned: bool = False
+    """When the members were told to restart, all of them were at work. They stop their workers together."""
+    drained: Mapping[str, str] = field(default_factory=dict)
+    """Hosts and node ids that must stay out of the next rounds, and why."""
+    rollcall: bool = False
+    """The pages are lost: every member must announce again with its claim."""
+    reason: str = ""
+    """Why this was written, for people."""
+    closed: Closed | None = None
+    asked: tuple[str, ...] = ()
+    """The ids of members that must show at once that they are alive."""
+    notice: Notice | None = None
+    ledger: Ledger | None = None
+
+    def for_minor(self, minor: int) -> Register:
+        """Without the fields that nodes of this minor version do not know."""
+        return self if minor >= 1 else replace(self, asked=(), notice=None, ledger=None)
+
+    @property
+    def disturbed(self) -> bool:
+        """The members were told to restart."""
+        return self.waiting > 0 or self.lost > 0 or self.restart
+
+    @property
+    def is_quiet(self) -> bool:
+        """It has no news for the members of its round."""
+        return not (self.disturbed or self.closed or self.notice or self.rollcall or self.asked)
+
+    def drain_reason(self, node_id: str, addr: str) -> str | None:
+        """Why this node must stay out; None if it need not."""
+        return self.drained.get(node_id) or self.drained.get(addr)
+
+    def precedes(self, other: Register) -> bool:
+        """Whether this one was written before ``other``: in the same life, or in the life before."""
+        return self.life == other.after or (self.life == other.life and self.revision < other.revision)
+
+
+def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
+    """The register with ``changes``, as one more write of the same life."""
+    return replace(register, revision=register.revision + 1, write_id=write_id, **changes)
+
+
+def closing(register: Register, write_id: str, closed: Closed) -> Register:
+    """The write that closes a run. It drops the newer fields if it can: the next job may have older nodes."""
+    if register.ledger is None or not register.ledger.gave_up:
+        register = register.for_minor(0)
+    return rewritten(register, write_id, closed=closed, reason=closed.reason)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Page:
+    """Members of a round and their ranks. A stored page has some of them; a leader keeps all in one."""
+
+    round_id: str
+    ranks: Mapping[str, int]
+
+
+def page_count(world: int) -> int:
+    """Return how many pages a round of ``world`` members has."""
+    return max(1, -(-world // PAGE_SIZE))
+
+
+def page_index(node_id: str, count: int) -> int:
+    """Return the page for ``node_id`` in a round with ``count`` pages. A node that is not on it is not a member."""
+    return crc32(node_id.encode()) % count
+
+
+def paginate(members: Page) -> tuple[Page, ...]:
+    """Divide all members of a round into the pages to store."""
+    count = page_count(len(members.ranks))
+    ranks: list[dict[str, int]] = [{} for _ in range(count)]
+    for node_id, rank in members.ranks.items():
+        ranks[page_index(node_id, count)][node_id] = rank
+    return tuple(Page(round_id=members.round_id, ranks=part) for part in ranks)

@@ -1,0 +1,77 @@
+"""The rules, which all nodes of a run must share, and the policy, which only the leader uses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+PLACEMENTS = ("sorted", "natural", "stable", "hint", "domain")
+"""See :mod:`rdzv_core.dynamic.machine.placement`."""
+
+RESTARTS = ("always", "if_possible", "never")
+"""When the other members restart after a member is lost."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rules:
+    """What all nodes of a run must share. The first write of the register fixes it.
+
+    Raises:
+        ValueError: A number is out of range; the text names it.
+    """
+
+    min_nodes: int
+    max_nodes: int
+    interval: float
+    """Seconds between keep-alives."""
+    ttl: float
+    """Seconds without a keep-alive after which a node counts as dead; at least three intervals."""
+
+    def __post_init__(self) -> None:
+        if self.min_nodes < 1:
+            raise ValueError(f"The minimum number of nodes ({self.min_nodes}) must be greater than zero.")
+        if self.max_nodes < self.min_nodes:
+            raise ValueError(
+                f"The maximum number of nodes ({self.max_nodes}) must be greater than or equal to the "
+                f"minimum number of nodes ({self.min_nodes})."
+            )
+        if self.interval <= 0:
+            raise ValueError(f"The keep-alive interval ({self.interval} s) must be positive.")
+        if self.ttl < 3 * self.interval - 1e-9:
+            raise ValueError(
+                f"The TTL ({self.ttl} s) must be at least three keep-alive intervals ({3 * self.interval} s)."
+            )
+
+    def __str__(self) -> str:
+        return (
+            f"nodes {self.min_nodes}:{self.max_nodes}, keep-alive every {self.interval:g} s, dead after {self.ttl:g} s"
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """When a round forms, and in which order. Nodes may differ: the leader's policy applies."""
+
+    last_call: float = 30.0
+    """Seconds to wait for more nodes once ``min_nodes`` are at the barrier."""
+    regroup: float = 0.5
+    """Replaces ``last_call`` if all live members of the last round are back."""
+    leave_timeout: float = 300.0
+    """Seconds that a member may stay in a round after it was told to restart."""
+    restart_on_node_loss: str = "always"
+    placement: str = "natural"
+    segment: int = 0
+    """A round takes so many nodes of a domain, or none; 0 for any number."""
+    max_node_failures: int = 0
+    """Failures within ``failure_window`` seconds after which a host is drained; 0 for never."""
+    failure_window: float = 3600.0
+    max_futile_rounds: int = 0
+    """Failed rounds without progress after which the run is closed; 0 for never."""
+    drain_stragglers: bool = False
+
+    def __post_init__(self) -> None:
+        if self.restart_on_node_loss not in RESTARTS:
+            raise ValueError(
+                f"restart_on_node_loss is '{self.restart_on_node_loss}'; expected one of {', '.join(RESTARTS)}."
+            )
+        if self.placement not in PLACEMENTS:
+            raise ValueError(f"placement is '{self.placement}'; expected one of {', '.join(PLACEMENTS)}.")

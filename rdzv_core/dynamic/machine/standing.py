@@ -1,0 +1,144 @@
+"""Sorts the live nodes: in the current round, at the barrier, or adrift (rule 2)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Register
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class View:
+    """What a leader sees when it decides."""
+
+    register: Register | None
+    records: tuple[Record, ...]
+    """The live nodes, in order of arrival."""
+    withdrawn: frozenset[str] = frozenset()
+    """Ids of nodes that left a tombstone."""
+    members: Mapping[str, int] | None = None
+    """The members of the current round and their ranks; None if a page cannot be read."""
+    hosts: Mapping[str, str] = field(default_factory=dict)
+    """The address of every node that this leader has seen, also of those that are gone."""
+    fit: bool = False
+    """The leader was in contact with the store for a whole TTL, so silent members count as lost (rule 3)."""
+
+    @property
+    def live_members(self) -> tuple[Record, ...]:
+        """The records of the known members."""
+        members = self.members or {}
+        return tuple(record for record in self.records if record.node_id in members)
+
+    @property
+    def reporting(self) -> list[Record]:
+        """The live members that have something to report about the register's round. Usually there are none."""
+        number, members = self.register.round if self.register is not None else 0, self.members or {}
+        return [record for record in self.records if record.report.round == number and record.node_id in members]
+
+    @property
+    def gone(self) -> tuple[str, ...]:
+        """The known members that are not live, sorted."""
+        return tuple(sorted((self.members or {}).keys() - [record.node_id for record in self.records]))
+
+
+def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
+    """Split the nodes of a run that has ended, so that its next life can begin (rule 10 of the protocol).
+
+    Returns:
+        A view without a register, with the nodes that wait for the next life; and the nodes of the old life that have
+        not left yet.
+    """
+    assert view.register is not None
+    ended = view.register.life
+    newcomers = tuple(r for r in view.records if r.after == ended)
+    leaving = tuple(r for r in view.records if r.after != ended)
+    return replace(view, register=None, records=newcomers, members=None), leaving
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """The live nodes in groups, and the number of missing members."""
+
+    inside: tuple[Record, ...]
+    """In the round. The next round waits for them."""
+    returned: tuple[Record, ...]
+    """Members that are back at the barrier."""
+    newcomers: tuple[Record, ...]
+    """At the barrier, and not members of the last round."""
+    overstayers: tuple[Record, ...]
+    """Members that did not leave the round in time (rule 16)."""
+    finished: tuple[Record, ...]
+    """Members whose workers have succeeded. They do not return (rule 15)."""
+    absent: int
+    """The number of members that are not live."""
+    lost: int
+    """How many of these count as lost."""
+
+    @property
+    def settled(self) -> bool:
+        """All absent members count as lost."""
+        return self.lost == self.absent
+
+    @property
+    def broken(self) -> bool:
+        """A member has left the round or is lost."""
+        return self.lost > 0 or bool(self.returned)
+
+
+def stand(view: View, *, overstayed: bool) -> Standing:
+    """Sort the live nodes into groups. ``overstayed`` says that ``leave_timeout`` is over."""
+    register = view.register
+    inside: list[Record] = []
+    returned: list[Record] = []
+    newcomers: list[Record] = []
+    finished: list[Record] = []
+    for record in view.records:
+        if register is not None and _inside(record, register, view.members):
+            (finished if record.done and register.disturbed else inside).append(record)
+        elif record.claim is not None or record.done:
+            continue  # adrift, or done in an earlier round
+        elif register is not None and register.drained and register.drain_reason(record.node_id, record.addr):
+            continue  # about to leave
+        elif view.members is not None and record.node_id in view.members:
+            returned.append(record)
+        else:
+            newcomers.append(record)
+    absent, lost = _missing(view)
+    return Standing(
+        inside=() if overstayed else tuple(inside),
+        returned=tuple(returned),
+        newcomers=tuple(newcomers),
+        overstayers=tuple(inside) if overstayed else (),
+        finished=tuple(finished),
+        absent=absent,
+        lost=lost,
+    )
+
+
+def _inside(record: Record, register: Register, members: Mapping[str, int] | None) -> bool:
+    if record.claim is not None:
+        return record.claim.round_id == register.round_id
+    return members is not None and record.node_id in members and record.last_round < register.round
+
+
+def _missing(view: View) -> tuple[int, int]:
+    """Return how many members have no live record, and how many of these are known to be lost.
+
+    A member that withdrew has left a tombstone: it is lost. A member that is only silent counts as lost if this leader
+    is fit, that is, if it has reached the store without a gap for a TTL. A leader that is not fit keeps the
+    register's number of lost members.
+    """
+    register = view.register
+    if register is None or not register.round_id:
+        return 0, 0
+    if view.members is None:
+        known = sum(1 for r in view.records if r.claim is not None and r.claim.round_id == register.round_id)
+        absent, proven = max(0, register.world - known), 0
+    else:
+        gone = view.gone
+        absent, proven = len(gone), sum(1 for node_id in gone if node_id in view.withdrawn)
+    if view.fit:
+        return absent, absent
+    return absent, max(proven, min(register.lost, absent))

@@ -1,0 +1,99 @@
+"""What a leader does about bad nodes and notices (rules 17 to 19). ``fitness`` finds them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from rdzv_core.dynamic.machine.fitness import cause_of_end, name_of, next_ledger, stall_cause, stragglers
+from rdzv_core.dynamic.machine.placement import choose
+from rdzv_core.dynamic.machine.record import Record, common_minor
+from rdzv_core.dynamic.machine.register import MOST_NAMES, Ledger, Register
+from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.dynamic.machine.rules import Policy
+from rdzv_core.dynamic.machine.standing import Standing, View
+
+SLOW_PATIENCE = 180.0
+"""Seconds that a node must be slow before it is drained. If all get slower, each reports it within a minute."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Intervention:
+    """A change to the register of a running round."""
+
+    register: Register
+    """With the change, and still with the old revision."""
+    delay: float = 0.0
+    """Seconds for which the leader must have wanted it."""
+    about: str = ""
+    """With a delay: the delay starts again when this changes."""
+
+
+def intervention(view: View, standing: Standing, policy: Policy) -> Intervention | None:
+    """What to do about a round whose live members are all in it; None if it may go on."""
+    register, members = view.register, standing.inside
+    if register is None or register.disturbed or standing.returned or not members:
+        return None
+    if register.notice is None and not [record for record in members if record.report.round == register.round]:
+        return None  # the usual case: no member has anything to report
+    working = [record for record in members if not record.done]
+    if cause := stall_cause(working, register.round):
+        return Intervention(register=_restarted(register, members, f"no worker progresses: {cause.reason}"))
+    for record in working:
+        notice = record.report_on(register.round).notice
+        if notice and (register.notice is None or notice.seconds < register.notice.seconds):
+            reason = f"{record.addr} leaves: {notice.reason}"
+            if common_minor(view.records) < 1:
+                return Intervention(register=_restarted(register, members, reason))
+            notice = Notice(seconds=notice.seconds, reason=reason)
+            return Intervention(register=replace(register, notice=notice, reason=reason))
+    if notice := register.notice:
+        unsaved = sum(not record.report_on(register.round).saved for record in working)
+        how = f"nodes that have not saved in time: {unsaved}" if unsaved else "all workers have saved"
+        restarted = _restarted(register, members, f"{notice.reason}; {how}")
+        return Intervention(register=restarted, delay=notice.seconds if unsaved else 0.0, about="notice")
+    if policy.drain_stragglers and len(working) == len(members):
+        return _drain_slowest(register, view, standing, policy)
+    return None
+
+
+def _drain_slowest(register: Register, view: View, standing: Standing, policy: Policy) -> Intervention | None:
+    slow = stragglers(view)
+    node = max(standing.inside, key=lambda record: slow.get(record.node_id, 0.0))
+    nodes = [record for record in (*standing.inside, *standing.newcomers) if record.plays_by(register.rules)]
+    if node.node_id not in slow or not _can_do_without(node, nodes, register, policy):
+        return None
+    reason = f"the steps on {node.addr} take {slow[node.node_id]:.1f} times as long as on the others"
+    drained = replace(register, drained={**register.drained, name_of(node, view): reason})
+    return Intervention(register=_restarted(drained, standing.inside, reason), delay=SLOW_PATIENCE, about=node.node_id)
+
+
+def settle_round(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Register:
+    """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
+    if not (policy.max_node_failures or policy.max_futile_rounds) or common_minor(view.records) < 1:
+        return register
+    cause = cause_of_end(view)
+    ledger = next_ledger(register, view, cause, policy)
+    if cause is not None and cause.node is not None:
+        name = name_of(cause.node, view)
+        others = tuple(failure for failure in ledger.failures if failure.name != name)
+        count = len(ledger.failures) - len(others)
+        if 0 < policy.max_node_failures <= count and _can_do_without(cause.node, candidates, register, policy):
+            rounds = "1 round" if count == 1 else f"{count} rounds"
+            reason = f"it has ended {rounds}; last, {ledger.failures[-1].reason}"
+            # Without its failures: after `rdzv drain --undo` it starts at zero.
+            return replace(
+                register, drained={**register.drained, name: reason}, ledger=replace(ledger, failures=others)
+            )
+    gave_up = cause is not None and 0 < policy.max_futile_rounds <= ledger.futile
+    return replace(register, ledger=replace(ledger, gave_up=gave_up) if ledger != Ledger() else None)
+
+
+def _can_do_without(node: Record, nodes: Sequence[Record], register: Register, policy: Policy) -> bool:
+    rest = choose([record for record in nodes if record is not node], register.rules.max_nodes, policy.segment)
+    return len(rest) >= register.rules.min_nodes and len(register.drained) < MOST_NAMES
+
+
+def _restarted(register: Register, members: Sequence[Record], reason: str) -> Register:
+    at_work = sum(not record.done for record in members)
+    return replace(register, restart=True, planned=at_work == register.world, reason=reason)

@@ -1,0 +1,143 @@
+"""Puts the parts of one node together, as its options say."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from random import Random, SystemRandom
+from typing import Any
+
+from rdzv_core.backend import CoordinationBackend, RendezvousBackend
+from rdzv_core.dynamic.engine.session import Session
+from rdzv_core.dynamic.engine.settings import SessionSettings
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.rules import Policy, Rules
+from rdzv_core.dynamic.runtime import slurm
+from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, ports_of_stores
+from rdzv_core.dynamic.runtime.clock import Clock
+from rdzv_core.dynamic.runtime.history import History
+from rdzv_core.dynamic.runtime.lockfiles import LockFiles
+from rdzv_core.dynamic.runtime.peers import Peers
+from rdzv_core.dynamic.runtime.runner import Runner
+from rdzv_core.dynamic.runtime.signed import SignedBackend
+from rdzv_core.endpoint import Endpoint
+from rdzv_core.events import fan_out
+from rdzv_core.kit.register_coordination import RegisterCoordination
+from rdzv_core.kit.store_tls import StoreTLS, run_key
+from rdzv_core.options import OptionError, OptionValues, ttl_of
+
+_local_ids = itertools.count()
+
+
+def build_runner(
+    values: OptionValues,
+    backend: RendezvousBackend,
+    run_id: str,
+    min_nodes: int,
+    max_nodes: int,
+    local_addr: str,
+    *,
+    store: Any,
+    endpoint: Endpoint | None,
+    stores: TCPBootstrap | None,
+    node_id: str | None,
+) -> Runner:
+    """Build a node that has not started yet. The arguments are those of ``DynamicRendezvousHandler.with_options``."""
+    clock, key = Clock(), run_key(values)
+    tls = StoreTLS(key, values["store_tls"])
+    node_id = _choose_node_id(node_id, backend.name)
+    level2: CoordinationBackend
+    level2 = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
+    if key:
+        level2 = SignedBackend(level2, run_id, key)
+    history = History(level2, values["history_ttl"]) if values["history_ttl"] else None
+    session = Session(
+        Record(
+            node_id=node_id,
+            seq=0,
+            addr=local_addr,
+            pid=os.getpid(),
+            local_id=next(_local_ids),
+            rank_hint=values["rank_hint"],
+            domain=values["domain"] or slurm.read_switch(os.environ),
+            min_nodes=min_nodes,
+            max_nodes=max_nodes,
+            tls=stores is None and tls.is_offered,
+        ),
+        _session_settings(run_id, backend.name, min_nodes, max_nodes, values),
+        clock=clock,
+        chance=Random(SystemRandom().getrandbits(128)),  # its own: a fork would share the global one
+        emit=fan_out(history) if history else fan_out(),
+    )
+    peers = None
+    if stores is None:
+        ports = values["bootstrap_ports"]
+        enough = ports is None or len(ports) > ports_of_stores()  # a round must not lack one
+        if values["peer_connections"] and max_nodes > 1 and enough:
+            peers = Peers(node_id, ports)
+        stores = TCPBootstrap(
+            run_id=run_id,
+            local_addr=local_addr,
+            endpoint=endpoint,
+            shared=max_nodes > 1,
+            timeout=values["bootstrap_timeout"],
+            store=store,
+            ports=ports,
+            tls=tls,
+        )
+    lock_files = None
+    if values["lock_files"]:
+        lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)
+    return Runner(session, level2, stores, clock, lock_files, peers, history)
+
+
+def _choose_node_id(given: str | None, backend: str) -> str:
+    """The id becomes part of a file name, and peers send it as a line of ASCII."""
+    if given is None:
+        return f"{SystemRandom().getrandbits(48):012x}"
+    if not re.fullmatch(r"[A-Za-z0-9._-]{1,64}", given):
+        raise ValueError(
+            f"The backend '{backend}' chose the node id {given!r}; expected 1 to 64 ASCII letters, digits, "
+            "'.', '_' or '-'. Pass such a node_id, or None for a random one."
+        )
+    return given
+
+
+def _session_settings(
+    run_id: str, backend: str, min_nodes: int, max_nodes: int, values: OptionValues
+) -> SessionSettings:
+    return SessionSettings(
+        run_id=run_id,
+        backend=backend,
+        rules=Rules(
+            min_nodes=min_nodes, max_nodes=max_nodes, interval=values["keep_alive_interval"], ttl=ttl_of(values)
+        ),
+        policy=Policy(
+            last_call=values["last_call_timeout"],
+            regroup=values["regroup_timeout"],
+            leave_timeout=values["leave_timeout"],
+            restart_on_node_loss=values["restart_on_node_loss"],
+            placement=values["placement"],
+            segment=_segment(values, min_nodes, max_nodes),
+            max_node_failures=values["max_node_failures"],
+            failure_window=values["failure_window"],
+            max_futile_rounds=values["max_rounds_without_progress"],
+            drain_stragglers=values["drain_stragglers"],
+        ),
+        bootstrap_timeout=values["bootstrap_timeout"],
+        scale_up_delay=values["scale_up_delay"],
+        connect_timeout=values["connect_timeout"],
+        store_outage_timeout=values["store_outage_timeout"],
+        closed_ttl=values["closed_ttl"],
+        fail_when_drained=values["fail_when_drained"],
+    )
+
+
+def _segment(values: OptionValues, min_nodes: int, max_nodes: int) -> int:
+    segment: int = values["segment"] or 0
+    if segment and values["placement"] != "domain":
+        raise OptionError([f"Option 'segment' needs placement=domain; placement is {values['placement']}."])
+    if segment and max_nodes // segment * segment < min_nodes:
+        raise OptionError([f"Option 'segment': no multiple of {segment} is within --nnodes={min_nodes}:{max_nodes}."])
+    return segment

@@ -1,0 +1,570 @@
+"""The rendezvous handler that users and agents call: API calls become messages to the session.
+
+No method here does I/O. The runner's threads do; the caller waits for a promise, so that an exception raised by a
+signal handler can come out of any line without leaving a half-read answer or a held lock behind.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import math
+import os
+import socket
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from rdzv_core.api import (
+    JoinedRound,
+    Observers,
+    RendezvousHandler,
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousSettings,
+    RendezvousStoreInfo,
+    RendezvousTimeout,
+    read_run_id,
+)
+from rdzv_core.backend import CoordinationBackend, RendezvousBackend
+from rdzv_core.dynamic.engine.orders import (
+    Abandon,
+    Close,
+    Finish,
+    Join,
+    Joined,
+    Leave,
+    Look,
+    Message,
+    Promise,
+    WorkersEnded,
+    WorkersPaced,
+    WorkersSaved,
+    WorkersStalled,
+)
+from rdzv_core.dynamic.engine.workers import Deadline
+from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.dynamic.runtime import slurm
+from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, shares_agent_store
+from rdzv_core.dynamic.runtime.building import build_runner
+from rdzv_core.dynamic.runtime.promises import Reply
+from rdzv_core.dynamic.runtime.runner import Runner
+from rdzv_core.dynamic.runtime.signed import SignedBackend
+from rdzv_core.endpoint import Endpoint, read_local_addr
+from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
+from rdzv_core.events import JoinVetoed
+from rdzv_core.options import (
+    HANDLER_OPTIONS,
+    Option,
+    OptionValues,
+    describe,
+    doubts,
+    join_timeout_of,
+    read_options,
+)
+from rdzv_core.options.option import LONGEST
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+__all__ = ["DynamicRendezvousHandler", "create_handler", "open_handler"]
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+LEAVE_SECONDS = 2.0
+"""Seconds that leaving may take when the process is about to end."""
+
+SLACK_SECONDS = 5.0
+"""Seconds beyond a deadline after which the session itself must be stuck."""
+
+
+class DynamicRendezvousHandler(RendezvousHandler):
+    """A node's handler in an elastic run. Build it with :meth:`from_backend` or :func:`create_handler`.
+
+    One instance is one node: it has an id of its own, and threads that start with the first call and end with
+    :meth:`shutdown`, with the last reference to the handler, or with the process; each of these withdraws the node.
+
+    Attributes:
+        endpoint: Where the store is; None if the backend has none.
+        options: The handler's options, as they were understood.
+        round: The number of the round that this node last returned from; 0 before the first.
+    """
+
+    def __init__(
+        self, runner: Runner, *, settings: RendezvousSettings, endpoint: Endpoint | None, options: OptionValues
+    ) -> None:
+        self._runner = runner
+        self._session = runner.session
+        self._settings = settings
+        self.endpoint = endpoint
+        self.options = options
+        self._before_join: Callable[[str, str], str | None] | None = None
+        self._after_join: Callable[[str, str, JoinedRound], str | None] | None = None
+        self.round = 0
+        self._joined_well = False
+        self._finalizer = weakref.finalize(self, _withdraw_at_exit, runner)
+        self._finalizer.atexit = False
+        _runners.add(runner)
+
+    @classmethod
+    def from_backend(
+        cls,
+        run_id: str,
+        store: Any,
+        backend: RendezvousBackend,
+        min_nodes: int,
+        max_nodes: int,
+        local_addr: str | None = None,
+        timeout: RendezvousTimeout | None = None,
+        keep_alive_interval: float = 5,
+        keep_alive_max_attempt: int = 3,
+        *,
+        options: Mapping[str, Any] | None = None,
+        endpoint: Endpoint | None = None,
+        stores: TCPBootstrap | None = None,
+    ) -> DynamicRendezvousHandler:
+        """Make a handler over ``backend``.
+
+        Args:
+            run_id: The run that the node is to join.
+            store: A c10d ``Store`` to return, scoped per round; None for a new TCPStore of rank 0 each round.
+            backend: Level 1 or 2; a level-1 backend is lifted by :class:`rdzv_core.RegisterCoordination`.
+            min_nodes: The fewest nodes that make a round.
+            max_nodes: The most.
+            local_addr: Where other nodes reach this one; None finds the address that leads to the store.
+            timeout: Join, last call, close and heartbeat.
+            keep_alive_interval: Seconds between keep-alives.
+            keep_alive_max_attempt: Missed keep-alives after which a node counts as dead; at least 3.
+            options: More of :data:`rdzv_core.options.HANDLER_OPTIONS`, by name.
+            endpoint: Where the store is, to find the local address by; None if it has no address.
+            stores: Opens and connects the stores of rounds; None for TCPStores.
+
+        Raises:
+            ValueError: A number is out of range, or an option is wrong.
+        """
+        timeout = timeout or RendezvousTimeout()
+        given = {
+            "join_timeout": timeout.join,
+            "last_call_timeout": timeout.last_call,
+            "close_timeout": timeout.close,
+            "heartbeat_timeout": timeout.heartbeat,
+            "keep_alive_interval": keep_alive_interval,
+            "keep_alive_max_attempt": keep_alive_max_attempt,
+            **(options or {}),
+        }
+        values = read_options(HANDLER_OPTIONS, config=given)
+        return cls.with_options(
+            values, backend, run_id, min_nodes, max_nodes, local_addr, store=store, endpoint=endpoint, stores=stores
+        )
+
+    @classmethod
+    def with_options(
+        cls,
+        values: OptionValues,
+        backend: RendezvousBackend,
+        run_id: str,
+        min_nodes: int,
+        max_nodes: int,
+        local_addr: str | None = None,
+        *,
+        store: Any = None,
+        endpoint: Endpoint | None = None,
+        stores: TCPBootstrap | None = None,
+        node_id: str | None = None,
+    ) -> Self:
+        """Make a handler from options that were read before; see :meth:`from_backend`."""
+        run_id, local_addr = read_run_id(run_id), read_local_addr(local_addr)
+        if not run_id:
+            raise ValueError("The run id must be a non-empty string.")
+        runner = build_runner(
+            values,
+            backend,
+            run_id,
+            min_nodes,
+            max_nodes,
+            local_addr or "",
+            store=store,
+            endpoint=endpoint,
+            stores=stores,
+            node_id=node_id,
+        )
+        settings = RendezvousSettings(
+            run_id,
+            min_nodes,
+            max_nodes,
+            RendezvousTimeout(
+                join=timedelta(seconds=join_timeout_of(values)),
+                last_call=timedelta(seconds=values["last_call_timeout"]),
+                close=timedelta(seconds=values["close_timeout"]),
+                heartbeat=timedelta(seconds=values["heartbeat_timeout"]),
+            ),
+            keep_alive_interval=timedelta(seconds=values["keep_alive_interval"]),
+            keep_alive_max_attempt=values["keep_alive_max_attempt"],
+        )
+        return cls(runner, settings=settings, endpoint=endpoint, options=values)
+
+    # --- torch's interface -------------------------------------------------------------------------------
+
+    @property
+    def settings(self) -> RendezvousSettings:
+        """The settings of this handler."""
+        return self._settings
+
+    @property
+    def use_agent_store(self) -> bool:
+        """Whether workers may use the returned store; see ``TORCH_DISABLE_SHARE_RDZV_TCP_STORE``."""
+        return shares_agent_store()
+
+    def get_backend(self) -> str:
+        """The name of the backend."""
+        return self._session.reporter.backend
+
+    def get_run_id(self) -> str:
+        """The id of the run."""
+        return self._settings.run_id
+
+    def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
+        """Go to the barrier, and return when a round has completed with this node.
+
+        Args:
+            timeout: Seconds to wait; None for ``join_timeout``.
+
+        Raises:
+            RendezvousClosedError: The run is closed.
+            RendezvousGracefulExitError: This node was a spare, and the run has been closed.
+            RendezvousTimeoutError: No round completed with this node within the join timeout.
+            RendezvousConnectionError: The store could not be reached.
+            RendezvousStateError: What is stored cannot be read, or the run uses other settings.
+            RendezvousVetoError: A hook keeps this node out.
+        """
+        self._joined_well = False
+        self._ask_before_joining()
+        limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
+        try:
+            joined: Joined = self._ask(partial(Join, limit))
+            self._ask_after_joining(joined)
+        except RendezvousTimeoutError as error:
+            if isinstance(self.backend, SignedBackend) and self.backend.doubt:
+                raise self._session.reporter.sign(RendezvousTimeoutError(f"{error} {self.backend.doubt}")) from None
+            raise
+        except RendezvousError:
+            raise
+        except BaseException:  # out of a signal handler, such as Ctrl-C
+            self.abandon()
+            raise
+        self._joined_well = True
+        seat, address = joined.seat, joined.address
+        self._runner.export_key(seat)
+        self.round = seat.round
+        return RendezvousInfo(joined.store, seat.rank, seat.world, RendezvousStoreInfo(address.addr, address.port))
+
+    def is_closed(self) -> bool:
+        """Read the register, and say whether the run is closed."""
+        timeout = self._settings.timeout.heartbeat.total_seconds()
+        return bool(self._ask(partial(Look, timeout), timeout))
+
+    def set_closed(self, reason: str = "set_closed() was called") -> None:
+        """Close the run for everybody, whatever round it is in. The others are told the ``reason``."""
+        timeout = self.options["close_timeout"]
+        self._ask(partial(Close, "closed", reason, False, timeout), timeout)
+
+    def num_nodes_waiting(self) -> int:
+        """The number of waiting and lost nodes. If it is not 0, the round must restart.
+
+        Answers from what was last pushed, without I/O. Raises only if the store has been away for longer than
+        ``store_outage_timeout``, or the session has ended by a fault of its own.
+        """
+        if self._session.failure is not None:
+            raise self._session.failure
+        return self._session.follower.waiting
+
+    def shutdown(self) -> bool:
+        """End the job: close the run if it is still in the round that this node last returned from; then leave.
+
+        Returns:
+            Whether the store took note of it in time.
+        """
+        return self.end("ended", "shutdown() was called")
+
+    def observe(self, observers: Observers) -> None:
+        """Let ``observers`` watch this node, and ask them; call it before the first join. May be called again."""
+        if observers.events is not None:
+            self._session.reporter.also_tell(observers.events)
+        self._session.presence.describe(observers.attributes)
+        self._before_join = observers.before_join or self._before_join
+        self._after_join = observers.after_join or self._after_join
+        if observers.place is not None:
+            self._runner.ask_for_ranks(observers.place)
+
+    # --- what a launcher can tell more ---------------------------------------------------------------------
+
+    def end(self, outcome: str, reason: str, *, close: bool = True, timeout: float | None = None) -> bool:
+        """Leave, and before that close the run as :meth:`shutdown` does, unless ``close`` is False.
+
+        A node does not close the run if others have formed a new round after it finished, or if its last
+        ``next_rendezvous()`` raised. Never raises.
+        """
+        timeout = self.options["close_timeout"] if timeout is None else timeout
+        well = True
+        if close and self._runner.is_running and self._joined_well and self._session.follower.left_behind is None:
+            try:
+                self._ask(partial(Close, outcome, reason, True, timeout), timeout)
+            except RendezvousError:
+                well = False
+        return self.leave(reason, timeout) and well
+
+    def leave(self, reason: str, timeout: float = LEAVE_SECONDS) -> bool:
+        """Withdraw this node, and end the session; the run goes on. Returns whether the store was told in time."""
+        if not self._runner.started or not self._runner.is_in_this_process:
+            return True
+        self.post_leave(reason, timeout)
+        ended = self._runner.join(timeout + SLACK_SECONDS)
+        self._finalizer.detach()
+        self._runner.stores.close()
+        return ended and self._session.has_withdrawn
+
+    def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS) -> None:
+        """Ask the session to leave, and return at once. Safe in a signal handler."""
+        self._runner.post(Leave(reason, timeout))
+
+    def abandon(self) -> None:
+        """Give back the seat that this node has or waits for: its user was interrupted, and will not take it."""
+        self._joined_well = False
+        self._runner.post(Abandon())
+
+    def finish(self) -> None:
+        """Tell the others that this node's workers have succeeded; see :attr:`released`."""
+        self._runner.post(Finish())
+
+    def report_end(self, step: int | None, failure: str = "") -> None:
+        """Before the next join: say how far the workers got, and why they failed; no reason if they were stopped."""
+        self._runner.post(WorkersEnded(step, failure))
+
+    def report_stall(self, stall: Stall | None) -> None:
+        """Say that the workers do not progress; None when they do again. The round restarts when all nodes say so."""
+        self._runner.post(WorkersStalled(stall))
+
+    def report_pace(self, seconds: float) -> None:
+        """Say how long this node's own work in a step usually takes. Each new value costs a write."""
+        self._runner.post(WorkersPaced(seconds))
+
+    def report_saved(self) -> None:
+        """Say that the workers have saved their work after a :attr:`notice`."""
+        self._runner.post(WorkersSaved())
+
+    def give_notice(self, seconds: float, reason: str) -> None:
+        """Say that this node leaves within so many seconds. Safe in a signal handler.
+
+        The round restarts when all members have saved, or when the time is over. The next join of this node then
+        raises ``RendezvousGracefulExitError``; with ``fail_when_drained``, ``RendezvousVetoError``.
+        """
+        self._runner.post(Notice(seconds=min(max(0.0, seconds), LONGEST), reason=reason))
+
+    @property
+    def notice(self) -> Deadline | None:
+        """Why the round restarts soon, and by which ``time.monotonic()``; None if no node has given notice."""
+        return self._session.follower.workers.notice
+
+    @property
+    def round_is_current(self) -> bool:
+        """Whether the round that this node last returned from goes on, as far as is known without asking."""
+        return not self._runner.ended and not self._session.follower.is_closed and self.num_nodes_waiting() == 0
+
+    stands = round_is_current  # its first name
+
+    @property
+    def last_trouble(self) -> str:
+        """Why the last round could not start, or had to restart; empty if none had."""
+        return self._session.follower.last_trouble
+
+    @property
+    def restart_is_planned(self) -> bool:
+        """The round is to restart although all members are at work, as far as is known without asking."""
+        stored = self._session.replica.stored
+        return stored is not None and stored.planned and stored.closed is None
+
+    @property
+    def released(self) -> str | None:
+        """After :meth:`finish`: why this node need not wait for the others any longer; None if it must."""
+        return self._session.follower.released
+
+    @property
+    def backend(self) -> CoordinationBackend:
+        """What this handler meets the others on; for tools that look at a run."""
+        return self._runner.backend
+
+    @property
+    def node_id(self) -> str:
+        """The id of this node, fresh per handler."""
+        return self._session.reporter.node_id
+
+    @property
+    def local_addr(self) -> str:
+        """The address at which other nodes reach this one; empty until it is given or found."""
+        return self._session.presence.identity.addr
+
+    @property
+    def story(self) -> tuple[str, ...]:
+        """The last decisions of this node, oldest first."""
+        return self._session.reporter.story
+
+    # --- pieces ------------------------------------------------------------------------------------------
+
+    def _ask(self, message: Callable[[Promise[T]], Message], timeout: float = math.inf) -> T:
+        reporter = self._session.reporter
+        self._runner.start()
+        if not self._runner.is_in_this_process:
+            child = RendezvousError(
+                f"This handler of run '{reporter.run_id}' lives in the process that made it, not in this child "
+                f"of fork(). Make a new handler here, or pass the parent's rank and store address to the child."
+            )
+            raise reporter.sign(child)
+        reply: Reply[T] = Reply()
+        self._runner.post(message(reply))
+        answer = reply.wait(timeout + SLACK_SECONDS)
+        if answer is None:
+            late = RendezvousTimeoutError(
+                f"The store of run '{reporter.run_id}' (backend '{reporter.backend}') did not answer "
+                f"within {timeout:g} s."
+            )
+            raise reporter.sign(late)
+        return answer
+
+    def _ask_before_joining(self) -> None:
+        if self._before_join is not None:
+            self._obey_veto(self._before_join(self._settings.run_id, self.node_id))
+
+    def _ask_after_joining(self, joined: Joined) -> None:
+        if self._after_join is None:
+            return
+        report = self._session.follower.stage.report
+        shown = JoinedRound(
+            store=joined.store,
+            rank=joined.seat.rank,
+            world=joined.seat.world,
+            addr=self.local_addr,
+            follows_failure=bool(report.failure or report.stall),
+            is_current=lambda: self.round_is_current,
+        )
+        self._obey_veto(self._after_join(self._settings.run_id, self.node_id, shown))
+
+    def _obey_veto(self, veto: str | None) -> None:
+        if veto is None:
+            return
+        reporter = self._session.reporter
+        self._runner.start()  # so that leaving completes the history, which lists this node
+        self.abandon()  # so that the others do not wait for it
+        addr = socket.gethostname()
+        with suppress(RendezvousError):
+            addr = self.local_addr or self._runner.stores.locate()
+        reporter.tell(JoinVetoed, reason=veto, addr=addr)
+        raise reporter.sign(RendezvousVetoError(f"This node may not join run '{self._settings.run_id}': {veto}"))
+
+
+Handler = TypeVar("Handler", bound=DynamicRendezvousHandler)
+
+
+def open_handler(
+    params: RendezvousParameters,
+    connect: Callable[[OptionValues], tuple[RendezvousBackend, Endpoint | None]],
+    *,
+    options: Sequence[Option] = (),
+    store: Any = None,
+    kind: type[Handler] = DynamicRendezvousHandler,  # type: ignore[assignment]
+    defaults: Mapping[str, Any] | None = None,
+    node_id: str | None = None,
+) -> Handler:
+    """Make the handler of a backend from the parameters that a launcher collected. Every plugin's creator calls it.
+
+    Args:
+        params: Run, numbers of nodes, local address, and options.
+        connect: Gets the values of the backend's options. Returns the backend, and the endpoint of its store, by which
+            this node finds its own address; None if the store has no address.
+        options: The backend's options, besides those of every handler.
+        store: See :meth:`DynamicRendezvousHandler.from_backend`.
+        kind: The class of the handler.
+        defaults: Values for options of the handler that the user has not set, such as ``rank_hint``.
+        node_id: The id of this node: 1 to 64 ASCII letters, digits, ``.``, ``_`` or ``-``. It must be new for each
+            handler. None for a random one.
+
+    Raises:
+        OptionError: An option is unknown, or its value is wrong; names all of them.
+        ValueError: A number is out of range, or ``node_id`` is not valid.
+    """
+    known = dict(defaults or {})
+    if slurm.numbers_all_nodes(os.environ, params.run_id, params.max_nodes):
+        known.setdefault("placement", "hint")
+    common = [
+        replace(option, default=known[option.name]) if option.name in known else option for option in HANDLER_OPTIONS
+    ]
+    values = read_options(common, options, config=params.config, environ=os.environ)
+    backend, endpoint = connect(values.only(options))
+    for doubt in (*values.warnings, *doubts(values), *_doubts_on_reach(params, endpoint)):
+        logger.warning("run '%s': %s", params.run_id, doubt)
+    where = f" at {endpoint}" if endpoint is not None else ""
+    logger.info("run '%s': uses backend '%s'%s with %s", params.run_id, backend.name, where, describe(values))
+    return kind.with_options(
+        values.only(HANDLER_OPTIONS),
+        backend,
+        params.run_id,
+        params.min_nodes,
+        params.max_nodes,
+        params.local_addr,
+        store=store,
+        endpoint=endpoint,
+        node_id=node_id,
+    )
+
+
+def create_handler(
+    store: Any,
+    backend: RendezvousBackend,
+    params: RendezvousParameters,
+    *,
+    backend_options: Sequence[Option] | None = None,
+    endpoint: Endpoint | None = None,
+    kind: type[DynamicRendezvousHandler] = DynamicRendezvousHandler,
+) -> DynamicRendezvousHandler:
+    """Make a handler over a backend that is there already, as torch's function of this name does.
+
+    ``backend_options`` replaces the ``options`` of the backend's class; see :func:`open_handler`.
+    """
+    options = getattr(backend, "options", ()) if backend_options is None else backend_options
+    return open_handler(params, lambda _: (backend, endpoint), options=options, store=store, kind=kind)
+
+
+def _doubts_on_reach(params: RendezvousParameters, endpoint: Endpoint | None) -> list[str]:
+    """Warn if the endpoint is a loopback address, which nodes on other machines cannot reach."""
+    if params.max_nodes == 1 or params.local_addr or endpoint is None or not endpoint.is_loopback:
+        return []
+    return [
+        f"the endpoint '{endpoint}' is on this machine, so nodes on other machines do not meet this one, or look for "
+        f"rank 0 at their own 127.0.0.1. If there are any, give all nodes one endpoint that all can reach, and "
+        f"--local-addr where a tunnel leads to it."
+    ]
+
+
+# --- the end of the process -----------------------------------------------------------------------------------
+
+_runners: weakref.WeakSet[Runner] = weakref.WeakSet()
+
+
+def _withdraw_at_exit(runner: Runner) -> None:
+    """Withdraw a node whose handler is gone. Does nothing in a forked child."""
+    if runner.is_running:
+        runner.post(Leave("its handler was dropped", LEAVE_SECONDS))
+
+
+@atexit.register
+def _withdraw_all() -> None:
+    waiting = [runner for runner in _runners if runner.is_running]
+    for runner in waiting:
+        runner.post(Leave("its process ended", LEAVE_SECONDS))
+    for runner in waiting:
+        runner.join(LEAVE_SECONDS)

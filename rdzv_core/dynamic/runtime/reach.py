@@ -1,0 +1,78 @@
+"""Finds out quickly whether this node reaches the store of rank 0, and says why not.
+
+torch's client would retry for its whole timeout, and cannot be interrupted.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from contextlib import suppress
+
+from rdzv_core.endpoint import Address, is_loopback
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.limits import MORE_FILES, read_sysctl
+from rdzv_core.kit.tcp_store import BACKLOG
+
+PROBE_SECONDS = 2.5
+"""Timeout of the first probe. The kernel answers it, even if rank 0's process is busy."""
+
+_OTHER_ADDRESS = "give that node a --local-addr that all nodes reach"
+
+
+class Probe:
+    """Connects to the stores of one node's rounds.
+
+    Args:
+        timeout: The longest that one probe may take, in seconds.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._seconds = PROBE_SECONDS
+
+    def connect(self, own: str, store: Address, world: int) -> socket.socket:
+        """Connect the node at ``own`` to the store of a round with ``world`` members.
+
+        Raises:
+            RendezvousConnectionError: It cannot be reached; names both nodes, the cause and the remedy.
+        """
+        # A full backlog drops connections as a firewall does. Each member makes two: the probe, and torch's.
+        may_be_full = 2 * world > min((BACKLOG, *read_sysctl("net.core.somaxconn")))
+        seconds = self._timeout if may_be_full else min(self._seconds, self._timeout)
+        try:
+            connection = socket.create_connection((store.host, store.port), seconds)
+        except OSError as error:
+            if isinstance(error, TimeoutError):
+                self._seconds = 2 * seconds  # a slow network gets its round, too
+            cause, remedy = explain(error, own, store.host)
+            raise RendezvousConnectionError(f"{own} cannot reach rank 0 at {store}: {cause}. {remedy}") from None
+        self._seconds = PROBE_SECONDS
+        return connection
+
+
+def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
+    """Why the node at ``own`` could not connect to the one at ``other``, as a clause; and the remedy, as a sentence."""
+    cause = error.strerror or str(error)
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return cause, MORE_FILES
+    if isinstance(error, socket.gaierror):
+        return f"DNS does not know the name ({cause})", f"Repair DNS, or {_OTHER_ADDRESS}."
+    found, here = _resolve(other), _resolve(own)
+    if is_loopback(found) and not is_loopback(here):
+        cause += f"; {found} is the loopback address, which leads to no other machine"
+    elif (":" in found) != (":" in here):
+        cause += "; one node uses IPv4 and the other IPv6"
+    elif isinstance(error, TimeoutError):
+        cause = "no answer; a firewall drops the packets, or the host is down"
+    elif isinstance(error, ConnectionRefusedError):
+        cause += "; a firewall rejects it, the launcher has ended, or another machine has this address"
+    if found != other:
+        cause += f" (the name resolves to {found})"
+    return cause, f"Set bootstrap_ports and open these ports between the nodes, or {_OTHER_ADDRESS}."
+
+
+def _resolve(host: str) -> str:
+    with suppress(OSError, UnicodeError):
+        host = str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
+    return host

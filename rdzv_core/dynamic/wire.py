@@ -1,0 +1,302 @@
+"""The protocol's values as bytes: versioned JSON with strict types and limits. ``docs/wire.md`` describes it.
+
+A form below declares the limits of each field, and the order in the JSON; the names are those of the dataclasses of
+``machine``. Any fault in the bytes is a ``RendezvousStateError``. A value that no reader would accept is
+refused with the same error when it is written, so that one bad node fails alone.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import MOST_NAMES, Page, Register
+from rdzv_core.dynamic.machine.report import NO_REPORT, Report
+from rdzv_core.errors import RendezvousStateError, visible
+
+__all__ = [
+    "VERSION",
+    "decode_page",
+    "decode_record",
+    "decode_register",
+    "encode_page",
+    "encode_record",
+    "encode_register",
+]
+
+VERSION = 1
+"""The version of all values. A reader refuses any other. It ignores fields that it does not know."""
+
+MAX_REGISTER = 16 * 1024
+MAX_RECORD = 8 * 1024
+MAX_PAGE = 64 * 1024
+"""The largest values, in bytes. A page has about ``PAGE_SIZE`` members of at most
+150 bytes; the rest is for pages that the hash fills unevenly."""
+
+SIGNATURE_LENGTH = 10
+"""Bytes before a value, if the run has a key: see :mod:`rdzv_core.dynamic.runtime.signed`."""
+
+OWN_ATTRIBUTE = "rdzv"
+"""Nodes of minor version 0 refuse a record with an unknown field. So later fields are stored in its ``attrs``: the
+minor version under this name, and each other field under this name, a full stop and its own."""
+
+_Id = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+_Word = Annotated[str, msgspec.Meta(max_length=64)]
+_Line = Annotated[str, msgspec.Meta(max_length=1000)]
+_Text = Annotated[str, msgspec.Meta(max_length=1024)]
+_Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
+_Nodes = Annotated[int, msgspec.Meta(ge=1, le=2**31)]
+_Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
+_Seconds = Annotated[float, msgspec.Meta(gt=0, le=1e9)]
+_Elapsed = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+_Version = Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
+
+
+_SHORT_NAMES = {"node_id": "id", "min_nodes": "min", "max_nodes": "max", "last_round": "left"}
+
+
+class _Form(msgspec.Struct, omit_defaults=True, kw_only=True, rename=_SHORT_NAMES):
+    pass
+
+
+class _Rules(_Form):
+    min_nodes: _Nodes
+    max_nodes: _Nodes
+    interval: _Seconds
+    ttl: _Seconds
+
+
+class _Address(_Form):
+    addr: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+    port: _Port
+    peer_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+
+
+class _Closed(_Form):
+    by: _Word
+    outcome: _Word
+    reason: _Line
+    at: _Word
+
+
+class _Notice(_Form):
+    seconds: _Elapsed
+    reason: _Line
+
+
+class _Failure(_Form):
+    name: _Text
+    reason: _Line
+    age: _Elapsed = 0.0
+
+
+class _Ledger(_Form):
+    failures: Annotated[tuple[_Failure, ...], msgspec.Meta(max_length=MOST_NAMES)] = ()
+    step: _Count | None = None
+    futile: _Count = 0
+    gave_up: bool = False
+
+
+class _Register(_Form):
+    v: _Version
+    life: _Id
+    revision: _Count
+    write_id: _Id
+    rules: _Rules
+    after: _Word = ""
+    round: _Count = 0
+    round_id: _Word = ""
+    world: _Count = 0
+    bootstrap: _Address | None = None
+    waiting: _Count = 0
+    lost: _Count = 0
+    finished: _Count = 0
+    restart: bool = False
+    planned: bool = False
+    drained: Annotated[dict[_Text, _Line], msgspec.Meta(max_length=MOST_NAMES)] = {}
+    rollcall: bool = False
+    reason: _Line = ""
+    closed: _Closed | None = None
+    asked: Annotated[list[_Id], msgspec.Meta(max_length=MOST_NAMES)] = []
+    notice: _Notice | None = None
+    ledger: _Ledger | None = None
+
+
+class _Claim(_Form):
+    round: _Count
+    round_id: _Id
+
+
+class _Record(_Form):
+    v: _Version
+    node_id: _Id
+    seq: _Count
+    addr: Annotated[str, msgspec.Meta(max_length=255)]
+    pid: _Count
+    local_id: _Count
+    min_nodes: _Nodes
+    max_nodes: _Nodes
+    last_round: _Count = 0
+    claim: _Claim | None = None
+    steady: bool = False
+    after: _Word = ""
+    done: bool = False
+    rank_hint: _Count | None = None
+    domain: _Word = ""
+    attrs: dict[_Text, _Text] = {}
+
+
+class _Stall(_Form):
+    rank: _Count
+    step: _Count
+    seconds: _Elapsed
+    state: _Line = ""
+
+
+class _Report(_Form):
+    round: _Count = 0
+    unreachable: _Line = ""
+    attempts: _Count = 0
+    failure: _Line = ""
+    step: _Count | None = None
+    lasted: _Elapsed = 0.0
+    stall: _Stall | None = None
+    pace: _Elapsed = 0.0
+    notice: _Notice | None = None
+    saved: bool = False
+
+
+class _Page(_Form):
+    v: _Version
+    round_id: _Id
+    ranks: dict[_Id, _Count]
+
+
+_T = TypeVar("_T")
+
+
+def _encode(value: object, form: type[_Form], limit: int, what: str) -> bytes:
+    fields = {name: getattr(value, name) for name in type(value).__slots__}  # type: ignore[attr-defined]
+    versioned = SimpleNamespace(v=VERSION, **fields)
+    try:
+        data = msgspec.json.encode(msgspec.convert(versioned, form, from_attributes=True))
+    except (msgspec.MsgspecError, UnicodeEncodeError, OverflowError) as error:
+        raise _unfit(what, str(error)) from error
+    if len(data) > limit:
+        raise _unfit(what, f"{len(data)} bytes, of at most {limit}")
+    return data
+
+
+def _unfit(what: str, why: str) -> RendezvousStateError:
+    return RendezvousStateError(
+        f"The {what} that this node would write could not be read by the others ({why}). Check what --local-addr, "
+        f"--rdzv-conf and hook plugins say of this node."
+    )
+
+
+def _all_visible(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_all_visible(key): _all_visible(entry) for key, entry in value.items()}
+    if isinstance(value, list | tuple):
+        return [_all_visible(entry) for entry in value]
+    return visible(value) if isinstance(value, str) else value
+
+
+def _decode(data: bytes, form: type[_Form], kind: type[_T], limit: int, what: str) -> _T:
+    if len(data) > limit:
+        raise RendezvousStateError(
+            f"The {what} in the store is {len(data)} bytes long; at most {limit} are expected. It was not "
+            f"written by rdzv-core, or by one that is newer than this."
+        )
+    try:
+        read = msgspec.json.decode(data, type=form)
+        if b"\\" in data or not data.isascii():
+            read = msgspec.convert(_all_visible(msgspec.to_builtins(read)), type=form)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise RendezvousStateError(f"The {what} in the store cannot be read: {_explain(data, error)}") from error
+    try:
+        return msgspec.convert(read, kind, from_attributes=True)
+    except msgspec.ValidationError as error:  # the one check that is not in a form: Rules
+        raise RendezvousStateError(f"The {what} in the store holds impossible rules: {error.__cause__}") from error
+
+
+def _explain(data: bytes, error: Exception) -> str:
+    if not data:  # this is also how a value with a wrong signature is read
+        return (
+            "it is empty, or not signed with the run key of this process. Set the RDZV_RUN_KEY of the run's nodes, "
+            "or remove it if they have none."
+        )
+    start = b'{"v":'
+    if data[SIGNATURE_LENGTH:].startswith(start) and not data.startswith(start):
+        return "it is signed with a run key, and this process has none. Set the RDZV_RUN_KEY of the run's nodes."
+    return (
+        f"{error}. It begins with {data[:40]!r}. Another version of rdzv-core wrote it, or another program. Use "
+        "another run id, or delete the run's keys."
+    )
+
+
+def encode_register(register: Register) -> bytes:
+    """Encode the register; long reasons are cut."""
+    closed = register.closed and replace(register.closed, reason=register.closed.reason[:1000])
+    register = replace(register, reason=register.reason[:1000], closed=closed)
+    return _encode(register, _Register, MAX_REGISTER, "register")
+
+
+def decode_register(data: bytes) -> Register:
+    """Decode a register."""
+    register = _decode(data, _Register, Register, MAX_REGISTER, "register")
+    if len({register.round > 0, bool(register.round_id), register.world > 0}) > 1:
+        raise RendezvousStateError(
+            f"The register in the store contradicts itself: round {register.round}, round id '{register.round_id}', "
+            f"world {register.world}."
+        )
+    return register
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a node's record."""
+    attrs = _of_hooks(record.attrs)
+    if record.minor:
+        attrs[OWN_ATTRIBUTE] = str(record.minor)
+    if record.tls:
+        attrs[f"{OWN_ATTRIBUTE}.tls"] = "true"
+    if record.report != NO_REPORT:
+        for name, value in msgspec.json.decode(_encode(record.report, _Report, MAX_RECORD, "report")).items():
+            if value != getattr(NO_REPORT, name):
+                attrs[f"{OWN_ATTRIBUTE}.{name}"] = msgspec.json.encode(value).decode()
+    return _encode(replace(record, attrs=attrs), _Record, MAX_RECORD, "record")
+
+
+def decode_record(data: bytes) -> Record:
+    """Decode a node's record."""
+    record = _decode(data, _Record, Record, MAX_RECORD, "record of a node")
+    minor, prefix = record.attrs.get(OWN_ATTRIBUTE, ""), f"{OWN_ATTRIBUTE}."
+    fields = {
+        key.removeprefix(prefix): msgspec.Raw(text) for key, text in record.attrs.items() if key.startswith(prefix)
+    }
+    report, tls = NO_REPORT, fields.pop("tls", None) is not None
+    if fields:
+        with suppress(RendezvousStateError):  # the node can take part without it
+            report = _decode(msgspec.json.encode(fields), _Report, Report, MAX_RECORD, "report")
+    return replace(
+        record, attrs=_of_hooks(record.attrs), minor=int(minor) if minor.isdecimal() else 0, tls=tls, report=report
+    )
+
+
+def _of_hooks(attrs: dict[str, str]) -> dict[str, str]:
+    return {key: text for key, text in attrs.items() if key.partition(".")[0] != OWN_ATTRIBUTE}
+
+
+def encode_page(page: Page) -> bytes:
+    """Encode a page of members."""
+    return _encode(page, _Page, MAX_PAGE, "page of members")
+
+
+def decode_page(data: bytes) -> Page:
+    """Decode a page of members."""
+    return _decode(data, _Page, Page, MAX_PAGE, "page of members")

@@ -1,0 +1,147 @@
+"""What the ``torch.distributed.Store`` classes of plugins have in common: the keys of one run, on a server.
+
+torch's C++ side sets three traps. It calls some methods by two names. It does not keep the Python half of a store
+alive. It passes values as bytes, and wants bytes back.
+"""
+
+from __future__ import annotations
+
+import operator
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
+from typing import Any, ClassVar, SupportsIndex, TypeAlias, TypeVar
+
+from rdzv_core.backend import Unpicklable
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.kit.tcp_store import NO_TORCH
+
+try:
+    import torch.distributed as dist
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(NO_TORCH, name=error.name) from error
+
+__all__ = ["QueueEmptyError", "ServerStore", "Value", "addend", "dist", "key_list", "value_bytes"]
+
+Value: TypeAlias = "bytes | bytearray | memoryview | str"
+"""What may be stored; text is stored as UTF-8."""
+
+QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistStoreError)  # torch 2.6 has none
+
+_LARGEST = 2**63 - 1
+_T = TypeVar("_T")
+
+_ALIVE: list[ServerStore] = []
+"""Every store ever made, clones too: C++ keeps none alive."""
+
+
+class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
+    """The keys of one run on a server.
+
+    Differs from TCPStore: it outlives its users, ``get`` in one thread does not block other threads, and keys expire.
+    """
+
+    _network_errors: ClassVar[tuple[type[Exception], ...]] = (RendezvousConnectionError,)
+
+    def __init__(self, timeout: timedelta) -> None:
+        super().__init__()
+        self.set_timeout(timeout)
+        _ALIVE.append(self)
+
+    __reduce__ = Unpicklable.__reduce__
+
+    def clone(self) -> Any:
+        """Return another store with the same keys and connections."""
+        copy = type(self).__new__(type(self))
+        ServerStore.__init__(copy, self.timeout)
+        copy.__dict__.update(self.__dict__)
+        return copy
+
+    def set(self, key: str, value: Value) -> None:
+        """Write ``value``, and wake those that wait for the key."""
+        self.multi_set([key], [value])
+
+    def get(self, key: str) -> bytes:
+        """Read a value; wait for it up to the store's timeout.
+
+        Raises:
+            DistStoreError: Nobody has set it by then.
+        """
+        return self.multi_get([key])[0]
+
+    @abstractmethod
+    def multi_set(self, keys: Sequence[str], values: Sequence[Value]) -> None:
+        """Write several values."""
+
+    @abstractmethod
+    def multi_get(self, keys: Sequence[str]) -> list[bytes]:
+        """Read several values; wait for all of them up to the store's timeout."""
+
+    @abstractmethod
+    def delete_key(self, key: str) -> bool:
+        """Remove a key. Return whether it existed."""
+
+    def deleteKey(self, key: str) -> bool:
+        """Call :meth:`delete_key`: the name that C++ uses."""
+        return self.delete_key(key)
+
+    @abstractmethod
+    def num_keys(self) -> int:
+        """Return the number of keys, with all prefixes."""
+
+    def getNumKeys(self) -> int:
+        """Call :meth:`num_keys`: the name that C++ uses."""
+        return self.num_keys()
+
+    def has_extended_api(self) -> bool:
+        """Return True: append, multi_get and multi_set work."""
+        return True
+
+    def _asked(self, call: Callable[[], _T]) -> _T:
+        """Make a call of the server, and raise its errors as torch's."""
+        try:
+            return call()
+        except self._network_errors as error:
+            raise dist.DistNetworkError(str(error)) from error
+        except RendezvousError as error:
+            raise dist.DistStoreError(str(error)) from error
+
+    def _timed_out(self, missing: Sequence[str], of: int, seconds: float) -> Exception:
+        shown = ", ".join(repr(key) for key in missing[:8]) + (", ..." if len(missing) > 8 else "")
+        return dist.DistStoreError(  # type: ignore[no-any-return]
+            f"Timed out after {seconds:.3g} s waiting for keys that nobody has set: {len(missing)} of {of} ({shown}) "
+            f"in {self!r}. Did the rank that sets them start, and with the same run id? If it is slow, raise the "
+            "wait timeout."
+        )
+
+
+def value_bytes(value: Value) -> bytes:
+    """Return the bytes to store.
+
+    Raises:
+        TypeError: The value is neither text nor bytes. (``bytes(5)`` would be five zeros.)
+    """
+    return value.encode() if isinstance(value, str) else bytes(memoryview(value))
+
+
+def addend(amount: SupportsIndex) -> int:
+    """Return the number to add.
+
+    Raises:
+        TypeError: It is not a whole number, or needs more than 64 bits.
+    """
+    number = int(operator.index(amount))
+    if not -_LARGEST - 1 <= number <= _LARGEST:
+        raise TypeError(f"Cannot add {number}: it needs more than 64 bits.")
+    return number
+
+
+def key_list(keys: Iterable[str]) -> list[str]:
+    """Return the keys as a list.
+
+    Raises:
+        TypeError: They are one text, whose letters would pass for keys.
+    """
+    if isinstance(keys, (str, bytes)):
+        raise TypeError(f"Expected a list of keys, not {keys!r}; for one key write [{keys!r}].")
+    return list(keys)

@@ -1,0 +1,81 @@
+"""Calls rank 0's store in a separate thread.
+
+If the host of the store hangs or is unreachable, a call never returns, whatever its timeout. In the main thread it
+would also block signal handlers.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from time import monotonic
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from rdzv_core.kit.tcp_store import poll
+
+T = TypeVar("T")
+
+PAUSE = 0.25
+"""Seconds between two checks whether to go on waiting."""
+
+END_SECONDS = 1.0
+"""Seconds for a thread to end. The process aborts if a thread is in a call of torch's when the interpreter ends."""
+
+
+def call_store(
+    call: Callable[[threading.Event], T], go_on: Callable[[], bool], *, grace: float = END_SECONDS
+) -> T | None:
+    """Make a call in a thread, until it returns or ``go_on`` returns False.
+
+    Args:
+        call: The call. It should end soon after the event is set.
+        go_on: Returns whether to go on waiting.
+        grace: Seconds to wait for the result after the event is set.
+
+    Returns:
+        The result of the call; None if it did not end in time.
+
+    Raises:
+        Exception: From the call, ``go_on`` or a signal handler.
+    """
+    stop = threading.Event()
+    answer: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            answer.set_result(call(stop))
+        except Exception as error:
+            answer.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name="rdzv-store-call", daemon=True).start()
+        while not wait([answer], PAUSE).done:
+            if not go_on():
+                stop.set()
+                wait([answer], grace)
+                break
+    except BaseException:
+        stop.set()
+        wait([answer], END_SECONDS)
+        raise
+    return answer.result() if answer.done() else None
+
+
+def await_count(store: Any, key: str, enough: int, go_on: Callable[[], bool], timeout: float) -> None:
+    """Count this node under ``key``, and wait until ``enough`` nodes are counted.
+
+    The wait also ends after ``timeout`` seconds, when ``go_on`` returns False, or when rank 0 has ended, and its store
+    with it.
+    """
+
+    def count(stop: threading.Event) -> None:
+        if store.add(key, 1) < enough:
+            poll(lambda: store.add(key, 0) >= enough, stop.wait)
+
+    deadline = monotonic() + timeout
+    with suppress(dist.DistError):
+        call_store(count, lambda: go_on() and monotonic() < deadline)
