@@ -218,6 +218,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._has_ended.set()
         self._forget_workers()
         self._signals.restore()
+        # Do not leave the store to the garbage collector: a forked worker of a later job crashes in its destructor.
+        self._store = self._agent = None
         try:
             if outcome is None:
                 return self._handler.leave(reason, SHUTDOWN_SECONDS)

@@ -26,3 +26,22 @@ def test_the_cells_can_be_run_again(tmp_path):
     assert done.returncode == 0, done.stderr
     trained = {rank: f"rank {rank} of 2 trained 3 epochs" for rank in (0, 1)}
     assert done.stdout.splitlines() == [str(trained), "rank 0 of 1, MASTER_ADDR=127.0.0.1"] * 2
+
+
+COLLECTS_GARBAGE = """
+import gc, sys
+from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
+gc.disable()  # so that the worker finds all that the earlier jobs have left
+for _ in range(4):
+    where = {"run_id": "job", "rdzv_backend": "rdzv-c10d", "rdzv_endpoint": sys.argv[1]}
+    elastic_launch(LaunchConfig(1, 1, 1, start_method="fork", max_restarts=0, **where), gc.collect)()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_a_forked_worker_finds_no_store_of_an_earlier_job_in_its_garbage():
+    command = [sys.executable, "-c", COLLECTS_GARBAGE, f"localhost:{free_port()}"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr
