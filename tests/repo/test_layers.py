@@ -28,10 +28,15 @@ LAYERS: dict[str, tuple[tuple[str, ...], ...]] = {
     "shell": (
         ("kit.servers",),
         (
+            "kit.backoff",
+            "kit.forks",
             "kit.limits",
             "kit.interfaces",
             "kit.dialling",
             "kit.tls",
+            "kit.tls_errors",
+            "kit.stream",
+            "kit.http",
             "worker",
             "kit.tcp_store",
             "kit.store_tls",
