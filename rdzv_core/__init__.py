@@ -49,7 +49,7 @@ if TYPE_CHECKING:
         rendezvous_handler_registry,
     )
 
-__version__ = "0.1.0"
+__version__ = "0.1.3"
 
 __path__.append(f"{__path__[0]}/_old")  # the import paths of earlier releases
 

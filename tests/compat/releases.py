@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("46339aa", "a95d3d4")
+RELEASES = ("46339aa", "a95d3d4", "e729d1d")
 """Oldest first, as in docs/compatibility.md."""
 FIRST, LATEST = RELEASES[0], RELEASES[-1]
 MINOR_1 = "7804fb3"

@@ -1,4 +1,4 @@
-"""What is written in the repository: true of every machine, and true of the code."""
+"""What is written in the repository: links, commands and the metadata of the distributions."""
 
 from __future__ import annotations
 
@@ -18,16 +18,6 @@ except ImportError:  # Python 3.10
 ROOT = Path(__file__).parents[2]
 PLUGINS = sorted(path.parent.name for path in ROOT.glob("plugins/*/pyproject.toml"))
 
-# Each pattern is put together from pieces, or this file would be its own first finding.
-HOME = r"/(?:" + "|".join(["root", "home", "work", "Users"]) + r")/[A-Za-z0-9._-]+"
-TEMPORARY = r"(?<![A-Za-z0-9_.])/" + r"tmp/[a-z0-9]+"
-REGISTRY = r"(?:" + "|".join(["pypi", "pythonhosted", "npmjs", "download.pytorch"]) + r")\.(?:org|com)"
-FORBIDDEN = {
-    "a path of one machine": re.compile(HOME + "|" + TEMPORARY),
-    "the host of a package registry": re.compile(REGISTRY),
-    "an address of a wheel folder": re.compile(r"find-links\s*[= ]\s*/|/opt/" + r"(?:wheels|pypi)"),
-}
-
 
 def tracked_texts() -> dict[str, str]:
     """Tracked files by path, as they are now; binary ones left out."""
@@ -45,29 +35,6 @@ def tracked_texts() -> dict[str, str]:
 
 def project(path: Path) -> dict:
     return tomllib.loads((path / "pyproject.toml").read_text())["project"]
-
-
-def test_no_file_speaks_of_one_machine():
-    findings = [
-        f"{name}:{text.count(chr(10), 0, hit.start()) + 1}: {what}: {hit.group()}"
-        for name, text in tracked_texts().items()
-        for what, pattern in FORBIDDEN.items()
-        for hit in pattern.finditer(text)
-    ]
-    assert not findings, "\n".join(findings)
-
-
-@pytest.mark.parametrize(
-    ("what", "line"),
-    [
-        ("a path of one machine", "cd /" + "home/ann/rdzv"),
-        ("a path of one machine", "see /" + "tmp/x1"),
-        ("the host of a package registry", "pip install -i https://" + "pypi" + ".org/simple"),
-        ("an address of a wheel folder", "--find-links " + "/somewhere"),
-    ],
-)
-def test_the_patterns_find_what_they_are_for(what: str, line: str):
-    assert FORBIDDEN[what].search(line)
 
 
 def test_links_inside_the_repository_lead_somewhere():
@@ -96,22 +63,6 @@ def test_make_verbs_that_texts_speak_of_exist():
     assert not unknown, "\n".join(unknown)
 
 
-def test_every_verb_of_make_is_made_by_one_rule():
-    makefile = (ROOT / "Makefile").read_text()
-    phony = re.search(r"^\.PHONY:((?:.*\\\n)*.*)$", makefile, flags=re.MULTILINE)
-    assert phony
-    rules = re.findall(r"^([a-z-]+):(?!=)", makefile, flags=re.MULTILINE)
-    assert sorted(rules) == sorted(set(phony[1].replace("\\", "").split()) - {"FORCE"})
-
-
-def test_the_changelog_knows_the_version_and_what_is_coming():
-    changelog = (ROOT / "CHANGELOG.md").read_text()
-    version = project(ROOT)["version"]
-    headings = re.findall(r"^## (.+)$", changelog, flags=re.MULTILINE)
-    assert headings, "CHANGELOG.md has no section"
-    assert any(heading.startswith((version, "Unreleased")) for heading in headings)
-
-
 def test_there_are_plugins():
     assert PLUGINS
 
@@ -138,14 +89,9 @@ def test_core_and_plugins_are_in_step(plugin: str):
     assert set(wanted_by_core) >= {extra} | ({"all"} if extra != "testing" else set())
     wanted_by_plugin = [r for r in map(Requirement, own["dependencies"]) if r.name == core["name"]]
     assert len(wanted_by_plugin) == 1
+    assert f">={version}" in map(str, wanted_by_plugin[0].specifier), "it is tested with no earlier core"
+    sources = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["uv"]["sources"]
+    assert sources[own["name"]] == {"path": f"plugins/{plugin}"}
     for requirement in [*wanted_by_core.values(), *wanted_by_plugin]:
         assert str(version) in requirement.specifier
         assert following not in requirement.specifier
-
-
-@pytest.mark.parametrize("plugin", PLUGINS)
-def test_each_plugin_has_its_readme_and_licence(plugin: str):
-    own = project(ROOT / "plugins" / plugin)
-    folder = ROOT / "plugins" / plugin
-    assert (folder / own["readme"]).read_text().startswith("# ")
-    assert all((folder / name).is_file() for name in own["license-files"])

@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.0"
+__version__ = "0.1.3"
 
 
 _HOMES = {
