@@ -1,14 +1,15 @@
-"""The limits of this machine that a node meets when many others connect to it."""
+"""The limits of this machine that a node can meet: open files, kernel settings and memory."""
 
 from __future__ import annotations
 
 import os
 import resource
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["MORE_FILES", "count_open_files", "files_of_rank_0", "raise_file_limit", "read_sysctl"]
+__all__ = ["MORE_FILES", "available_memory", "count_open_files", "files_of_rank_0", "raise_file_limit", "read_sysctl"]
 
 MORE_FILES = "Raise the hard limit: ulimit -Hn, LimitNOFILE in systemd, or --ulimit nofile in Docker."
 
@@ -47,3 +48,37 @@ def read_sysctl(name: str) -> tuple[int, ...]:
         return tuple(map(int, Path("/proc/sys", *name.split(".")).read_text().split()))
     except (OSError, ValueError):
         return ()
+
+
+def available_memory(root: str = "/") -> int:
+    """Bytes that this process can get without swapping, within the limits of its cgroup and of those above it.
+
+    Args:
+        root: The folder that has ``proc`` and ``sys``.
+
+    Raises:
+        OSError: ``/proc/meminfo`` cannot be read.
+    """
+    available = 1024 * _read_counters(Path(root, "proc/meminfo"))["MemAvailable:"]
+    for group in _memory_cgroups(root):
+        for limit, use, prefix in (("max", "current", ""), ("limit_in_bytes", "usage_in_bytes", "total_")):  # v2, v1
+            with suppress(OSError, ValueError):  # no limit here
+                most, used = (int((group / f"memory.{name}").read_text()) for name in (limit, use))
+                stat = _read_counters(group / "memory.stat")
+                caches = sum(stat.get(prefix + key, 0) for key in ("active_file", "inactive_file", "slab_reclaimable"))
+                available = min(available, max(0, most - used + caches))
+    return available
+
+
+def _memory_cgroups(root: str) -> Iterator[Path]:
+    """The folders of this process's cgroup and its parents. A container may have only the top one."""
+    with suppress(OSError):
+        for line in os.fsdecode(Path(root, "proc/self/cgroup").read_bytes()).splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or "memory" in controllers.split(","):
+                own = Path(path.lstrip("/"))
+                yield from (Path(root, "sys/fs/cgroup", controllers, group) for group in (own, *own.parents))
+
+
+def _read_counters(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
