@@ -58,6 +58,7 @@ class Door:
         self.mend = store.mend
         self.lose_next_answer = store.lose_answers
         self.most_connections = lambda: getattr(store, "connections", 0)
+        self.traffic = lambda: getattr(store, "traffic", 0)
         self.forget_connections = lambda: setattr(store, "has_forgotten", True)
         self._store = store
         self._saved: Any = None
@@ -933,6 +934,17 @@ class SureOfAnUnsureAnnounce(SureOfTheUnsure):
 class CountsTheTtlFromItsFirstLook(MemoryBackend):
     def announce(self, node_id, seq, record, ttl, *, lead=True):
         return super().announce(node_id, seq, record, 3600, lead=lead)  # nothing expires until a reader has waited
+
+
+@breaks("test_a_new_reader_costs_no_more_in_an_old_run")
+class ReadsEveryAnnounceEverMade(MemoryBackend):
+    def announce(self, node_id, seq, record, ttl, *, lead=True):
+        self._store.announces = getattr(self._store, "announces", 0) + 1
+        return super().announce(node_id, seq, record, ttl, lead=lead)
+
+    def roster(self, seen=None, timeout=0.0):
+        self._store.traffic = getattr(self._store, "traffic", 0) + self._store.announces
+        return super().roster(seen, timeout)
 
 
 @breaks("test_a_forgotten_connection_is_replaced_and_hides_no_node")

@@ -78,6 +78,7 @@ def test_each_flaw_is_caught_by_its_law(name: str):
         "test_a_node_opens_no_more_connections_than_stated",
         "test_a_late_reader_does_not_see_the_dead",
         "test_a_forgotten_connection_is_replaced_and_hides_no_node",
+        "test_a_new_reader_costs_no_more_in_an_old_run",
         "test_pages_are_immutable",
         "test_two_nodes_meet_at_the_endpoint",
     ],

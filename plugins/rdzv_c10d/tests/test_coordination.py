@@ -8,7 +8,7 @@ import threading
 from typing import Any
 
 import pytest
-from rdzv_c10d import C10dRendezvousBackend, connection, reader
+from rdzv_c10d import C10dRendezvousBackend, connection, reader, sweeper
 from rdzv_c10d.client_socket import ClientSocket, create_with_socket
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.keys import RunKeys
@@ -289,7 +289,8 @@ def test_a_missing_log_entry_does_not_block_the_others(open_backend, store, keys
 
 
 def test_a_long_log_is_replaced_by_a_snapshot(open_backend, store, keys, monkeypatch):
-    monkeypatch.setattr(reader, "FEWEST_ENTRIES", 20)
+    monkeypatch.setattr(sweeper, "FEWEST_ENTRIES", 20)
+    monkeypatch.setattr(sweeper, "SWEEP_SECONDS", LONG)
     leader, node = open_backend(), open_backend()
     for seq in range(1, 40):
         node.announce("n1", seq, b"record %d" % seq, LONG)
@@ -306,6 +307,62 @@ def test_a_long_log_is_replaced_by_a_snapshot(open_backend, store, keys, monkeyp
     for each in (leader, open_backend()):
         assert [e.node_id for e in each.roster().records] == ["n1", "n3"]
     assert leader.announce("n4", 1, b"", LONG).known
+
+
+def age(leader, rounds: range) -> None:
+    """In each round one node stays, and another comes and goes."""
+    for number in rounds:
+        token = leader.announce("stays", number, b"%d" % number, LONG).token
+        leader.announce(f"goes-{number}", 1, b"", LONG)
+        leader.withdraw(f"goes-{number}", 2, 0.0)
+        leader.set_state(b"%d" % number, token)
+        leader.roster(None, LONG)
+
+
+def test_an_old_run_has_no_more_keys_than_a_young_one(open_backend, store, keys, monkeypatch):
+    monkeypatch.setattr(sweeper, "SWEEP_SECONDS", LONG)
+    counts = []
+    for start in range(0, 256, 64):
+        age(leader := open_backend(), range(start, start + 64))
+        counts.append(sum(keys.prefix in key for key in store.list_keys()))
+    assert counts[1] == counts[2] == counts[3]
+    leader.withdraw("stays", 256, LONG)
+    leader.forget()
+    assert [key for key in store.list_keys() if keys.prefix in key] == []
+
+
+def test_the_next_leader_finishes_a_sweep(open_backend, store, keys, monkeypatch):
+    monkeypatch.setattr(sweeper, "SWEEP_SECONDS", 0)
+    age(open_backend(), range(25))
+    assert [store.check([keys.log_entry(number)]) for number in (1, 10)] == [False, True]
+    monkeypatch.setattr(sweeper, "SWEEP_SECONDS", LONG)
+    open_backend().roster(None, LONG)
+    assert sum(f"{keys.log}/" in key for key in store.list_keys()) == 1
+
+
+@pytest.mark.parametrize("has_read", [False, True], ids=["new", "an earlier leader"])
+def test_a_reader_does_not_look_for_deleted_entries(server, open_backend, request, has_read):
+    source, leader = CountingSource(server.port), open_backend()
+    late = C10dCoordinationBackend(source, request.node.name, call_timeout=PATIENT)
+    age(leader, range(1))
+    if has_read:
+        late.roster()
+    age(leader, range(1, 50))
+    source.calls.clear()
+    assert [entry.record for entry in late.roster().records] == [b"49"]
+    assert len(source.calls) <= 8
+    late.close()
+
+
+def test_a_node_whose_key_was_deleted_comes_back(open_backend, store, keys):
+    """A sweep may delete the key just as its node returns."""
+    leader, node = open_backend(), open_backend()
+    for seq in (1, 2, 3):
+        node.announce("n1", seq, b"", LONG)
+    store.delete_key(keys.node("n1"))
+    assert not leader.roster().records
+    node.announce("n1", 4, b"back", LONG)
+    assert [entry.record for entry in leader.roster().records] == [b"back"]
 
 
 def test_pages_of_old_rounds_are_deleted(open_backend, store, keys):

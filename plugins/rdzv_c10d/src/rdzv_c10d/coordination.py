@@ -251,7 +251,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         end = monotonic() + timeout
         try:
             while True:
-                roster, next_key, pause = self._read_roster(shorten=timeout > 0)
+                roster, next_key, pause = self._read_roster(sweep=timeout > 0)
                 if seen is None or roster.version != seen:
                     return roster
                 left = end - monotonic()
@@ -261,14 +261,19 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         except Closed:
             return None
 
-    def _read_roster(self, *, shorten: bool) -> tuple[Roster, str, float]:
+    def _read_roster(self, *, sweep: bool) -> tuple[Roster, str, float]:
         leader = self._state.take_silent_leader()
         with self._reader_lock:
             reader = self._reader
+
+            def read(client: Any) -> Roster:
+                roster = reader.read(client, silent_leader=leader)
+                if sweep:
+                    reader.sweeper.sweep(client, self._state.last_read.full.changes)
+                return roster
+
             try:
-                roster = self._connection.call(
-                    "read the roster", lambda client: reader.read(client, shorten=shorten, silent_leader=leader)
-                )
+                roster = self._connection.call("read the roster", read)
             except RendezvousConnectionError:
                 self._reader = MembershipReader(self._keys)  # a call that timed out may still use the old one
                 raise
@@ -366,13 +371,11 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         if live := reader.membership.live:
             raise live_run_error(sorted(live), run_id=self._run_id, backend=self.name)
         run = self._state.read(client).full
+        reader.sweeper.delete_all(client, run.changes)
         for key in (
             *(keys.page(group, index) for group, size in run.groups for index in range(size)),
-            *(keys.node(node_id) for node_id in reader.membership.node_ids),
-            *(keys.log_entry(number) for number in range(1, reader.membership.position + 1)),
-            *(keys.change(number) for number in range(run.changes + 1)),
             *self._history_keys(client),
-            *(keys.log_snapshot, keys.log, keys.history, keys.state),
+            *(keys.history, keys.state),
         ):
             client.delete_key(key)
 
@@ -396,5 +399,6 @@ def _register(run: RunState) -> tuple[bytes, Token] | None:
 
 
 def _new_node(status: Any, seq: int, arrival: int, ttl: float, previous: NodeState | None) -> NodeState:
-    version = 1 if previous is None else previous.version + 1
+    # The key of a node that was gone for long is deleted. Its new number in the log is above all its old versions.
+    version = arrival if previous is None else previous.version + 1
     return NodeState(status=status, seq=seq, arrival=arrival, ttl=ttl, announce_id=random_word(), version=version)

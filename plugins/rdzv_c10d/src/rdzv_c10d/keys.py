@@ -16,6 +16,8 @@ class RunKeys:
         state: The :class:`RunState`.
         log: A counter: the number of entries in the membership log.
         log_snapshot: Replaces the first entries of the log.
+        first_log_entry: A number; the entries below it are deleted.
+        first_change: The same for the keys of changes.
         history: A counter: the number of entries that the history has had.
 
     Raises:
@@ -30,6 +32,8 @@ class RunKeys:
         self.state = f"{self.prefix}/state"
         self.log = f"{self.prefix}/log"
         self.log_snapshot = f"{self.prefix}/log-snapshot"
+        self.first_log_entry = f"{self.prefix}/log-first"
+        self.first_change = f"{self.prefix}/change-first"
         self.history = f"{self.prefix}/history"
 
     def change(self, number: int) -> str:

@@ -35,6 +35,7 @@ class Membership:
         self._missing_since: dict[int, float] = {}
         self._latest: dict[str, LogEntry] = {}
         self._seen: dict[str, tuple[str, float]] = {}
+        self._forgotten: set[str] = set()
         self._reader_id = random_word()
         self._changes = 0
         self._roster: Roster | None = None
@@ -122,11 +123,17 @@ class Membership:
         self._seen[node_id] = node.stamp, now
         self._changed()
 
+    def take_forgotten(self) -> set[str]:
+        """Return, once, the nodes that have been gone for their TTL."""
+        forgotten, self._forgotten = self._forgotten, set()
+        return forgotten - self._latest.keys()
+
     def _forget_gone(self, now: float) -> None:
         """Forget nodes that have been gone for their TTL."""
         for node_id, entry in tuple(self._latest.items()):
             if entry.node.status != "live" and now - self._seen[node_id][1] >= entry.node.ttl:
                 del self._latest[node_id], self._seen[node_id]
+                self._forgotten.add(node_id)
                 if entry.node.status == "left":
                     self._changed()
 

@@ -1,4 +1,4 @@
-"""Reads the membership of a run from the store, marks silent nodes as dead, and keeps the log short."""
+"""Reads the membership of a run from the store, and marks silent nodes as dead."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from collections.abc import Mapping
 from time import monotonic
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from rdzv_core.backend import Roster
 from rdzv_core.errors import RendezvousStateError
 
 from .keys import RunKeys
 from .membership import Membership
-from .stores import check_size, compare_and_set, peek
+from .stores import compare_and_set, peek
+from .sweeper import Sweeper
 from .values import LogEntry, LogSnapshot, NodeState
 
 CHECKS_PER_TTL = 4
@@ -23,8 +26,8 @@ PAUSE_FACTOR = 20
 """Where reading the keep-alives takes long, the pause after it is this many times as long."""
 BATCH = 512
 """Keys that are read with one command."""
-ENTRIES_PER_NODE, FEWEST_ENTRIES = 8, 512
-"""The log is shortened if it has more entries than this for each node, and in all."""
+FAR_BEHIND = 16
+"""With more new entries than this, a reader first checks that they still exist. Each missing one costs two commands."""
 MOST_ENTRIES = 1_000_000
 """New entries of the log that are read at once. A call has no time for more."""
 
@@ -39,11 +42,11 @@ class MembershipReader:
 
     def __init__(self, keys: RunKeys) -> None:
         self._keys = keys
-        self._dropped = 0  # entries up to this number are no longer stored
         self._start_over()
 
     def _start_over(self) -> None:
         self.membership = Membership()
+        self.sweeper = Sweeper(self._keys, self.membership)
         self._last_entry: tuple[int, bytes] | None = None
         self._checked_at = -math.inf
         self._check_took = 0.0
@@ -59,14 +62,11 @@ class MembershipReader:
         interval = min(self.membership.shortest_ttl / CHECKS_PER_TTL, LONGEST_CHECK_INTERVAL)
         return self._checked_at + max(interval, self._check_took * PAUSE_FACTOR) - monotonic()
 
-    def read(
-        self, client: Any, *, shorten: bool = False, silent_leader: tuple[str, str, float] | None = None
-    ) -> Roster:
+    def read(self, client: Any, *, silent_leader: tuple[str, str, float] | None = None) -> Roster:
         """Read what has changed: one command if nothing has, and at times the keep-alives of all nodes.
 
         Args:
             client: A client of the store.
-            shorten: Also replace the log's first entries by a snapshot, if there are many.
             silent_leader: A node whose lease has expired, its stamp, and since when it has had that stamp.
         """
         self._read_log(client)
@@ -74,8 +74,6 @@ class MembershipReader:
             self.membership.saw_earlier(*silent_leader)
         if silent_leader is not None or self.until_next_check <= 0:
             self._check_nodes(client)
-        if shorten:
-            self._shorten_log(client)
         return self.membership.roster(monotonic())
 
     # --- the log
@@ -83,53 +81,52 @@ class MembershipReader:
     def _read_log(self, client: Any) -> None:
         """Apply the entries that are new."""
         length = int(peek(client, self._keys.log) or 0)
+        if length == self.membership.position and not self.membership.missing:
+            return
+        found = self._read_on(client, length)
+        while found is None:
+            found = self._read_anew(client, length)
+        now = monotonic()
+        for number in sorted(self.membership.missing | set(range(self.membership.position + 1, length + 1))):
+            if number in found:
+                self.membership.apply(number, LogEntry.decode(found[number], self._keys.log_entry(number)), now)
+                self._last_entry = max((number, found[number]), self._last_entry or (0, b""))
+            else:
+                self.membership.note_missing(number, now)
+
+    def _read_on(self, client: Any, length: int) -> dict[int, bytes] | None:
+        """The new entries. None if the last one that was applied is gone: the log was shortened, or is a new one."""
         if length < self.membership.position:
-            self._start_over()  # the store has lost entries
+            return None
+        if self._last_entry is None:  # nothing was read yet, or only numbers whose entries are missing
+            return {} if length == self.membership.position and not self._read_entries(client, length) else None
+        number, entry = self._last_entry
+        if length - number > FAR_BEHIND and peek(client, self._keys.log_entry(number)) != entry:
+            return None
+        found = self._read_entries(client, length, number)
+        return found if found.get(number) == entry else None
+
+    def _read_anew(self, client: Any, length: int) -> dict[int, bytes] | None:
+        """Begin with the snapshot, and return the entries after it. None if a newer one has replaced some of them."""
+        self._start_over()
+        key = self._keys.log_snapshot
+        if (stored := peek(client, key)) is not None:
+            self.membership.restore(LogSnapshot.decode(stored, key), monotonic())
+        position = self.membership.position
+        if position and (entry := peek(client, self._keys.log_entry(position))) is not None:
+            self._last_entry = position, entry
+        found = self._read_entries(client, length)
+        return found if len(found) == length - position or peek(client, key) == stored else None
+
+    def _read_entries(self, client: Any, length: int, *also: int) -> dict[int, bytes]:
         if length - self.membership.position > MOST_ENTRIES:
             raise RendezvousStateError(
                 f"The key '{self._keys.log}' says that {length} nodes have joined or left, which cannot be. Another "
                 "program has written it: choose another run id.",
                 backend="c10d",
             )
-        if length == self.membership.position and not self.membership.missing:
-            return
-        found = self._read_entries(client, length)
-        if self._last_entry is not None and found.get(self._last_entry[0]) != self._last_entry[1]:
-            self._start_over()  # the log was shortened beyond my position, or is a new one
-            found = self._read_entries(client, length)
-        if self.membership.position == 0 and (stored := peek(client, self._keys.log_snapshot)) is not None:
-            self.membership.restore(LogSnapshot.decode(stored, self._keys.log_snapshot), monotonic())
-        now = monotonic()
-        for number in sorted(self.membership.missing | set(range(self.membership.position + 1, length + 1))):
-            if number in found:
-                self.membership.apply(number, LogEntry.decode(found[number], self._keys.log_entry(number)), now)
-                self._last_entry = number, found[number]
-            else:
-                self.membership.note_missing(number, now)
-
-    def _read_entries(self, client: Any, length: int) -> dict[int, bytes]:
-        """The new entries, and the last one that was applied."""
-        numbers = {*range(self.membership.position + 1, length + 1), *self.membership.missing}
-        if self._last_entry is not None:
-            numbers.add(self._last_entry[0])
-        return read_many(client, {number: self._keys.log_entry(number) for number in sorted(numbers)})
-
-    def _shorten_log(self, client: Any) -> None:
-        snapshot = self.membership.snapshot()
-        most = max(FEWEST_ENTRIES, ENTRIES_PER_NODE * len(snapshot.entries))
-        if self.membership.missing or snapshot.position - self._dropped < most:
-            return
-        key = self._keys.log_snapshot
-        stored = peek(client, key)
-        if stored is not None:
-            self._dropped = max(self._dropped, LogSnapshot.decode(stored, key).position)
-            if self._dropped >= snapshot.position:
-                return
-        if not compare_and_set(client, key, stored, check_size(snapshot.encode(), "The membership log"))[1]:
-            return
-        for number in range(self._dropped + 1, snapshot.position):  # the last one stays: readers know the log by it
-            client.delete_key(self._keys.log_entry(number))
-        self._dropped = snapshot.position - 1
+        numbers = [*sorted(self.membership.missing), *range(self.membership.position + 1, length + 1), *also]
+        return read_many(client, {number: self._keys.log_entry(number) for number in numbers})
 
     # --- keep-alives
 
@@ -142,7 +139,8 @@ class MembershipReader:
         self._checked_at, self._check_took = now, now - began
         alive: dict[str, NodeState] = {}
         for node_id, known in live.items():
-            node = NodeState.decode(stored[node_id], self._keys.node(node_id)) if node_id in stored else known.died()
+            key = self._keys.node(node_id)
+            node = NodeState.decode(stored[node_id], key) if node_id in stored else replace(known, status="dead")
             if node.status == "live":
                 alive[node_id] = node
                 self.membership.saw(node_id, node.stamp, now)

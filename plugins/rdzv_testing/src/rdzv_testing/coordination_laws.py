@@ -198,6 +198,35 @@ class CoordinationConformance(RegisterConformance):
         assert ids(read(open_backend(run_id))) == [], "a new client takes an expired record for a live one"
         assert open_backend(run_id).announce("heir", 1, b"", LONG).leads, "a new client waits for an expired lease"
 
+    def test_a_new_reader_costs_no_more_in_an_old_run(
+        self, open_backend: MakeBackend, back_door: Any, run_id: str
+    ) -> None:
+        """The cost of a new client's first read does not grow with the rounds that a run has had.
+
+        The back door's ``traffic()`` counts the cost: bytes, requests or file operations so far.
+        """
+        if not hasattr(back_door, "traffic"):
+            pytest.skip(f"the back door of {type(self).__name__} has no traffic()")
+        leader, names, token = open_backend(run_id), ["n1", "n2", "n3", "n4"], None
+
+        def cost() -> int:
+            before = back_door.traffic()
+            with contextlib.closing(open_backend(run_id)) as reader:
+                assert reader.get_state() is not None
+                assert ids(read(reader)) == names
+                return int(back_door.traffic() - before)
+
+        costs = []
+        for number in range(1, 61):
+            for name in names:
+                leader.announce(name, number, b"round %02d" % number, self.limit)
+            leader.roster(None, BRIEF)
+            token = written(leader.set_state(b"round %02d" % number, token))[1]
+            if number in (5, 10, 15, 50, 55, 60):  # several, since a backend may clean up only now and then
+                costs.append(cost())
+        young, old = max(costs[:3]), min(costs[3:])
+        assert old <= 1.5 * young, f"a first read costs {young} in the first 15 rounds, and {old} after 50"
+
     def test_a_leader_that_is_alive_keeps_all_that_it_has(
         self, backend: CoordinationBackend, other: CoordinationBackend
     ) -> None:

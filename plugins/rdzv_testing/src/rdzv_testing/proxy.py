@@ -124,6 +124,10 @@ class FaultProxy:
             most, self._most_connections = self._most_connections, self._count_open()
             return most
 
+    def traffic(self) -> int:
+        """Return the bytes that were sent in both directions."""
+        return self.to_server + self.to_client
+
     def __enter__(self) -> FaultProxy:
         self._selector.register(self._listener, selectors.EVENT_READ, None)
         self._selector.register(self._wake_reader, selectors.EVENT_READ, None)
@@ -344,3 +348,7 @@ class ProxyBackDoor:
     def most_connections(self) -> int:
         """Return how many connections the backends had open at once since the last call."""
         return self.proxy.most_connections()
+
+    def traffic(self) -> int:
+        """Return the bytes that backends and store have sent each other."""
+        return self.proxy.traffic()
