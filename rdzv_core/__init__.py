@@ -6,8 +6,11 @@ This package has the names for users and authors of backends. Each is imported w
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from rdzv_core._old import MovedModules as _MovedModules
 
 if TYPE_CHECKING:
     from rdzv_core.api import (
@@ -51,7 +54,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.3"
 
-__path__.append(f"{__path__[0]}/_old")  # the import paths of earlier releases
+sys.meta_path.insert(0, _MovedModules())  # first: in a checkout, __pycache__ keeps the folders of moved packages
 
 __all__ = [
     "CoordinationBackend",
@@ -88,22 +91,21 @@ __all__ = [
     "rendezvous_handler_registry",
 ]
 
-_HOMES = (
-    "errors",
-    "backend",
-    "api",
-    "kit.key_value",
-    "kit.register_coordination",
-    "dynamic.runtime.handler",
-    "registry",
-)
-"""The modules that define these names, from the lowest layer up."""
+_CONTRACT = ("errors", "backend", "api", "registry")
+_ELSEWHERE = {
+    "DynamicRendezvousHandler": "dynamic.runtime.handler",
+    "create_handler": "dynamic.runtime.handler",
+    "open_handler": "dynamic.runtime.handler",
+    "KeyValueBackend": "kit.key_value",
+    "RegisterCoordination": "kit.register_coordination",
+}
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    homes = (import_module(f"{__name__}.{home}") for home in _HOMES)
+    places = (_ELSEWHERE[name],) if name in _ELSEWHERE else _CONTRACT
+    homes = (import_module(f"{__name__}.{place}") for place in places)
     return globals().setdefault(name, next(getattr(home, name) for home in homes if name in home.__all__))
 
 

@@ -10,20 +10,17 @@ import re
 import socket
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
-from rdzv_core.dynamic.machine.placement import Placed
-from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.errors import RendezvousStateError, RendezvousTimeoutError
 from rdzv_core.events import EventSink
-from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_core.text import clean, mask_secrets, show, unexpanded
 
 __all__ = [
+    "Candidate",
     "JoinedRound",
     "Observers",
     "Placed",
@@ -40,6 +37,7 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
+_LONGEST_RUN_ID = 4096  # characters
 _FIRST_PAUSE = 0.01  # seconds between two reads of a missing key
 _LONGEST_PAUSE = 0.5
 _ABSENT = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECASE)
@@ -60,11 +58,24 @@ def read_run_id(text: str) -> str:
     """Return the run id that a user gave, without the blanks and quotes around it.
 
     Raises:
-        ValueError: It is not text.
+        ValueError: It is not text, or too long.
     """
+    if len(text) > _LONGEST_RUN_ID:
+        raise ValueError(f"The run id has {len(text)} characters; at most {_LONGEST_RUN_ID} are allowed.")
     if re.search("[\ud800-\udfff]", text):  # how Python shows bytes of the command line that are not UTF-8
         raise ValueError(f"The run id {text!r} contains bytes that are not text. Write it in UTF-8.")
     return clean(text)
+
+
+def check_nodes(min_nodes: int, max_nodes: int) -> None:
+    """Raise ``ValueError`` if no round can have so many nodes."""
+    if min_nodes < 1:
+        raise ValueError(f"The minimum number of nodes ({min_nodes}) must be greater than zero.")
+    if max_nodes < min_nodes:
+        raise ValueError(
+            f"The maximum number of nodes ({max_nodes}) must be greater than or equal to the "
+            f"minimum number of nodes ({min_nodes})."
+        )
 
 
 def _warn_of_odd(run_id: str) -> None:
@@ -85,14 +96,14 @@ class RendezvousParameters:
     Args:
         backend: The name of the backend.
         endpoint: The address of the backend's store, in the backend's own format.
-        run_id: The id of the run. Nodes with the same id form one job.
+        run_id: The id of the run, of at most 4096 characters. Nodes with the same id form one job.
         min_nodes: The smallest number of nodes in a round, at least 1.
         max_nodes: The largest number of nodes in a round.
         local_addr: The address that other nodes use for this one; None to detect it.
         **kwargs: Options of the handler and the backend; kept in ``config``.
 
     Raises:
-        ValueError: The backend's name is empty, or the numbers of nodes are impossible.
+        ValueError: The backend's name is empty, the run id is too long, or the numbers of nodes are impossible.
     """
 
     def __init__(
@@ -107,7 +118,7 @@ class RendezvousParameters:
     ) -> None:
         if not clean(backend or ""):
             raise ValueError("The name of the rendezvous backend is empty; is a variable unset?")
-        Rules(min_nodes=min_nodes, max_nodes=max_nodes, interval=1, ttl=3)  # checks the numbers of nodes
+        check_nodes(min_nodes, max_nodes)
         self.backend = clean(backend)
         self.endpoint = endpoint and clean(endpoint)
         self.run_id = read_run_id(run_id)
@@ -174,7 +185,7 @@ class RendezvousStoreInfo:
     def build(
         rank: int,
         store: Store,
-        local_addr: str | None,
+        local_addr: str | None = None,
         server_port: int | None = None,
         *,
         timeout: timedelta = timedelta(seconds=300),
@@ -238,7 +249,11 @@ def _means_absent(error: Exception) -> bool:
 
 def _free_port() -> int:
     """Return a port that is free now on every address of this machine."""
-    with listen_everywhere(0) as server:
+    try:
+        server = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
+    except (OSError, ValueError):  # no IPv6
+        server = socket.create_server(("", 0))
+    with server:
         return int(server.getsockname()[1])
 
 
@@ -252,6 +267,10 @@ class RendezvousInfo:
     world_size: int
     """The number of nodes in the round."""
     bootstrap_store_info: RendezvousStoreInfo | None
+
+    def __iter__(self) -> Iterator[Any]:
+        """Allow ``store, rank, world_size = handler.next_rendezvous()``, as torch's documentation writes it."""
+        return iter((self.store, self.rank, self.world_size))
 
 
 class RendezvousHandler(ABC):
@@ -306,7 +325,41 @@ RendezvousHandlerCreator: TypeAlias = Callable[[RendezvousParameters], Rendezvou
 """Makes the handlers of a backend."""
 
 
-PlacementHook: TypeAlias = Callable[[Sequence[Record], Mapping[str, int]], Placed]
+class Candidate(Protocol):
+    """A member of a new round, before it has a rank."""
+
+    @property
+    def node_id(self) -> str:
+        """Its id."""
+
+    @property
+    def addr(self) -> str:
+        """The address that other nodes use for it."""
+
+    @property
+    def attrs(self) -> Mapping[str, str]:
+        """The attributes from its observers."""
+
+    @property
+    def domain(self) -> str:
+        """The part of the network that it is in, or empty."""
+
+    @property
+    def rank_hint(self) -> int | None:
+        """The rank that it asks for."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Placed:
+    """The answer of the placement hook."""
+
+    order: tuple[str, ...] | None = None
+    """The ids of the members by rank; None to keep the default order."""
+    failure: str | None = None
+    """Why the hook failed; the members are then ordered as by ``sorted``."""
+
+
+PlacementHook: TypeAlias = Callable[[Sequence[Candidate], Mapping[str, int]], Placed]
 """Orders the members of a new round, given their ranks in the last one by node id. Raises nothing."""
 
 

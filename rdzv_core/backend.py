@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, ClassVar, Literal, NoReturn, TypeAlias
 
-from rdzv_core.compat import PulseAlias, renamed_field
+from rdzv_core._old.names import PulseAlias, renamed_field
 from rdzv_core.errors import RendezvousStateError
 from rdzv_core.options import Option
 
@@ -249,7 +249,10 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
 
     @abstractmethod
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
-        """Store the pages of ``group`` for at least ``keep`` seconds. If the group exists, its pages stay unchanged."""
+        """Store the pages of ``group`` for at least ``keep`` seconds. If the group exists, its pages stay unchanged.
+
+        A backend may delete them sooner, once the register names a group that was published later.
+        """
 
     @abstractmethod
     def page(self, group: str, index: int) -> bytes | None:

@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 _MASK = "***"
 _LARGEST_PORT = 65535
+_LONGEST_ENDPOINT = 65536  # characters
 _LONGEST_NAME = 253  # of a DNS name
 _LONGEST_LABEL = 63  # of one label of it
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
@@ -145,9 +146,11 @@ def parse_endpoint(
         allow_empty: Whether an empty text means ``localhost``.
 
     Raises:
-        ValueError: The text is not a valid endpoint. The error names the fault, and hides secrets.
+        ValueError: The text is not a valid endpoint of at most 65536 characters. The error hides secrets.
     """
     stripped = clean(text or "")
+    if len(stripped) > _LONGEST_ENDPOINT:
+        raise ValueError(f"The endpoint has {len(stripped)} characters; at most {_LONGEST_ENDPOINT} are allowed.")
     if not stripped:
         if not allow_empty:
             raise ValueError(
@@ -200,10 +203,10 @@ def _is_ipv6(host: str) -> bool:
 
 def mask_endpoint(text: str) -> str:
     """Return a malformed endpoint for an error, without the parts that may be a secret."""
-    found = _SCHEME.search(text)
-    scheme, rest = (text[: found.end()], text[found.end() :]) if found and found.start() < 2 else ("", text)
+    found = _SCHEME.match(text) or _SCHEME.match(text, 1)
+    scheme, rest = (text[: found.end()], text[found.end() :]) if found else ("", text)
     who, at, where = rest.rpartition("@")
-    if re.search(r"\?.*=", who):  # the '@' is in the query, or the '?' in the password
+    if "=" in who.partition("?")[2]:  # the '@' is in the query, or the '?' in the password
         return scheme + _MASK
     where = re.sub(r"([?#](?:\w*=)?).+", rf"\1{_MASK}", where, flags=re.DOTALL)
     if scheme and not at and not _PLAIN_LOCATION.match(where):  # it may be USER:PASSWORD without a host
@@ -229,7 +232,8 @@ class _Reader:
 
     def endpoint(self) -> Endpoint:
         if self._allow_list:
-            self._text = re.sub(r"\s*,\s*(?=[^@]*$)", ",", self._text)
+            who, at, where = self._text.rpartition("@")
+            self._text = who + at + ",".join(part.strip() for part in where.split(","))
         if re.search(r"\s", self._text):
             self._refuse("it contains a space; are there two values in one variable?")
         if not self._text.isprintable():

@@ -13,6 +13,7 @@ __all__ = [
     "RendezvousStateError",
     "RendezvousTimeoutError",
     "RendezvousVetoError",
+    "visible",
 ]
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 from unicodedata import category
@@ -52,19 +53,20 @@ _UNITS = {
     **dict.fromkeys(("d", "day", "days"), 86400),
 }
 _NUMBER = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[+-]?[0-9]+)?"
-_AMOUNT = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
-_VARIABLE = re.compile(r"\$?\{\{.*?\}\}|\$\{.+?\}|\$\(.+?\)|\$[A-Za-z_]\w*|%[A-Z_]{3,}%")
+_AMOUNT = re.compile(rf"(?<![0-9])({_NUMBER})\s*([a-z]+)\s*")
+_VARIABLE = re.compile(r"\$?\{\{[^{]*?\}\}|\$\{[^{]+?\}|\$\([^(]+?\)|\$[A-Za-z_]\w*|%[A-Z_]{3,}%")
 
 _MASK = "***"
-_URL_AUTHORITY = re.compile(r"(?<=://)(?P<userinfo>\S*)@")
+# No pattern may search far ahead again and again: the text may be a worker's error with thousands of URLs.
+_AFTER_SCHEME = re.compile(r"(?<=://)\S+")
 _USER_AND_PASSWORD = re.compile(r"(?P<user>[^:/?#@\s]*):[^:/?#@\s]+")
-_PASSWORD_AS_PORT = re.compile(r"(?P<key>://[\w.%-]*:)(?!(?:[0-9]{1,5}|PORT)\b(?![-:]\w)|\S*@)[^\s\"']+")
+_PASSWORD_AS_PORT = re.compile(r"(?P<key>://[\w.%-]*:)(?!(?:[0-9]{1,5}|PORT)\b(?![-:]\w)|\*{3}@)[^\s\"']+")
 _SECRET_IN_QUERY = re.compile(
-    r"(?P<key>[?&;](?:[\w.-]*(?:pass|pwd|secret|token|credential|auth)[\w.-]*|[\w.-]*key|pw|jwt|sig)=)[\"']?[^&\s\"'<>]+",
+    r"(?P<key>[?&;](?:(?=[\w.-]*(?:pass|pwd|secret|token|credential|auth))[\w.-]*|[\w.-]*key|pw|jwt|sig)=)[\"']?[^&\s\"'<>]+",
     re.IGNORECASE,
 )
 _SECRET_ASSIGNED = re.compile(
-    r"(?P<key>\b(?:\w*(?:password|passwd|secret)\w*|\w*run_key)\s*=\s*)(?P<value>\"[^\"]*\"|'[^']*'|[^\s,&;\"'<>]+)",
+    r"(?P<key>\b(?:(?=\w*(?:password|passwd|secret))\w*|\w*run_key)\s*=\s*)(?P<value>\"[^\"]*\"|'[^']*'|[^\s,&;\"'<>]+)",
     re.IGNORECASE,
 )
 
@@ -205,6 +207,17 @@ def show(text: str) -> str:
     return repr(mask_secrets(text))
 
 
+def count_nodes(number: int) -> str:
+    """``1 node``, ``2 nodes``."""
+    return f"{number} {'node' if number == 1 else 'nodes'}"
+
+
+def some(names: Sequence[str], most: int) -> str:
+    """List the first ``most`` names, and count the rest."""
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + more
+
+
 def _strip(text: str) -> str:
     """Strip blanks, line ends, and characters that have no width, such as a byte order mark."""
     return text.strip("".join(c for c in set(text) if c.isspace() or category(c) == "Cf"))
@@ -221,12 +234,15 @@ def mask_secrets(text: str) -> str:
     A user without a password may be a password, and so may a port that is no number. If a URL has several ``@``,
     everything before the last one is replaced.
     """
-    text = _URL_AUTHORITY.sub(_mask_userinfo, text)
+    text = _AFTER_SCHEME.sub(_mask_userinfo, text)
     for secret in (_PASSWORD_AS_PORT, _SECRET_IN_QUERY, _SECRET_ASSIGNED):
         text = secret.sub(rf"\g<key>{_MASK}", text)
     return text
 
 
 def _mask_userinfo(found: re.Match[str]) -> str:
-    both = _USER_AND_PASSWORD.fullmatch(found["userinfo"])
-    return f"{both['user']}:{_MASK}@" if both else f"{_MASK}@"
+    userinfo, at, rest = found[0].rpartition("@")
+    if not at:
+        return rest
+    both = _USER_AND_PASSWORD.fullmatch(userinfo)
+    return f"{both['user']}:{_MASK}@{rest}" if both else f"{_MASK}@{rest}"

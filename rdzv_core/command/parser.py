@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import NoReturn, TypeAlias
 
+from rdzv_core._old.commands import earlier_commands
 from rdzv_core.discovery import COMMANDS, Discovery, PluginError
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.text import clean, mask_secrets
@@ -95,4 +96,4 @@ def _plugins(chosen: str) -> dict[str, Callable[[ArgumentParser], Action]]:
         return {chosen: discovery.load(COMMANDS, chosen)}
     if hint := Installation.read().hint(chosen):
         raise PluginError(f"The command '{chosen}' is not installed. {hint}")
-    return discovery.load_all(COMMANDS, names)
+    return earlier_commands(add_store_arguments) | discovery.load_all(COMMANDS, names)

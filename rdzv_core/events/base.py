@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar, TypeAlias
 
-from rdzv_core.dynamic.machine.attendance import count_nodes, some
+from rdzv_core.text import count_nodes, some
 
 log = logging.getLogger(__package__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from rdzv_core.dynamic.machine.attendance import count_nodes, some
 from rdzv_core.events.base import MANY_NODES, Event, named_nodes
+from rdzv_core.text import count_nodes, some
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

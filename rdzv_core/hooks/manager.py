@@ -15,9 +15,8 @@ from typing import Any
 
 import pluggy
 
-from rdzv_core.api import JoinedRound, Observers, Placed
+from rdzv_core.api import Candidate, JoinedRound, Observers, Placed
 from rdzv_core.discovery import HOOKS, Discovery
-from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.events import Event
 from rdzv_core.hooks import specs
 from rdzv_core.hooks.background import Background
@@ -104,7 +103,7 @@ class Hooks:
     def place(
         self,
         run_id: str,
-        members: Sequence[Record],
+        members: Sequence[Candidate],
         previous: Mapping[str, int],
         deadline: float = PLACEMENT_DEADLINE,
     ) -> Placed:
@@ -206,7 +205,7 @@ def _objection(plugin: str, check: Callable[..., list[Any]], arguments: Mapping[
     return str(answers[0]) or f"Hook plugin '{plugin}' gives no reason."
 
 
-def _member(record: Record, previous: Mapping[str, int]) -> specs.Member:
+def _member(record: Candidate, previous: Mapping[str, int]) -> specs.Member:
     return specs.Member(
         node_id=record.node_id,
         addr=record.addr,

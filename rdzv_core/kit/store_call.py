@@ -17,6 +17,8 @@ import torch.distributed as dist
 
 from rdzv_core.kit.tcp_store import poll
 
+__all__ = ["await_count", "call_store"]
+
 T = TypeVar("T")
 
 PAUSE = 0.25

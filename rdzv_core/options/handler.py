@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rdzv_core.dynamic.machine.rules import PLACEMENTS, RESTARTS
 from rdzv_core.options.option import Derived, Option
 from rdzv_core.options.reading import OptionValues
 
+PLACEMENTS = ("sorted", "natural", "stable", "hint", "domain")
+RESTARTS = ("always", "if_possible", "never")
 _MINIMUM_INTERVALS = 3  # a node that missed fewer keep-alives may only be slow
 
 

@@ -15,6 +15,8 @@ from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
 from rdzv_core.torchrun import arguments
 
+__all__ = ["create_handler_for_torchrun"]
+
 
 def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None = None) -> Any:
     """Create the handler for torchrun.

@@ -148,15 +148,16 @@ def test_every_public_name_of_torch_is_ours_too():
     ],
 )
 def test_a_call_that_torch_takes_is_taken(name: str, member: str):
-    """Same names, order and defaults; ours may take more by keyword."""
+    """Same names, order and defaults; ours may take more by keyword, and have more defaults."""
     import rdzv_core
 
     def shape(owner: Any) -> list[tuple[str, Any, Any]]:
         found = inspect.signature(getattr(getattr(owner, name), member)).parameters.values()
         return [(p.name, p.kind, p.default) for p in found]
 
-    our = shape(rdzv_core)
-    assert [p for p in our if p[1] is not inspect.Parameter.KEYWORD_ONLY] == shape(theirs)
+    by_position = [p for p in shape(rdzv_core) if p[1] is not inspect.Parameter.KEYWORD_ONLY]
+    for our, their in zip(by_position, shape(theirs), strict=True):
+        assert their in (our, (*our[:2], inspect.Parameter.empty))
 
 
 def test_handlers_have_the_same_members():
@@ -165,7 +166,11 @@ def test_handlers_have_the_same_members():
 
 
 def test_errors_have_the_same_family():
-    for name in {*our_errors.__all__} - {"RendezvousNoProgressError", "RendezvousVetoError"}:  # torch lacks these
+    for name in {*our_errors.__all__} - {
+        "RendezvousNoProgressError",
+        "RendezvousVetoError",
+        "visible",
+    }:  # torch lacks these
         our, their = getattr(our_errors, name), getattr(theirs, name)
         assert [base.__name__ for base in our.__mro__] == [base.__name__ for base in their.__mro__]
 

@@ -182,3 +182,16 @@ def test_no_name_is_looked_up_while_importing():
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_examples_of_torchs_documentation_work(monkeypatch):
+    monkeypatch.setattr("socket.getfqdn", lambda: "node.example")
+    store, rank, world_size = RendezvousInfo(ImpatientStore(KeyError()), 0, 2, None)
+    assert world_size == 2
+    assert RendezvousStoreInfo.build(rank, store).master_addr == "node.example"
+
+
+def test_a_run_id_has_a_limit():
+    assert len(RendezvousParameters("any", "", "x" * 4096, 1, 1).run_id) == 4096
+    with pytest.raises(ValueError, match="4097 characters; at most 4096"):
+        RendezvousParameters("any", "", "x" * 4097, 1, 1)

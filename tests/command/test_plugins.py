@@ -109,7 +109,7 @@ def test_no_name_of_a_plugin_is_in_the_core():
     found = [
         f"{file}: {line.strip()}"
         for file in files
-        if not {"compat", "testing"} & {*file.with_suffix("").parts}
+        if not {"compat", "_old"} & {*file.with_suffix("").parts}
         for line in (ROOT / file).read_text().splitlines()
         if name.search(line)
     ]

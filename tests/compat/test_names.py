@@ -1,16 +1,18 @@
-"""The forwards of ``rdzv_core.compat``."""
+"""The forwards of ``rdzv_core._old``."""
 
 from __future__ import annotations
 
 import dataclasses
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
 from rdzv_core import CoordinationBackend, KeepAliveAnswer, Pulse
-from rdzv_core.compat import upgrade_register
+from rdzv_core._old import MOVED
+from rdzv_core._old.names import upgrade_register
 
 
 def test_an_answer_takes_and_shows_its_lease_under_both_names():
@@ -51,3 +53,9 @@ def test_the_old_testing_package_says_what_to_install():
     program = "import sys; sys.modules['rdzv_testing'] = None; import rdzv_core.testing.memory"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100)
     assert "install rdzv-core with the extra 'testing'" in done.stderr
+
+
+@pytest.mark.needs_torch
+def test_an_earlier_import_path_gives_the_present_module():
+    for old, new in MOVED.items():
+        assert import_module(f"rdzv_core.{old}") is import_module(f"rdzv_core.{new}")

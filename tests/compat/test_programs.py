@@ -9,8 +9,8 @@ from inspect import Parameter, Signature
 from pathlib import Path
 
 import pytest
+from rdzv_testing.compat import RENAMED_LAWS
 
-from rdzv_core.compat import RENAMED_LAWS
 from tests.compat.releases import FIRST, LATEST, MARKS, RELEASES, run
 
 pytestmark = MARKS

@@ -204,7 +204,7 @@ def test_the_extra_k8s_brings_all_that_its_handler_needs(python, dist, tmp_path)
 def test_every_entry_point_leads_to_something(python, tmp_path):
     program = (
         "from importlib.metadata import entry_points;"
-        "groups = ['rdzv_core.backends', 'rdzv_core.kit.servers', 'torchrun.handlers'];"
+        "groups = ['rdzv_core.backends', 'rdzv_core.servers', 'torchrun.handlers'];"
         "points = [point for group in groups for point in entry_points(group=group)];"
         "print(*(point.name for point in points if callable(point.load())))"
     )

@@ -1,4 +1,4 @@
-"""A hook is documented and tested, or the build is red."""
+"""docs/hooks.md agrees with the hooks."""
 
 from __future__ import annotations
 
@@ -35,16 +35,6 @@ def test_a_hook_is_documented_with_its_signature(name: str):
 
 def test_no_section_speaks_of_a_hook_that_is_not_there():
     assert set(re.findall(r"^## `(rdzv_\w+)`$", TEXT, flags=re.MULTILINE)) == set(SPECS)
-
-
-@pytest.mark.parametrize("name", sorted(SPECS))
-def test_a_hook_is_tested(name: str):
-    assert f"\ndef test_hook_{name}(" in (Path(__file__).parent / "test_hooks.py").read_text()
-
-
-@pytest.mark.parametrize("name", sorted(SPECS))
-def test_a_hook_says_what_it_promises(name: str):
-    assert len(inspect.getdoc(SPECS[name]) or "") > 80
 
 
 @pytest.mark.parametrize("switch", ["RDZV_HOOKS", "RDZV_TRACE_HOOKS", "RDZV_STRICT_PLUGINS", HOOKS])

@@ -315,11 +315,16 @@ def test_a_handler_is_given_all_of_them(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_nothing_is_loaded_before_the_first_call():
-    class Loud:
-        def __init__(self) -> None:
-            raise AssertionError("loaded")
+    made = []
 
-    hooks_of(a=Loud)
+    class Plugin:
+        def __init__(self) -> None:
+            made.append(self)
+
+    hooks = hooks_of(a=Plugin)
+    assert not made
+    hooks.veto("job-7", "n1")
+    assert made
 
 
 def test_a_class_is_instantiated():

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.repo.public import FILES
+
 try:
     import tomllib
 except ImportError:  # Python 3.10
@@ -51,8 +53,36 @@ def brought_by(statement: str, before: str = "pass") -> list[str]:
     return json.loads(said.stdout.splitlines()[-1])
 
 
-def test_the_core_is_one_module():
-    assert brought_by("import rdzv_core") == ["rdzv_core"]
+def test_importing_the_core_loads_almost_nothing():
+    assert brought_by("import rdzv_core", "import importlib.machinery") == ["rdzv_core", "rdzv_core._old"]
+
+
+def test_the_registry_is_small():
+    brought = brought_by("from rdzv_core import RendezvousHandlerRegistry")
+    assert "rdzv_core.registry" in brought
+    assert sum(len(FILES[name].read_text().splitlines()) for name in brought if name in FILES) <= 4000
+
+
+def test_the_registry_creates_a_strangers_handler_with_the_other_parts_blocked(tmp_path):
+    (info := tmp_path / "stranger-1.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: stranger\nVersion: 1\n")
+    (info / "entry_points.txt").write_text("[rdzv_core.backends]\nstranger = __main__:Handler\n")
+    blocked = [f"rdzv_core.{part}" for part in ("kit", "dynamic", "torchrun", "worker", "command", "runs")]
+    program = f"""if True:
+        sys.path.append({str(tmp_path)!r})
+        sys.modules.update(dict.fromkeys({[*blocked, "torch", "msgspec"]}))
+        os.environ["RDZV_HOOKS"] = ""  # other plugins may use the kit
+        import rdzv_core as core
+
+        class Handler(core.RendezvousHandler):
+            def __init__(self, params): self.nodes = params.max_nodes
+            def get_backend(self): return "stranger"
+            def next_rendezvous(self): return core.RendezvousInfo(None, 0, self.nodes, None)
+            get_run_id = is_closed = set_closed = num_nodes_waiting = shutdown = None
+
+        handler = core.get_rendezvous_handler(core.RendezvousParameters("stranger", "", "job", 1, 7))
+        assert handler.next_rendezvous().world_size == 7"""
+    assert "rdzv_core.registry" in brought_by(program)
 
 
 def test_all_names_of_the_core_come_without_torch_and_clients():

@@ -19,23 +19,12 @@ from typing import Any, get_origin
 import pytest
 
 import rdzv_core
+from tests.repo.public import NAMES
 
 ROOT = Path(__file__).parents[2]
 RECORD = Path(__file__).with_name("surface.txt")
-MODULES = (
-    "rdzv_core",
-    "rdzv_core.backend",
-    "rdzv_core.discovery",
-    "rdzv_core.endpoint",
-    "rdzv_core.errors",
-    "rdzv_core.events",
-    "rdzv_core.hooks",
-    "rdzv_core.options",
-    "rdzv_core.registry",
-    "rdzv_core.runs",
-    "rdzv_core.kit.servers",
-    "rdzv_core.servers",
-)
+NEED_TORCH = ("kit.server_store", "kit.store_call", "worker.huggingface", "worker.lightning")
+"""Only their names are recorded, so that the record is the same without torch."""
 
 
 def signature(thing: Any) -> str:
@@ -44,6 +33,7 @@ def signature(thing: Any) -> str:
     except (TypeError, ValueError):
         return ""
     text = re.sub(r"(: |-> )'([^']*)'", r"\1\2", text)  # annotations are strings, and read better without quotes
+    text = re.sub(r"<class '[\w.]+\.(\w+)'>", r"\1", text)
     return re.sub(r"<(?:built-in )?function (\w+)(?: at 0x[0-9a-f]+)?>", r"\1", text)
 
 
@@ -69,11 +59,10 @@ def members(kind: type) -> Iterator[str]:
 def surface() -> str:
     """Every public name, by the module that it is imported from."""
     lines = []
-    for module in MODULES:
+    for module, names in NAMES.items():
         lines.append(module)
-        public = import_module(module)
-        for name in sorted(public.__all__):
-            thing = getattr(public, name)
+        for name in names:
+            thing = None if module.endswith(NEED_TORCH) else getattr(import_module(module), name)
             if inspect.isclass(thing) and thing is not Any and get_origin(thing) is None:  # an alias is no class
                 lines.append(f"    class {name}{signature(thing) if not _is_protocol(thing) else ''}")
                 lines += [f"        {member}" for member in members(thing)]

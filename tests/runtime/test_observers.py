@@ -188,3 +188,20 @@ def test_the_others_do_not_wait_for_a_member_that_a_hook_sends_away(party: Party
     with pytest.raises(RendezvousVetoError, match="rank 1 on host-1 is slow"):
         party.guest(2, 2, observers=check).handler.next_rendezvous()
     party.until("the loss is written", lambda: party.register.lost)
+
+
+@pytest.mark.parametrize("moment", ["before_join", "after_join"])
+def test_the_first_veto_of_several_observers_counts(party: Party, moment: str):
+    handler = party.guest(1, 1).handler
+    for veto in (None, "too hot", "too cold", None):
+        handler.observe(Observers(**{moment: lambda *_, veto=veto: veto}))
+    with pytest.raises(RendezvousVetoError, match="too hot"):
+        handler.next_rendezvous()
+
+
+def test_an_observer_without_an_opinion_leaves_the_ranks_to_an_earlier_one(party: Party):
+    guests = [party.guest(2, 2) for _ in range(2)]
+    for guest in guests:
+        guest.handler.observe(Observers(place=lambda members, _: Placed(order=tuple(m.node_id for m in members[::-1]))))
+        guest.handler.observe(Observers(place=lambda *_: Placed()))
+    assert [info.rank for info in party.meet(*guests)] == [1, 0]

@@ -8,10 +8,11 @@ import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_testing.suite import eventually
 
+from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.dynamic.runtime.signed import SignedBackend
 from rdzv_core.dynamic.wire import SIGNATURE_LENGTH
-from rdzv_core.errors import RendezvousStateError
+from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from tests.runtime.party import PATIENT, Party
 
 LONG = 1000.0
@@ -124,3 +125,21 @@ def test_one_of_two_nodes_with_another_key_is_named_as_a_cause():
 def test_the_optional_members_of_a_backend_are_used_in_a_signed_run_too():
     members = {name for name in vars(CoordinationBackend) if not name.startswith("_")}
     assert members <= vars(SignedBackend).keys()
+
+
+def test_from_backend_reads_the_environment_for_what_its_caller_has_not_given(store, monkeypatch):
+    for name in ("RUN_KEY", "JOIN_TIMEOUT", "KEEP_ALIVE_INTERVAL", "KEEP_ALIVE_MAX_ATTEMPT"):
+        monkeypatch.setenv(f"RDZV_{name}", "7")
+    handler = DynamicRendezvousHandler.from_backend("run", None, MemoryBackend(store, "run"), 1, 1, None, None, 5)
+    assert [handler.options[n] for n in ("join_timeout", "keep_alive_interval", "keep_alive_max_attempt")] == [7, 5, 7]
+    handler.backend.set_state(b"state")
+    assert signed(store, key="7").get_state()[0] == b"state"
+
+
+@pytest.mark.needs_torch
+def test_from_backend_does_not_go_without_tls_that_the_environment_requires(store, monkeypatch):
+    monkeypatch.setenv("RDZV_STORE_TLS", "required")
+    handler = DynamicRendezvousHandler.from_backend("run", None, MemoryBackend(store, "run"), 1, 1, "127.0.0.1")
+    with pytest.raises(RendezvousConnectionError, match="TLS is required"):
+        handler.next_rendezvous()
+    handler.shutdown()

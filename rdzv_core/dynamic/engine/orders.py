@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Concatenate, Generic, NoReturn, ParamSpec, Pro
 
 from msgspec import Struct
 
+from rdzv_core.api import Placed
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.dynamic.machine.follow import Seat
-from rdzv_core.dynamic.machine.placement import Placed
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Bootstrap
 from rdzv_core.dynamic.machine.report import Notice, Stall

@@ -8,6 +8,8 @@ from rdzv_core.dynamic.machine.placement import choose, incomplete_domains
 from rdzv_core.dynamic.machine.record import Record, split_by_nnodes
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View, next_life, stand
+from rdzv_core.text import count_nodes as count_nodes
+from rdzv_core.text import some as some
 
 NAMED = 8
 """The most nodes to list by name; the rest are counted."""
@@ -66,20 +68,9 @@ def _named(records: Sequence[Record]) -> str:
     return some([record.who for record in records], NAMED) or "nobody"
 
 
-def count_nodes(number: int) -> str:
-    """``1 node``, ``2 nodes``."""
-    return f"{number} {'node' if number == 1 else 'nodes'}"
-
-
 def by_nnodes(records: Sequence[Record]) -> str:
     """List the ``--nnodes`` that the nodes were started with, and on which hosts."""
     hosts: dict[str, list[str]] = {}
     for record in records:
         hosts.setdefault(f"{record.min_nodes}:{record.max_nodes}", []).append(record.addr)
     return "; ".join(f"--nnodes={nnodes} on {some(found, NAMED)}" for nnodes, found in hosts.items())
-
-
-def some(names: Sequence[str], most: int) -> str:
-    """List the first ``most`` names, and count the rest."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more

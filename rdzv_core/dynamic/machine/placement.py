@@ -11,22 +11,11 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 
 from rdzv_core.dynamic.machine.record import Record
 
 _DIGITS = re.compile(r"([0-9]+)")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Placed:
-    """The answer of the placement hook."""
-
-    order: tuple[str, ...] | None = None
-    """The ids of the members by rank; None to keep the default order."""
-    failure: str | None = None
-    """Why the hook failed; the members are then ordered as by ``sorted``."""
 
 
 def choose(candidates: Sequence[Record], most: int, segment: int) -> Sequence[Record]:
@@ -47,7 +36,7 @@ def place(policy: str, members: Sequence[Record], previous: Mapping[str, int]) -
     """Order ``members`` into ranks 0..n-1.
 
     Args:
-        policy: One of :data:`rdzv_core.dynamic.machine.rules.PLACEMENTS`.
+        policy: One of :data:`rdzv_core.options.handler.PLACEMENTS`.
         members: The members of the new round.
         previous: The ranks of the last round, by node id.
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-PLACEMENTS = ("sorted", "natural", "stable", "hint", "domain")
-"""See :mod:`rdzv_core.dynamic.machine.placement`."""
-
-RESTARTS = ("always", "if_possible", "never")
-"""When the other members restart after a member is lost."""
+from rdzv_core.api import check_nodes
+from rdzv_core.options.handler import PLACEMENTS, RESTARTS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,13 +24,7 @@ class Rules:
     """Seconds without a keep-alive after which a node counts as dead; at least three intervals."""
 
     def __post_init__(self) -> None:
-        if self.min_nodes < 1:
-            raise ValueError(f"The minimum number of nodes ({self.min_nodes}) must be greater than zero.")
-        if self.max_nodes < self.min_nodes:
-            raise ValueError(
-                f"The maximum number of nodes ({self.max_nodes}) must be greater than or equal to the "
-                f"minimum number of nodes ({self.min_nodes})."
-            )
+        check_nodes(self.min_nodes, self.max_nodes)
         if self.interval <= 0:
             raise ValueError(f"The keep-alive interval ({self.interval} s) must be positive.")
         if self.ttl < 3 * self.interval - 1e-9:

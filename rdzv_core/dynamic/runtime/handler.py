@@ -20,8 +20,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv_core.api import (
+    Candidate,
     JoinedRound,
     Observers,
+    Placed,
+    PlacementHook,
     RendezvousHandler,
     RendezvousInfo,
     RendezvousParameters,
@@ -84,6 +87,13 @@ SLACK_SECONDS = 5.0
 """Seconds beyond a deadline after which the session itself must be stuck."""
 
 
+class _Default(int):
+    """The value of an argument that the caller has not given."""
+
+
+_INTERVAL, _ATTEMPTS = _Default(5), _Default(3)
+
+
 class DynamicRendezvousHandler(RendezvousHandler):
     """A node's handler in an elastic run. Build it with :meth:`from_backend` or :func:`create_handler`.
 
@@ -104,8 +114,9 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._settings = settings
         self.endpoint = endpoint
         self.options = options
-        self._before_join: Callable[[str, str], str | None] | None = None
-        self._after_join: Callable[[str, str, JoinedRound], str | None] | None = None
+        self._before_join: list[Callable[[str, str], str | None]] = []
+        self._after_join: list[Callable[[str, str, JoinedRound], str | None]] = []
+        self._placements: tuple[PlacementHook, ...] = ()
         self.round = 0
         self._joined_well = False
         self._finalizer = weakref.finalize(self, _withdraw_at_exit, runner)
@@ -122,14 +133,14 @@ class DynamicRendezvousHandler(RendezvousHandler):
         max_nodes: int,
         local_addr: str | None = None,
         timeout: RendezvousTimeout | None = None,
-        keep_alive_interval: float = 5,
-        keep_alive_max_attempt: int = 3,
+        keep_alive_interval: float = _INTERVAL,
+        keep_alive_max_attempt: int = _ATTEMPTS,
         *,
         options: Mapping[str, Any] | None = None,
         endpoint: Endpoint | None = None,
         stores: TCPBootstrap | None = None,
     ) -> DynamicRendezvousHandler:
-        """Make a handler over ``backend``.
+        """Make a handler over ``backend``. Options that are not given are read from the environment.
 
         Args:
             run_id: The run that the node is to join.
@@ -148,17 +159,13 @@ class DynamicRendezvousHandler(RendezvousHandler):
         Raises:
             ValueError: A number is out of range, or an option is wrong.
         """
-        timeout = timeout or RendezvousTimeout()
-        given = {
-            "join_timeout": timeout.join,
-            "last_call_timeout": timeout.last_call,
-            "close_timeout": timeout.close,
-            "heartbeat_timeout": timeout.heartbeat,
-            "keep_alive_interval": keep_alive_interval,
-            "keep_alive_max_attempt": keep_alive_max_attempt,
-            **(options or {}),
-        }
-        values = read_options(HANDLER_OPTIONS, config=given)
+        numbers = {"keep_alive_interval": keep_alive_interval, "keep_alive_max_attempt": keep_alive_max_attempt}
+        given: dict[str, Any] = {name: value for name, value in numbers.items() if not isinstance(value, _Default)}
+        if timeout is not None:
+            given |= {f"{step}_timeout": getattr(timeout, step) for step in ("join", "last_call", "close", "heartbeat")}
+        values = read_options(HANDLER_OPTIONS, config={**given, **(options or {})}, environ=os.environ)
+        for doubt in values.warnings:
+            logger.warning("run '%s': %s", run_id, doubt)
         return cls.with_options(
             values, backend, run_id, min_nodes, max_nodes, local_addr, store=store, endpoint=endpoint, stores=stores
         )
@@ -293,14 +300,20 @@ class DynamicRendezvousHandler(RendezvousHandler):
         return self.end("ended", "shutdown() was called")
 
     def observe(self, observers: Observers) -> None:
-        """Let ``observers`` watch this node, and ask them; call it before the first join. May be called again."""
+        """Let ``observers`` watch this node, and ask them; call it before the first join.
+
+        Each call adds to the earlier ones. The first veto counts, and the last placement that has an opinion.
+        """
         if observers.events is not None:
             self._session.reporter.also_tell(observers.events)
         self._session.presence.describe(observers.attributes)
-        self._before_join = observers.before_join or self._before_join
-        self._after_join = observers.after_join or self._after_join
+        if observers.before_join is not None:
+            self._before_join.append(observers.before_join)
+        if observers.after_join is not None:
+            self._after_join.append(observers.after_join)
         if observers.place is not None:
-            self._runner.ask_for_ranks(observers.place)
+            self._placements = (observers.place, *self._placements)
+            self._runner.ask_for_ranks(partial(_first_opinion, self._placements))
 
     # --- what a launcher can tell more ---------------------------------------------------------------------
 
@@ -437,12 +450,10 @@ class DynamicRendezvousHandler(RendezvousHandler):
         return answer
 
     def _ask_before_joining(self) -> None:
-        if self._before_join is not None:
-            self._obey_veto(self._before_join(self._settings.run_id, self.node_id))
+        for check in self._before_join:
+            self._obey_veto(check(self._settings.run_id, self.node_id))
 
     def _ask_after_joining(self, joined: Joined) -> None:
-        if self._after_join is None:
-            return
         report = self._session.follower.stage.report
         shown = JoinedRound(
             store=joined.store,
@@ -452,7 +463,8 @@ class DynamicRendezvousHandler(RendezvousHandler):
             follows_failure=bool(report.failure or report.stall),
             is_current=lambda: self.round_is_current,
         )
-        self._obey_veto(self._after_join(self._settings.run_id, self.node_id, shown))
+        for check in self._after_join:
+            self._obey_veto(check(self._settings.run_id, self.node_id, shown))
 
     def _obey_veto(self, veto: str | None) -> None:
         if veto is None:
@@ -465,6 +477,10 @@ class DynamicRendezvousHandler(RendezvousHandler):
             addr = self.local_addr or self._runner.stores.locate()
         reporter.tell(JoinVetoed, reason=veto, addr=addr)
         raise reporter.sign(RendezvousVetoError(f"This node may not join run '{self._settings.run_id}': {veto}"))
+
+
+def _first_opinion(hooks: Sequence[PlacementHook], members: Sequence[Candidate], ranks: Mapping[str, int]) -> Placed:
+    return next((placed for hook in hooks if (placed := hook(members, ranks)) != Placed()), Placed())
 
 
 Handler = TypeVar("Handler", bound=DynamicRendezvousHandler)

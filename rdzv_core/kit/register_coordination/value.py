@@ -13,8 +13,8 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from rdzv_core._old.names import upgrade_register
 from rdzv_core.backend import Token
-from rdzv_core.compat import upgrade_register
 
 VERSION = 1
 LARGEST = 4 * 1024 * 1024

@@ -1,10 +1,29 @@
-"""Helpers that earlier releases offered to laws of a backend's own. No law of today uses them."""
+"""The names of laws and the helpers that earlier releases offered to the tests of a backend."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 from typing import Any
+
+_EXPIRY = "test_a_silent_node_is_gone_after_its_ttl_and_not_before"
+_RENEWAL = "test_a_leader_that_is_alive_keeps_all_that_it_has"
+_WITHDRAWAL = "test_what_a_withdrawal_leaves_behind_stays_for_as_long_as_it_says"
+RENAMED_LAWS = {
+    "test_a_leaders_pulse_keeps_register_and_pages": _RENEWAL,
+    "test_a_pulse_of_another_seq_is_not_known": _EXPIRY,
+    "test_a_pulse_renews_the_record": _RENEWAL,
+    "test_a_pulse_shows_the_present_register": "test_a_keep_alive_shows_the_present_register",
+    "test_a_pulse_without_lead_gives_the_lease_up": "test_a_keep_alive_without_lead_gives_the_lease_up",
+    "test_a_withdrawal_without_keep_takes_nothing_along": _WITHDRAWAL,
+    "test_a_withdrawn_node_shows_as_withdrawn_for_one_ttl": _WITHDRAWAL,
+    "test_an_expired_record_leaves_within_a_second_and_not_before": _EXPIRY,
+    "test_no_pulse_revives_an_expired_record": _EXPIRY,
+    "test_register_and_pages_survive_their_keep_and_no_longer": _WITHDRAWAL,
+    "test_the_lease_ends_by_expiry": _EXPIRY,
+    "test_the_lease_is_renewed_by_pulses": _RENEWAL,
+}
+"""For each law that a backend's tests may name as a weakness: the law that checks it today."""
 
 
 def ends(suite: Any, what: str, holds: Callable[[], bool], *, earliest: float, latest: float) -> None:

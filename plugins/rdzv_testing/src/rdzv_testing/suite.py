@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 import pytest
 
 from rdzv_core.backend import RendezvousBackend
-from rdzv_core.compat import RENAMED_LAWS
+from rdzv_testing.compat import RENAMED_LAWS
 
 __all__ = ["BackDoor", "ConformanceSuite", "Power", "Waiting", "all_block", "eventually", "needs", "together"]
 

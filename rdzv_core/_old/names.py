@@ -25,7 +25,7 @@ RENAMED_LAWS = {
     "test_the_lease_ends_by_expiry": _EXPIRY,
     "test_the_lease_is_renewed_by_pulses": _RENEWAL,
 }
-"""For each law that a backend's tests may name as a weakness: the law that checks it today."""
+"""For rdzv-testing 0.1.2, so it never changes. Later versions have their own table."""
 
 _STORED_FIELDS = {b'"graves":': b'"tombstones":', b'"beat":': b'"renewed":', b'"said":': b'"changed":'}
 

@@ -1,0 +1,44 @@
+"""Keeps programs and plugins of earlier releases working. This module serves their import paths."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+MOVED = {
+    "compat": "_old.names",
+    "dialling": "kit.dialling",
+    "doctor": "command.doctor",
+    "interfaces": "kit.interfaces",
+    "lazy": "kit.lazy",
+    "limits": "kit.limits",
+    "server_store": "kit.server_store",
+    "servers": "kit.servers",
+    "store_tls": "kit.store_tls",
+    "store_values": "kit.server_store",
+    "tcp_store": "kit.tcp_store",
+    "testing": "_old.testing",
+    "tls": "kit.tls",
+    "torchrun.store_call": "kit.store_call",
+}
+"""The earlier and the present name of each module, below ``rdzv_core``."""
+
+_PRESENT = {f"rdzv_core.{old}": f"rdzv_core.{new}" for old, new in MOVED.items()}
+
+
+class MovedModules:
+    """For ``sys.meta_path``: importing an earlier name gives the present module itself."""
+
+    def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
+        """Take the earlier names, and leave all others to Python."""
+        # importlib.abc.Loader would take longer to import than this package.
+        return ModuleSpec(name, self) if name in _PRESENT else None  # type: ignore[arg-type]
+
+    def create_module(self, _: ModuleSpec) -> None:
+        """Let Python create an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Replace the empty module."""
+        sys.modules[module.__name__] = import_module(_PRESENT[module.__name__])

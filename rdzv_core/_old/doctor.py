@@ -1,3 +1,0 @@
-"""The earlier name of ``rdzv_core.command.doctor``."""
-
-from rdzv_core.command.doctor import *  # noqa: F403

@@ -1,0 +1,36 @@
+"""Reading a text takes linear time. With quadratic time, these tests would run for minutes, and time out."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+from rdzv_core.endpoint import parse_endpoint, read_local_addr
+from rdzv_core.text import mask_secrets, read_duration, unexpanded
+
+endpoint = partial(parse_endpoint, default_port=1, schemes=("s",), allow_list=True)
+
+
+@pytest.mark.parametrize(
+    ("read", "start", "piece"),
+    [
+        (mask_secrets, "", "://"),
+        (mask_secrets, "", '://:x"'),
+        (mask_secrets, "?", "pwd"),
+        (mask_secrets, "", "secret"),
+        (read_duration, "", "1"),
+        (unexpanded, "", "{"),
+        (read_local_addr, "", "$("),
+        (endpoint, "", ","),
+    ],
+)
+def test_a_long_text_is_read_or_refused(read, start, piece):
+    with suppress(ValueError):
+        read(start + piece * 200_000 + "!")
+
+
+def test_a_secret_after_many_urls_is_masked():
+    urls = '"https://data.example/shard",' * 8000
+    assert mask_secrets(f"{urls} s://ann:hunter2@db") == f"{urls} s://ann:***@db"
