@@ -7,7 +7,6 @@ empty one, which wakes the clients that wait. nats-py needs an event loop, so th
 import asyncio
 import functools
 import math
-import os
 import threading
 import time
 from contextlib import suppress
@@ -19,20 +18,27 @@ from nats.js.errors import BadRequestError, NotFoundError
 
 from rdzv_core import KeyValueBackend, RendezvousConnectionError, open_handler
 from rdzv_core.endpoint import parse_endpoint
+from rdzv_core.kit.forks import PerProcess
 
 STREAM = "rdzv"
 
 ANOTHER_WROTE_FIRST = 10071, 10164  # error codes of the server
 
 
-@functools.cache
-def event_loop():
+def start_loop():
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="rdzv-nats", daemon=True).start()
     return loop
 
 
-os.register_at_fork(after_in_child=event_loop.cache_clear)  # a child process does not have the thread
+LOOP = PerProcess(start_loop)  # a forked child does not have the thread
+
+
+class Link:
+    """The connection of one backend in one process."""
+
+    def __init__(self):
+        self.client, self.connecting, self.is_closed = Client(), asyncio.Lock(), False
 
 
 def blocking(method):
@@ -40,7 +46,7 @@ def blocking(method):
 
     @functools.wraps(method)
     def call(self, *args):
-        return asyncio.run_coroutine_threadsafe(self._call(method, *args), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(self._call(method, *args), LOOP.get()).result()
 
     return call
 
@@ -52,8 +58,7 @@ class NatsBackend(KeyValueBackend):
         super().__init__(run_id)
         self.endpoint = endpoint
         self._subject = f"{STREAM}.x{run_id.encode().hex()}."
-        self._client, self._connecting, self._closed = Client(), asyncio.Lock(), False
-        self._loop = event_loop()
+        self._link = PerProcess(Link)
         self.request_timeout = 1.0
 
     def __reduce__(self):
@@ -82,7 +87,8 @@ class NatsBackend(KeyValueBackend):
     @blocking
     async def watch_values(self, prefix, is_news, timeout):
         found, end = {}, time.monotonic() + timeout
-        messages = await self._client.subscribe(self._client.new_inbox())
+        client = self._link.get().client
+        messages = await client.subscribe(client.new_inbox())
 
         async def take(seconds):
             message = await messages.next_msg(seconds)
@@ -122,7 +128,7 @@ class NatsBackend(KeyValueBackend):
 
     @property
     def _stream(self):
-        return self._client.jetstream(timeout=self.request_timeout)
+        return self._link.get().client.jetstream(timeout=self.request_timeout)
 
     async def _call(self, method, *args):
         may_write = False
@@ -140,14 +146,15 @@ class NatsBackend(KeyValueBackend):
             ) from error
 
     async def _connect(self):
-        async with self._connecting:
-            if self._closed:
+        link = self._link.get()
+        async with link.connecting:
+            if link.is_closed:
                 raise ConnectionClosedError
-            if self._client.is_connected:
+            if link.client.is_connected:
                 return
-            await close(self._client)
-            self._client = Client()
-            await self._client.connect(
+            await close(link.client)
+            link.client = Client()
+            await link.client.connect(
                 [f"{self.endpoint.scheme or 'nats'}://{address}" for address in self.endpoint.addresses],
                 user=self.endpoint.user,
                 password=self.endpoint.password,
@@ -170,16 +177,17 @@ class NatsBackend(KeyValueBackend):
             except BadRequestError:
                 pass  # it exists with other settings, such as replicas
             except BaseException:
-                await close(self._client)  # so that the next call tries again
+                await close(link.client)  # so that the next call tries again
                 raise
 
     def close(self):
-        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
+        asyncio.run_coroutine_threadsafe(self._close(), LOOP.get()).result()
 
     async def _close(self):
-        async with self._connecting:
-            self._closed = True
-            await close(self._client)
+        link = self._link.get()
+        async with link.connecting:
+            link.is_closed = True
+            await close(link.client)
 
 
 async def close(client):

@@ -105,6 +105,7 @@ class NatsBackDoor(ProxyBackDoor):
 
 class TestNats(CoordinationConformance):
     powers = frozenset(Power)
+    forks = True
     connections = 1
     ttl = 1.0  # JetStream counts whole seconds
     late_notice = 3.0

@@ -14,7 +14,7 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, TypeVar
 
-__all__ = ["LARGEST_ANSWER", "ask_dns", "dial", "keep_alive", "send"]
+__all__ = ["LARGEST_ANSWER", "ask_dns", "dial", "keep_alive", "send", "time_left"]
 
 LARGEST_ANSWER = 32 * 1024 * 1024
 """The largest answer that a client takes from a server, in bytes. The records of 10,000 nodes, each with the largest
@@ -28,6 +28,11 @@ _KEEP_ALIVE = {
     for name, value in (("TCP_KEEPIDLE", 30), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
     if hasattr(socket, name)
 }
+
+
+def time_left(deadline: float) -> float:
+    """Return the seconds until a time of ``time.monotonic()``, as a timeout. Never 0: a socket would not wait then."""
+    return max(deadline - monotonic(), 0.001)
 
 
 def dial(host: str, port: int, seconds: float) -> socket.socket:
@@ -53,7 +58,7 @@ def dial(host: str, port: int, seconds: float) -> socket.socket:
                 opened = unless_connected.enter_context(socket.socket(family, kind, protocol))
                 opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 keep_alive(opened)
-                opened.settimeout(max(deadline - monotonic(), 0.001) / (len(found) - number))
+                opened.settimeout(time_left(deadline) / (len(found) - number))
                 opened.connect(address)
             except OSError as error:
                 failure = error
@@ -83,7 +88,7 @@ def send(connection: socket.socket, data: bytes, deadline: float) -> None:
     """
     rest = memoryview(data)
     while rest:
-        connection.settimeout(max(deadline - monotonic(), 0.001))
+        connection.settimeout(time_left(deadline))
         rest = rest[connection.send(rest) :]
         if rest and monotonic() > deadline:
             raise TimeoutError("The other end did not take the whole request in time.")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,7 @@ class Laws(CoordinationConformance):
     powers = frozenset(Power)
     # Short, since nearly every law here waits for what does not come. test_memory.py has the usual times.
     ttl, notice, slack, deadline = 0.3, 0.5, 0.2, 1.0
+    forks = True
     late_notice = reconnect = 0.1
 
 
@@ -87,6 +89,24 @@ def test_the_shelf_breaks_nothing_by_itself(law: str):
     assert verdict(law, MemoryBackend) is None
 
 
+FORK_LAWS = ("test_a_forked_child_has_its_own_connections", "test_a_forked_child_has_its_own_waits")
+
+
+@pytest.mark.parametrize("law", FORK_LAWS)
+@pytest.mark.parametrize("method", ["set_state", "close"])
+def test_a_child_that_uses_a_connection_of_its_parent_is_caught(law: str, method: str):
+    ours, theirs = socket.socketpair()
+
+    def use(self, *args):
+        ours.shutdown(socket.SHUT_RDWR) if method == "close" else ours.send(b"request")
+        return getattr(MemoryBackend, method)(self, *args)
+
+    with ours, theirs:
+        assert "has used a connection of its parent" in str(
+            verdict(law, type("Shares", (MemoryBackend,), {method: use}))
+        )
+
+
 def test_each_law_catches_something():
     laws = {name for name in dir(CoordinationConformance) if name.startswith("test_")}
-    assert laws == {flaw.law for flaw in SHELF.values()}
+    assert laws == {flaw.law for flaw in SHELF.values()} | set(FORK_LAWS)

@@ -68,6 +68,7 @@ def test_an_undeclared_power_is_not_used_and_that_is_told(tmp_path: Path):
     reports = run_project(tmp_path, "pass")
     skipped = {name for name, outcome in reports.outcomes.items() if outcome == "skipped"}
     assert skipped == {
+        "test_a_forked_child_has_its_own_connections",
         "test_a_stale_token_never_wins_even_if_the_store_counts_again",
         "test_a_lost_connection_is_a_connection_error_in_time",
         "test_a_silent_store_is_a_connection_error_in_time",

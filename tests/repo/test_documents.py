@@ -83,8 +83,8 @@ def test_options_that_a_text_speaks_of_exist():
 
 
 def error_classes() -> set[str]:
-    """Public errors of the core, read without importing what needs torch."""
-    sources = [path.read_text() for path in (ROOT / "rdzv_core").rglob("*.py")]
+    """The errors that reach users. Those of the HTTP client reach only plugins, and are in the reference."""
+    sources = [path.read_text() for path in (ROOT / "rdzv_core").rglob("*.py") if path.parent.name != "http"]
     return {name for source in sources for name in re.findall(r"^class ([A-Z]\w*Error)\b", source, flags=re.MULTILINE)}
 
 

@@ -288,8 +288,7 @@ def own_server():
 @pytest.fixture
 def one_try(monkeypatch):
     """Calls fail without a retry, because the pause before it would be too long."""
-    for pause in ("gateway.client._FIRST_PAUSE", "v2.access._PAUSE"):
-        monkeypatch.setattr(f"rdzv_etcd.{pause}", math.inf)
+    monkeypatch.setattr("rdzv_core.kit.backoff.Backoff.next", lambda _: math.inf)
 
 
 @pytest.fixture

@@ -74,6 +74,7 @@ class EtcdBackDoor(ProxyBackDoor):
 
 class EtcdLaws(BetweenWaits, CoordinationConformance):
     powers = frozenset(Power)
+    forks = True
     connections = 6  # four threads make calls, and two of them also watch
     ttl = 1.0  # etcd's leases have whole seconds
     late_notice = 5.0  # a lease lasts at least 2 s, and a busy etcd removes it late

@@ -195,7 +195,7 @@ def test_no_certificate_of_ours_or_a_strangers(opened, tls_etcd, certificates, b
     for own in ({}, stranger):
         error = refusal(opened(tls_etcd.endpoint, ca_cert=str(certificates.ca), **own).get_state)
         assert error.permanent
-        assert "Set ssl_cert" in str(error)
+        assert "the option ssl_cert" in str(error)
 
 
 def test_a_key_that_is_another_certificates(opened, tls_etcd, certificates, bad):

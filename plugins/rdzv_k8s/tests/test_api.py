@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import select
-import socket
 import threading
 import time
 from contextlib import closing
@@ -13,12 +10,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from rdzv_k8s.api import Api
 from rdzv_k8s.backend import K8sRendezvousBackend
-from rdzv_k8s.connection import Connection
 from rdzv_k8s.pod import Identity
 from rdzv_k8s.target import find_target
 
 from rdzv_core import RendezvousConnectionError
-from rdzv_core.endpoint import Address
 from rdzv_core.kit.tls import client_context
 
 MISSING = b'HTTP/1.0 404 Not Found\r\n\r\n{"kind": "Status", "message": "not found"}'
@@ -91,13 +86,9 @@ def test_a_bad_answer_is_a_connection_error(script, backend, answer, text, maybe
     assert caught.value.maybe_applied == maybe_applied
 
 
-def test_a_reset_before_the_handshake_leaves_no_socket_open(monkeypatch):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        reset = socket.create_connection(listener.getsockname())
-    with select.epoll() as events:
-        events.register(reset, select.EPOLLIN)
-        assert events.poll(60)
-    monkeypatch.setattr("rdzv_k8s.connection.dial", lambda *_: reset)
-    with pytest.raises(ConnectionError):
-        Connection(Address(host="127.0.0.1", port=1), client_context(), time.monotonic() + 60)
-    gc.collect()  # an open socket warns now, and that fails the test
+def test_tls_to_a_plain_port_is_not_retried(script, backend, monkeypatch):
+    monkeypatch.setattr(Scripted, "handle", lambda self: (self.request.recv(65536), self.wfile.write(MISSING)))
+    monkeypatch.setattr(type(backend.api.target), "tls", lambda _: client_context())
+    with pytest.raises(RendezvousConnectionError, match="does not speak TLS") as caught:
+        backend.get_state()
+    assert caught.value.permanent

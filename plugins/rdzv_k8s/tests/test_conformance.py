@@ -48,6 +48,7 @@ class BackDoor(ProxyBackDoor):
 
 class TestK8s(BetweenWaits, conformance.CoordinationConformance):
     powers = frozenset(conformance.Power)
+    forks = True
     connections = 6
     largest = LARGEST_DATA
     ttl = 1.0

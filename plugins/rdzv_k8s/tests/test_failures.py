@@ -32,7 +32,7 @@ def test_a_server_of_another_authority_gets_no_token(namespace, client, proxy):
     account = namespace.account()
     (account / "ca.crt").unlink()
     trustme.CA().cert_pem.write_to_path(account / "ca.crt")
-    with pytest.raises(RendezvousConnectionError, match="does not confirm") as caught:
+    with pytest.raises(RendezvousConnectionError, match="certificate is not accepted") as caught:
         client(account, endpoint=proxy.endpoint).get_state()
     assert caught.value.permanent
     assert proxy.to_server == 0

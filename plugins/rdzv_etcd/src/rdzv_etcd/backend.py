@@ -25,6 +25,7 @@ from rdzv_core.backend import (
     live_run_error,
 )
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
+from rdzv_core.kit.forks import PerProcess
 
 from .examination import examine, examine_leases
 from .gateway import (
@@ -81,8 +82,10 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         self._register = Register(self._gateway, self._keys, watcher)
         self._nodes = Nodes(self._gateway, self._keys)
         self._retention = Retention(self._gateway, self._keys)
-        self._mirror = Mirror(self._keys)
-        self._roster_news = Listening(self._gateway, "the roster", self._keys.roster, self._refresh_mirror, watcher)
+        self._mirror = PerProcess(lambda: Mirror(self._keys))
+        self._roster_news = PerProcess(
+            lambda: Listening(self._gateway, "the roster", self._keys.roster, self._refresh_mirror, watcher)
+        )
 
     @classmethod
     def connect(
@@ -171,25 +174,25 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records. The answer is always complete. Sends no request while it blocks."""
-        end = monotonic() + timeout
+        end, mirror = monotonic() + timeout, self._mirror.get()
         with self._translated(), suppress(EtcdClosed):
             if seen is None or timeout <= 0:
                 self._refresh_mirror(whole=seen is None)
-                return None if self._mirror.version == seen else self._mirror.roster()
+                return None if mirror.version == seen else mirror.roster()
             while True:
-                self._roster_news.begin()
-                if self._mirror.version != seen:
-                    return self._mirror.roster()
-                changes = self._roster_news.next(end - monotonic())
+                self._roster_news.get().begin()
+                if mirror.version != seen:
+                    return mirror.roster()
+                changes = self._roster_news.get().next(end - monotonic())
                 if changes:
-                    self._mirror.hear(changes)
+                    mirror.hear(changes)
                 elif changes is not None or monotonic() >= end:
                     return None
         return None
 
     def _refresh_mirror(self, *, whole: bool = False) -> int:
         """Update the mirror. Return the store's revision."""
-        what, mirror, keys = "read the roster", self._mirror, self._keys.roster
+        what, mirror, keys = "read the roster", self._mirror.get(), self._keys.roster
         if mirror.revision and not whole:
             found, revision = self._gateway.range(what, Range(*keys, changed_from=mirror.revision + 1))
             if mirror.update(found, revision):

@@ -12,6 +12,8 @@ from time import monotonic
 from typing import NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
+from rdzv_core.kit.forks import PerProcess
+
 from .gateway import Compare, Delete, Gateway, Put, Range, Refusal, Txn, TxnReply, WatchEnded, prefix_end
 from .listening import Watcher
 
@@ -88,7 +90,7 @@ class GatewayKeyspace:
         self._watcher = Watcher(gateway)
         self._prefix = prefix
         self._seconds = seconds
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
         self._lease = 0
         self._renewed_at = 0.0
 
@@ -101,7 +103,7 @@ class GatewayKeyspace:
         return self._prefix + quote(key, safe="/:").encode()
 
     def _lease_now(self) -> int:
-        with self._lock:
+        with self._lock.get():
             now = monotonic()
             if not self._lease or now - self._renewed_at > self._seconds / _RENEW:
                 if not self._lease or not self._gateway.keep_alive("keep a store", self._lease):
@@ -159,7 +161,7 @@ class GatewayKeyspace:
         except Refusal as refusal:
             if not refusal.lease_not_found:
                 raise
-        with self._lock:
+        with self._lock.get():
             self._lease = 0
         return self._gateway.txn(what, txn(self._lease_now()), repeatable=repeatable)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable
 from time import monotonic
@@ -97,12 +96,9 @@ class Listening:
         self._read = read
         self._watch: Watch | None = None
         self._begun_at = -_SHORTEST_LIFE
-        self._pid = os.getpid()
 
     def begin(self) -> bool:
         """Start a watch if there is none. True if there was none: then it has read the range."""
-        if self._pid != os.getpid():
-            self._watch, self._pid = None, os.getpid()
         if self._watch is not None:
             return False
         if monotonic() - self._begun_at < _SHORTEST_LIFE:

@@ -14,6 +14,7 @@ from time import monotonic
 from typing import Any
 
 from rdzv_core.backend import Token
+from rdzv_core.kit.forks import PerProcess
 
 from .gateway import (
     Change,
@@ -52,7 +53,7 @@ class Register:
         self._held_at = 0
         self._reported_lost: Any = _NOTHING
         self._is_vacant = False  # a leader has gone, and no wait has reported that yet
-        self._news = Listening(self._gateway, "the register", self._keys.watched, self._refresh, watcher)
+        self._news = PerProcess(lambda: Listening(gateway, "the register", keys.watched, self._refresh, watcher))
 
     def note_lease(self, signs: RangeReply) -> None:
         """Remember the register's lease from the keys that a keep-alive has read. The next write uses it."""
@@ -144,7 +145,7 @@ class Register:
         """
         end = monotonic() + timeout
         with suppress(EtcdClosed):
-            fresh = self._news.begin()
+            fresh = self._news.get().begin()
             while True:
                 if not fresh:
                     self._is_vacant |= self._apply_pending()
@@ -161,13 +162,13 @@ class Register:
                 if self._is_vacant:
                     self._is_vacant = False
                     return None
-                changes = self._news.next(end - monotonic())
+                changes = self._news.get().next(end - monotonic())
                 if changes:
                     self._is_vacant |= self._apply(changes)
                 elif changes is not None or monotonic() >= end:
                     return None
                 had_leader = self._keys.leader in self._held
-                fresh = self._news.begin()
+                fresh = self._news.get().begin()
                 self._is_vacant |= had_leader and self._keys.leader not in self._held
         return None
 
@@ -180,12 +181,12 @@ class Register:
     def _apply_pending(self) -> bool:
         vacant = False
         for _ in range(_MOST_NEWS):
-            changes = self._news.next(0)
+            changes = self._news.get().next(0)
             if not changes:
                 break
             vacant |= self._apply(changes)
         if changes is None:
-            self._news.begin()
+            self._news.get().begin()
         return vacant
 
     def _apply(self, changes: Sequence[Change]) -> bool:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import ssl
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from time import monotonic
@@ -14,8 +13,9 @@ from typing import TypeVar
 import msgspec
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.http import Connection, Pool
+from rdzv_core.kit.tls_errors import diagnose
 
-from .connection import Connection
 from .objects import Status
 from .target import Target
 
@@ -71,8 +71,7 @@ class Api:
         self.timeout = timeout
         self.requests = 0
         self.closed = threading.Event()
-        self._lock = threading.Lock()
-        self._idle: list[Connection] = []
+        self._pool = Pool(lambda deadline: Connection(self.target.endpoint.addresses[0], self.target.tls(), deadline))
         self._paused_until = 0.0
         self._token: str | None = None
         self._token_due = 0.0
@@ -128,7 +127,7 @@ class Api:
     def close(self) -> None:
         """Close the connections, and refuse further requests."""
         self.closed.set()
-        self._drop_idle()
+        self._pool.close()
 
     def _refusal(self, verb: str, answer: Answer) -> RendezvousConnectionError | None:
         code, text = answer.status, "The answer is not from Kubernetes: check the endpoint"
@@ -147,29 +146,33 @@ class Api:
         )
 
     def _exchange(self, verb: str, path: str, body: bytes, deadline: float) -> Answer:
+        self.requests += 1
+        is_sent = False
         try:
-            headers, connection = self._headers(verb), self._take(deadline)
-        except ssl.SSLCertVerificationError as error:
-            text = f"has a certificate that the service account's ca.crt does not confirm: {error.verify_message}."
-            raise self.error(text, permanent=not self._accepted) from error
+            with ExitStack() as stack:
+                headers = self._headers(verb)
+                lent = closing(self._pool.take(deadline)) if verb == "watch" else self._pool.borrow(deadline)
+                connection, is_sent = stack.enter_context(lent), True
+                head = connection.request(METHODS[verb], path, headers, body, deadline)
+                if verb == "watch" and head.status == 200:
+                    stack.pop_all()
+                    return Answer(status=200, headers={}, stream=connection)
+                answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
         except (OSError, ValueError) as error:
-            raise self.error(f"cannot be reached: {str(error).rstrip('.')}.") from error
-        is_kept = False
-        try:
-            head = connection.request(METHODS[verb], path, headers, body, deadline)
-            if is_kept := verb == "watch" and head.status == 200:
-                return Answer(status=200, headers={}, stream=connection)
-            answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
-            with self._lock:
-                if is_kept := answer.status < 500 and not self.closed.is_set():
-                    self._idle.append(connection)
-        except OSError as error:
-            raise self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET") from error
-        finally:
-            if not is_kept:
-                connection.close()
-                self._drop_idle()  # the address may lead to several servers: a new connection may find a better one
+            self._pool.close_idle()
+            raise self._failure(verb, error, is_sent=is_sent) from error
+        if answer.status >= 500:
+            self._pool.close_idle()  # the address may lead to several servers: a new connection may find a better one
         return answer
+
+    def _failure(self, verb: str, error: Exception, *, is_sent: bool) -> RendezvousConnectionError:
+        tls = diagnose(error, ca="the service account's ca.crt", cert="the credentials")
+        if tls and tls.permanent:
+            return self.error(f"cannot be used: {tls.reason}.", permanent=not self._accepted)
+        if is_sent:
+            return self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET")
+        reason = tls.reason if tls and isinstance(error, OSError) else str(error).rstrip(".")
+        return self.error(f"cannot be reached: {reason}.")
 
     def _headers(self, verb: str) -> dict[str, str]:
         kind = "application/json-patch+json" if verb == "patch" else "application/json"
@@ -177,18 +180,3 @@ class Api:
         if monotonic() >= self._token_due:
             self._token, self._token_due = self.target.token(), monotonic() + _TOKEN_SECONDS
         return {**headers, "Authorization": f"Bearer {self._token}"} if self._token else headers
-
-    def _take(self, deadline: float) -> Connection:
-        with self._lock:
-            self.requests += 1
-            while self._idle:
-                connection = self._idle.pop()
-                if connection.is_reusable():
-                    return connection
-                connection.close()
-        return Connection(self.target.endpoint.addresses[0], self.target.tls(), deadline)
-
-    def _drop_idle(self) -> None:
-        with self._lock:
-            while self._idle:
-                self._idle.pop().close()

@@ -8,12 +8,14 @@ from collections.abc import Callable, Mapping
 from time import monotonic, thread_time
 from typing import Literal, TypeAlias
 
+from rdzv_core.errors import RendezvousConnectionError
+
 from .api import ForbiddenError
 from .lease import Lease
 from .leases import Leases
 from .watch import Watch
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("rdzv_core.k8s")
 
 _State: TypeAlias = Literal["idle", "listing", "following"]
 
@@ -80,6 +82,10 @@ class Mirror:
         """Return the objects as soon as ``is_news`` accepts them; None after ``timeout`` seconds, or when closed."""
         try:
             return self._wait(is_news, timeout)
+        except RendezvousConnectionError:
+            if self._closed.is_set():
+                return None
+            raise
         finally:
             self._become("idle")
 

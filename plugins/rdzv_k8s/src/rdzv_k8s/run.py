@@ -9,6 +9,7 @@ from random import SystemRandom
 from time import monotonic
 
 from rdzv_core.backend import KeepAliveAnswer, Token
+from rdzv_core.kit.forks import PerProcess
 
 from .lease import FIRST_KEEP, Lease, Notes, Step, expect, note, put, renew, timestamp, unchanged
 from .leases import Leases
@@ -57,7 +58,12 @@ class Run:
         self._patience = SystemRandom().uniform(0, _ELECTION_SECONDS)
         self._counted = (0, 0.0)
         """The number of nodes that this client last published, and when."""
-        self.mirror = Mirror(leases, leases.by_name(self._name))
+        self._mirror = PerProcess(lambda: Mirror(leases, leases.by_name(self._name)))
+
+    @property
+    def mirror(self) -> Mirror:
+        """This process's copy of the run's Lease."""
+        return self._mirror.get()
 
     def get(self) -> Lease | None:
         """Read the object."""

@@ -37,7 +37,7 @@ class Watch:
         """Return the changes that have arrived. If there are none, wait up to so many seconds."""
         with self._reading:
             try:
-                changes = [_DECODER.decode(line) for line in self._stream.read_lines(max(0.0, seconds))]
+                changes = [_DECODER.decode(line) for line in self._stream.read_lines(monotonic() + seconds)]
             except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):  # also "410: the version is too old"
                 self.close()
                 return []

@@ -883,6 +883,31 @@ class CoordinationConformance(RegisterConformance):
                     del left[what]
             time.sleep(0.01)
 
+    def test_a_forked_child_has_its_own_waits(self, backend: CoordinationBackend) -> None:
+        """Changes wake a child of ``fork()`` and its parent. When the child closes, the parent's node still leads."""
+        assert backend.announce("parent", 1, b"", LONG).leads
+        _, token, _ = written(backend.set_state(b"parent"))
+        backend.wait_state(token, BRIEF)  # a backend may keep the connections of these waits
+        backend.roster(read(backend).version, BRIEF)
+
+        def is_woken(node_id: str) -> None:
+            state = Waiting(functools.partial(backend.wait_state, token_of(backend), LONG))
+            roster = Waiting(functools.partial(backend.roster, read(backend).version, LONG))
+            all_block([state, roster])
+            written(backend.set_state(node_id.encode(), token_of(backend)))
+            backend.announce(node_id, 1, b"", LONG, lead=False)
+            state.result(within=self.soon)
+            roster.result(within=self.soon)
+
+        def child() -> None:
+            is_woken("child")
+            backend.close()
+
+        self.in_a_child(backend.close)
+        self.in_a_child(child)
+        assert backend.keep_alive("parent", 1, LONG).leads
+        is_woken("later")
+
 
 class _Model:
     """A simple model of the roster."""

@@ -405,6 +405,18 @@ class RegisterConformance(ConformanceSuite):
         assert held[0] in (b"before", b"during")
         assert written(backend.set_state(b"after", held[1]))[2]
 
+    def test_a_forked_child_has_its_own_connections(self, backend: RendezvousBackend) -> None:
+        """A child of ``fork()`` may use and close its parent's backend. Data loaders and workers are such children."""
+        _, token, _ = written(backend.set_state(b"parent"))
+
+        def write() -> None:
+            assert written(backend.set_state(b"child", token))[2]
+            close(backend)
+
+        self.in_a_child(functools.partial(close, backend))
+        self.in_a_child(write)
+        assert written(backend.set_state(b"late", token))[::2] == (b"child", False)
+
     def fails_in_time(self, call: Callable[[], object], name: str = "the call") -> None:
         """Check that the call raises a connection error in time."""
         began = time.monotonic()

@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 import pytest
 
 from rdzv_core.backend import RendezvousBackend
+from rdzv_testing import forking
 from rdzv_testing.compat import RENAMED_LAWS
 
 __all__ = ["BackDoor", "ConformanceSuite", "Power", "Waiting", "all_block", "eventually", "needs", "together"]
@@ -87,6 +88,8 @@ class ConformanceSuite:
     """The laws that this backend breaks, with the reasons."""
     connections: ClassVar[int] = 0
     """The most connections that a node has open to the store at once."""
+    forks: ClassVar[bool] = False
+    """Runs the laws about ``fork()``. Set it unless the store lives in the memory of one process."""
     deadline: ClassVar[float] = 5.0
     """Seconds until a call fails when the store is unreachable."""
     slack: ClassVar[float] = 20.0
@@ -155,6 +158,12 @@ class ConformanceSuite:
     def other(self, open_backend: MakeBackend, run_id: str) -> Any:
         """A second client of the same run."""
         return open_backend(run_id)
+
+    def in_a_child(self, call: Callable[[], None]) -> None:
+        """Make a call in a forked child, which must leave the connections of its parent alone."""
+        if not self.forks:
+            pytest.skip(f"{type(self).__name__} does not set 'forks'")
+        forking.in_a_child(call, within=self.limit / 2)
 
     @pytest.fixture(autouse=True)
     def _only_declared_powers(self, request: pytest.FixtureRequest) -> None:

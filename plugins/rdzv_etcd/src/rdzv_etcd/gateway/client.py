@@ -8,20 +8,21 @@ says whether it may have. A forked child opens its own connections.
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
-from random import SystemRandom
 from time import monotonic
 from typing import Any, TypeVar
 
 from rdzv_core.backend import Unpicklable
+from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.forks import PerProcess
+from rdzv_core.kit.http import Connection
 
 from .cluster import Cluster, host_and_port
-from .connection import Answer
-from .errors import Broken, EtcdError, Refusal, broken_by_page
+from .errors import Broken, EtcdError, Refusal, broken_by, broken_by_page
 from .leases import LONGEST_LEASE, new_lease_id
 from .login import Login, LoginPending
 from .messages import MALFORMED, Json, Range, RangeReply, Txn, TxnReply, number, revision_in, text
@@ -29,14 +30,14 @@ from .pool import Pool
 from .refusals import Remedy
 from .watch import Watch
 
-_FIRST_PAUSE = 0.02
-_LONGEST_PAUSE = 0.4
+_FIRST_PAUSE = 0.03
+_LONGEST_PAUSE = 0.5
 _LOGIN_TIMEOUTS = 4  # a call that waits for a login may take so many times as long
 _TRIES = 5
 _LONGEST_TEXT = 1000  # characters of an error of etcd that are shown
 _TOKEN = re.compile(r"[!-~]+")
 _PATHS = ("/v3", "/v3beta")  # etcd 3.3 has only the second
-_CHANCE = SystemRandom()
+_NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}  # a member that is cut off then refuses calls, and ends watches
 _T = TypeVar("_T")
 
 
@@ -65,16 +66,16 @@ class Gateway(Unpicklable):
         self.cluster = cluster
         self.usage = Usage()
         self._path = ""
-        self._begin()
+        self._logins = PerProcess(lambda: Login(self._authenticate))
+        self._pools = PerProcess(lambda: Pool(cluster))
 
-    def _begin(self) -> None:
-        self._pid = os.getpid()
-        self._login = Login(self._authenticate)
-        self._pool = Pool(self.cluster)
+    @property
+    def _login(self) -> Login:
+        return self._logins.get()
 
-    def _check_fork(self) -> None:
-        if self._pid != os.getpid() and not self._pool.is_closed:
-            self._begin()  # a forked child must not use its parent's sockets
+    @property
+    def _pool(self) -> Pool:
+        return self._pools.get()
 
     # -- calls
 
@@ -177,7 +178,6 @@ class Gateway(Unpicklable):
 
     def close(self) -> None:
         """Close all connections and wake the threads that wait on them. Idempotent."""
-        self._check_fork()
         self._pool.close()
 
     def pause(self, seconds: float) -> None:
@@ -207,13 +207,12 @@ class Gateway(Unpicklable):
         self, what: str, attempt: Callable[[int, float], _T], *, writes: bool, repeatable: bool = True
     ) -> tuple[_T, bool]:
         """Try members until one succeeds. Return its result, and whether an earlier try may have been applied."""
-        self._check_fork()
         members = len(self.cluster.members)
         deadline = monotonic() + self.cluster.timeout
         latest = monotonic() + max(_LOGIN_TIMEOUTS * self.cluster.timeout, self._login_wait)
         failures: dict[int, Broken] = {}
         unsure = False
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
             self._pool.check_open()
             member = self._pool.member
@@ -228,13 +227,11 @@ class Gateway(Unpicklable):
                 failures[member] = broken
                 unsure = unsure or (writes and broken.sent)
                 hopeless = len(failures) == members and all(b.permanent for b in failures.values())
-                wait = pause * _CHANCE.uniform(0.5, 1.5)
+                wait = backoff.next() if len(failures) == members else 0.0
                 self._pool.leave(member, may_be_cut=broken.sent)
                 if hopeless or (unsure and not repeatable) or monotonic() + wait >= deadline:
                     raise self._failed(what, failures, unsure=unsure, permanent=hopeless) from broken
-                if len(failures) == members:
-                    self.pause(wait)
-                    pause = min(2 * pause, _LONGEST_PAUSE)
+                self.pause(wait)
             except Refusal as refusal:
                 if unsure:
                     raise _RepeatedRefusal(refusal) from refusal
@@ -310,9 +307,9 @@ class Gateway(Unpicklable):
             permanent=True,
         )
 
-    def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> Answer:
+    def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> _Answer:
         with self._pool.borrow(member, min(deadline, monotonic() + self.cluster.share)) as connection:
-            answer = connection.ask(path, data, token, deadline)
+            answer = _Answer(_post(connection, path, data, token, deadline), connection.read_body(deadline))
         self.usage.calls += 1
         self.usage.sent += len(data)
         self.usage.received += len(answer.body)
@@ -324,15 +321,15 @@ class Gateway(Unpicklable):
 
         def open_with(token: str | None) -> Watch:
             connection = self._pool.connect(member, deadline)
-            watch = Watch(connection)
-            try:
-                status = connection.post(f"{self._path}/watch", data, token, deadline)
-                if status != 200:
-                    _understood(connection.read_answer(status, deadline))
+            with ExitStack() as unless_begun:
+                watch = unless_begun.enter_context(closing(Watch(connection, member)))
+                try:
+                    if (status := _post(connection, f"{self._path}/watch", data, token, deadline)) != 200:
+                        _understood(_Answer(status, connection.read_body(deadline)))
+                except OSError as error:
+                    raise broken_by(error, sent=True, tls=self.cluster.tls) from error
                 watch.begin(deadline)
-            except BaseException:
-                watch.close()
-                raise
+                unless_begun.pop_all()
             return watch
 
         watch = self._logged_in(member, deadline, open_with)
@@ -354,6 +351,22 @@ class _RepeatedRefusal(EtcdError):
         self.refusal = refusal
 
 
+class _Answer:
+    """A member's answer. ``json`` is None if the body is not JSON."""
+
+    def __init__(self, status: int, body: bytes) -> None:
+        self.status, self.body = status, body
+        self.json: Any = None
+        with suppress(ValueError, RecursionError):
+            self.json = json.loads(body)
+
+
+def _post(connection: Connection, path: str, body: bytes, token: str | None, deadline: float) -> int:
+    """Send a request, GET if it has no body. Return the status of the answer."""
+    headers = _NEEDS_LEADER if token is None else {**_NEEDS_LEADER, "Authorization": token}
+    return connection.request("POST" if body else "GET", path, headers, body, deadline).status
+
+
 def _read(read: Callable[[Json], _T], reply: Json) -> _T:
     try:
         return read(reply)
@@ -370,7 +383,7 @@ def _token_in(reply: Json) -> str:
     return str(token)
 
 
-def _understood(answer: Answer) -> Any:
+def _understood(answer: _Answer) -> Any:
     """Return the JSON of a successful answer.
 
     Raises:

@@ -7,6 +7,9 @@ import re
 import socket
 import ssl
 
+from rdzv_core.kit.http import NotHttpError
+from rdzv_core.kit.tls_errors import diagnose
+
 from .refusals import Remedy, look_up, remedy_by_code
 
 PASSING_STATUSES = frozenset({408, 429, 502, 503, 504})
@@ -98,14 +101,10 @@ class Broken(Exception):
         self.permanent = permanent
 
 
-class _GrpcOnly(ConnectionError):
-    """The server speaks HTTP/2 unasked."""
-
-
 def reject_grpc(start: bytes) -> None:
     """Raise an ``OSError`` for :func:`broken_by` if an answer starts as those of a gRPC server do."""
     if _HTTP2_SETTINGS.match(start):
-        raise _GrpcOnly("this port speaks gRPC only. Use the port of etcd's --listen-client-http-urls")
+        raise NotHttpError(start)
 
 
 def broken_by_page(page: str, status: int | None = None) -> Broken:
@@ -128,17 +127,11 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
 
 def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     """Describe the error of a connection."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        why = error.verify_message or str(error)
-        return Broken(
-            f"its certificate is not accepted: {why.rstrip('.')} (check the option ca_cert)",
-            sent=False,
-            permanent=True,
-        )
-    if isinstance(error, ssl.SSLError):
-        return _broken_tls(error, sent=sent)
-    if isinstance(error, _GrpcOnly):
-        return Broken(str(error), sent=False, permanent=True)
+    if isinstance(error, ssl.SSLError) and (failure := diagnose(error)):
+        return Broken(failure.reason, sent=sent and not failure.permanent, permanent=failure.permanent)
+    if isinstance(error, NotHttpError) and _HTTP2_SETTINGS.match(error.piece):
+        reason = "this port speaks gRPC only. Use the port of etcd's --listen-client-http-urls"
+        return Broken(reason, sent=False, permanent=True)
     if isinstance(error, socket.gaierror):
         return Broken(f"the host name cannot be resolved ({error.strerror})", sent=False)
     if isinstance(error, TimeoutError):
@@ -153,26 +146,3 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
         else:
             reason += "; if it speaks TLS, write https:// in place of http://"
     return Broken(reason[:1].lower() + reason[1:], sent=sent)
-
-
-def _broken_tls(error: ssl.SSLError, *, sent: bool) -> Broken:
-    said = re.sub(r"\s*\(_ssl\.c:\d+\)", "", str(error.reason or error)).replace("_", " ").lower()
-    if "certificate required" in said or "bad certificate" in said or "handshake failure" in said:
-        return Broken(
-            f"it requires a client certificate and refuses ours ({said}). Set ssl_cert to a valid certificate from an "
-            "authority that etcd trusts",
-            sent=False,
-            permanent=True,
-        )
-    if "certificate expired" in said or "unknown ca" in said or "certificate unknown" in said:
-        return Broken(f"it refuses our certificate ({said}). Renew ssl_cert", sent=False, permanent=True)
-    if "wrong version number" in said or "record layer failure" in said or "unknown protocol" in said:
-        return Broken("it does not speak TLS; write http:// in place of https://", sent=False, permanent=True)
-    if "eof" in said:
-        if sent:
-            return Broken("the connection was closed", sent=True)
-        return Broken(
-            "it closed the connection during the TLS handshake; if it does not speak TLS, write http:// in place of https://",
-            sent=False,
-        )
-    return Broken(f"TLS failed: {said}", sent=sent)

@@ -10,8 +10,9 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from random import SystemRandom
 from time import monotonic
+
+from rdzv_core.kit.backoff import Backoff
 
 from .cluster import Cluster
 from .errors import Broken, EtcdError
@@ -39,7 +40,7 @@ class _Attempt:
     password: str = field(default="", repr=False)
     error: Broken | EtcdError | None = None
     retry_at: float = 0.0
-    pause: float = _FIRST_PAUSE
+    backoff: Backoff = field(default_factory=lambda: Backoff(_FIRST_PAUSE, _LONGEST_PAUSE))
 
 
 class Login:
@@ -102,8 +103,8 @@ class Login:
                 attempt = self._attempts[member]
                 attempt.is_running, attempt.error = False, error
                 if token is not None:
-                    self._token, attempt.retry_at, attempt.pause = token, 0.0, _FIRST_PAUSE
+                    self._token, attempt.retry_at = token, 0.0
+                    attempt.backoff.reset()
                 elif was_checked:
-                    attempt.retry_at = monotonic() + attempt.pause * SystemRandom().uniform(0.5, 1.0)
-                    attempt.pause = min(2 * attempt.pause, _LONGEST_PAUSE)
+                    attempt.retry_at = monotonic() + attempt.backoff.next()
                 self._changed.notify_all()

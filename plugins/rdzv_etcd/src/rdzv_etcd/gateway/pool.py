@@ -6,11 +6,14 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from random import SystemRandom
 
+from rdzv_core.endpoint import Address
+from rdzv_core.kit import http
+
 from .cluster import Cluster
-from .connection import Connection
-from .errors import EtcdClosed
+from .errors import EtcdClosed, broken_by
 from .watch import Watch
 
 
@@ -22,44 +25,32 @@ class Pool:
         self.member = SystemRandom().randrange(len(cluster.members))  # spreads nodes over members
         self.is_closed = False
         self._changed = threading.Condition()
-        self._idle: list[Connection] = []
-        self._busy: set[Connection] = set()
+        self._connections = [http.Pool(partial(self.connect, member)) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
         self._doubted: set[Watch] = set()
         self._context: ssl.SSLContext | None = None
         self._files_version: object = None
 
-    def connect(self, member: int, deadline: float) -> Connection:
-        """Open a connection that the caller owns, with the present certificates."""
+    def connect(self, member: int, deadline: float) -> http.Connection:
+        """Open a connection that the caller owns, with the present certificates. Raise ``Broken`` if that fails."""
         if self._cluster.tls and (version := self._cluster.files_version()) != self._files_version:
             self._context, self._files_version = self._cluster.ssl_context(), version
-        return Connection(member, self._cluster.members[member], self._context, deadline)
+        host, port = self._cluster.members[member]
+        try:
+            return http.Connection(Address(host=host, port=port), self._context, deadline)
+        except OSError as error:
+            raise broken_by(error, sent=False, tls=self._cluster.tls) from error
 
     @contextmanager
-    def borrow(self, member: int, deadline: float) -> Iterator[Connection]:
-        """Use an idle connection, or a new one. An error closes it."""
-        connection, has_worked = self._take_idle(member) or self.connect(member, deadline), False
+    def borrow(self, member: int, deadline: float) -> Iterator[http.Connection]:
+        """Use an idle connection, or a new one. Raise its errors as ``Broken``."""
         try:
-            with self._changed:
-                self.check_open()
-                self._busy.add(connection)
-            yield connection
-            has_worked = True
-        finally:
-            with self._changed:
-                self._busy.discard(connection)
-                if has_worked and not self.is_closed and member == self.member:
-                    self._idle.append(connection)
-                else:
-                    connection.close()
-
-    def _take_idle(self, member: int) -> Connection | None:
-        with self._changed:
-            while member == self.member and self._idle:
-                if (connection := self._idle.pop()).is_quiet():
-                    return connection
-                connection.close()
-        return None
+            with self._connections[member].borrow(deadline) as connection:
+                yield connection
+        except OSError as error:
+            raise broken_by(error, sent=True, tls=self._cluster.tls) from error
+        if member != self.member:
+            self._connections[member].close_idle()
 
     def add_watch(self, watch: Watch) -> None:
         """From now on, this watch ends with the pool, or when its member fails."""
@@ -83,7 +74,7 @@ class Pool:
         with self._changed:
             if self.member == member:
                 self.member = (member + 1) % len(self._cluster.members)
-                self._close_idle()
+                self._connections[member].close_idle()
             for watch in (watch for watch in self._watches if watch.member == member):
                 if len(self._cluster.members) > 1:
                     watch.end()
@@ -111,12 +102,7 @@ class Pool:
         with self._changed:
             self.is_closed = True
             self._changed.notify_all()
-            self._close_idle()
-            for connection in self._busy:
-                connection.shut()  # the thread that reads from it closes it
+            for connections in self._connections:
+                connections.close()
             for watch in self._watches:
                 watch.end()
-
-    def _close_idle(self) -> None:
-        while self._idle:
-            self._idle.pop().close()

@@ -8,9 +8,8 @@ from collections import deque
 from time import monotonic
 from typing import Any
 
-from rdzv_core.kit.dialling import LARGEST_ANSWER
+from rdzv_core.kit.http import Connection
 
-from .connection import Connection
 from .errors import Broken, Refusal
 from .messages import MALFORMED, Change
 
@@ -24,17 +23,12 @@ class WatchEnded(Exception):
 class Watch:
     """Receives the changes of some keys. For one thread at a time; any thread may call :meth:`end`."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, member: int) -> None:
+        self.member = member
         self.connection = connection
         self._lines: deque[bytearray] = deque()
-        self._rest = bytearray()
         self._reading = threading.Lock()
         self._ended = False
-
-    @property
-    def member(self) -> int:
-        """The index of the member that serves it."""
-        return self.connection.member
 
     def begin(self, deadline: float) -> None:
         """Wait until etcd has created the watch.
@@ -85,7 +79,7 @@ class Watch:
     def end(self) -> None:
         """End the watch. A thread in :meth:`next` gets :class:`WatchEnded`, and closes the connection."""
         self._ended = True
-        self.connection.shut()
+        self.connection.interrupt()
         if self._reading.acquire(blocking=False):
             self.connection.close()
             self._reading.release()
@@ -97,25 +91,18 @@ class Watch:
     def _line(self, deadline: float) -> bytearray | None:
         while not self._lines:
             try:
-                piece = self.connection.read(deadline)
-            except TimeoutError:
-                return None
-            except (OSError, ValueError) as error:
+                lines = self.connection.read_lines(deadline, _is_whole)
+            except OSError as error:
                 raise WatchEnded(f"the connection is lost ({error})") from error
-            if not piece:
-                raise WatchEnded("the member ended the stream")
-            self._rest += piece
-            if piece.endswith(b"}") and self._rest.count(b"{") == self._rest.count(b"}"):
-                piece = b"\n"  # before 3.3.21, etcd ends a message with its chunk, and not with a line end
-                self._rest += piece
-            if b"\n" in piece:
-                *lines, self._rest = self._rest.split(b"\n")
-                self._lines.extend(line for line in lines if line.strip())
-            if len(self._rest) > LARGEST_ANSWER:
-                raise WatchEnded("a line is too long")
-            if not self._lines and monotonic() > deadline:
+            if not lines:
                 return None
+            self._lines.extend(line for line in lines if line.strip())
         return self._lines.popleft()
+
+
+def _is_whole(text: bytearray) -> bool:
+    """Before 3.3.21, etcd ends a message with its chunk, and not with a line end."""
+    return text.endswith(b"}") and text.count(b"{") == text.count(b"}")
 
 
 def _result_in(line: bytearray) -> dict[str, Any]:

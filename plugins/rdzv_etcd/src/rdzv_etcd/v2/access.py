@@ -1,7 +1,7 @@
 """Calls python-etcd with deadlines, retries on other members, and clear errors.
 
 python-etcd itself repeats writes whose answer was lost. So there is one client per member, without retries of its own,
-and this module retries. A client that the caller passes is used unchanged.
+and this module retries. A client that the caller passes keeps its settings.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from time import monotonic, sleep
 from typing import Any, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.forks import PerProcess
 
 from ..gateway.cluster import Cluster
 from ..gateway.errors import Broken, EtcdError, broken_by, broken_by_page
@@ -21,8 +23,7 @@ from ..options import LONGEST_CALL
 from .library import python_etcd
 
 _PAUSE = 0.05
-_LONGEST_PAUSE = 0.4
-_CHANCE = SystemRandom()
+_LONGEST_PAUSE = 0.5
 _T = TypeVar("_T")
 
 _NOT_JSON = "Bad response : "  # python-etcd puts this before the text of an answer
@@ -96,18 +97,24 @@ class Access:
     def __init__(self, client: Any) -> None:
         self._closes_clients = isinstance(client, list)
         self._clients = list(client) if self._closes_clients else [client]
-        self._present = _CHANCE.randrange(len(self._clients))
+        self._present = SystemRandom().randrange(len(self._clients))
         self._own = client if isinstance(client, _Clients) else None
         timeout = self._own.cluster.timeout if self._own else self._clients[0].read_timeout
         self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)
         """Seconds for one call, with its retries."""
         self.where = ",".join(each.base_uri for each in self._clients)
+        self._usable = PerProcess(self._without_connections)
+
+    def _without_connections(self) -> list[Any]:
+        """Drop the idle connections of the clients: in a forked child they are the parent's."""
+        for client in self._clients:
+            client.http.clear()
+        return self._clients
 
     def close(self) -> None:
         """Close the idle connections."""
         if self._closes_clients:
-            for client in self._clients:
-                client.http.clear()
+            self._without_connections()
 
     def call(self, what: str, call: Callable[[Any], _T], *, writes: bool = False, repeatable: bool = True) -> _T:
         """Make a call, and return its result. If it is ``repeatable``, it must do no harm if it arrives twice.
@@ -118,13 +125,13 @@ class Access:
         """
         deadline = monotonic() + self.timeout
         unsure = False
-        pause = _PAUSE
+        backoff = Backoff(_PAUSE, _LONGEST_PAUSE)
         failed: set[int] = set()
         while True:
             member = self._present
             files_version = self._own and self._own.files_version
             try:
-                return call(self._clients[member])
+                return call(self._usable.get()[member])
             except Exception as error:
                 trouble = _trouble_of(error, tls=self._clients[member].protocol == "https")
                 if trouble is None:
@@ -136,13 +143,11 @@ class Access:
                     continue  # the password or a certificate was renewed
                 failed.add(member)
                 hopeless = trouble.permanent and len(failed) == len(self._clients)
-                wait = pause * _CHANCE.uniform(0.5, 1.5)
+                wait = backoff.next() if len(failed) == len(self._clients) else 0.0
                 self._present = (member + 1) % len(self._clients)
                 if hopeless or (unsure and not repeatable) or monotonic() + wait >= deadline:
                     raise self._failed(what, trouble, unsure=unsure) from error
-                if len(failed) == len(self._clients):
-                    sleep(wait)
-                    pause = min(2 * pause, _LONGEST_PAUSE)
+                sleep(wait)
 
     def read(self, what: str, key: str, **how: Any) -> Any:
         """Read a key or a directory, from a quorum; None if it does not exist."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 
-from rdzv_core.kit.dialling import LARGEST_ANSWER
+from rdzv_core.kit.dialling import LARGEST_ANSWER, time_left
 
 from ..gateway.errors import PASSING_STATUSES, reject_grpc
 
@@ -34,7 +34,7 @@ class _Received(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         if self._deadline is not None:
-            self._connection.settimeout(max(self._deadline - monotonic(), 0.001))
+            self._connection.settimeout(time_left(self._deadline))
         count = self._connection.recv_into(buffer)
         if self._left == LARGEST_ANSWER:
             reject_grpc(bytes(buffer[:count]))

@@ -31,6 +31,7 @@ from rdzv_core.backend import (
     live_run_error,
 )
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
+from rdzv_core.kit.forks import PerProcess
 
 from ..options import V2_OPTIONS
 from .access import Access, Refused
@@ -84,8 +85,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         self._kept_at = 0.0
         self._kept_group = ""
         self._reported_lost: Any = _UNKNOWN
-        self._news = News(self._access, self._names.run)
-        self._roster_news = News(self._access, self._names.nodes)
+        self._news = PerProcess(lambda: News(self._access, self._names.run))
+        self._roster_news = PerProcess(lambda: News(self._access, self._names.nodes))
 
     def __repr__(self) -> str:
         return f"<EtcdRendezvousBackend run {self._run_id!r} at {self._access.where}>"
@@ -137,15 +138,15 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs. One request per change, and one every 30 s."""
         end = monotonic() + timeout
-        while not self._news.is_closed:
-            mark = self._news.mark()
+        while not self._news.get().is_closed:
+            mark = self._news.get().mark()
             held = self.get_state()
             present = None if held is None else held[1]
             if present != token and (held is not None or self._reported_lost != token):
                 # Report a lost register once; the next call waits for the next write.
                 self._reported_lost = token if held is None else _UNKNOWN
                 return held
-            if self._news.take_lost_leader() or not self._news.wait(mark, end - monotonic()):
+            if self._news.get().take_lost_leader() or not self._news.get().wait(mark, end - monotonic()):
                 return None
         return None
 
@@ -289,12 +290,12 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         """Read the live records, all of them. While it blocks: one request per change, and one every 30 s."""
         end = monotonic() + timeout
         waits = seen is not None and timeout > 0
-        while not self._roster_news.is_closed:
-            mark = self._roster_news.mark() if waits else 0
+        while not self._roster_news.get().is_closed:
+            mark = self._roster_news.get().mark() if waits else 0
             roster = self._read_roster()
             if roster.version != seen:
                 return roster
-            if not waits or not self._roster_news.wait(mark, end - monotonic()):
+            if not waits or not self._roster_news.get().wait(mark, end - monotonic()):
                 return None
         return None
 
@@ -364,8 +365,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
 
     def close(self) -> None:
         """Wake blocked waits, which then return None, and close our own connections."""
-        self._news.close()
-        self._roster_news.close()
+        self._news.get().close()
+        self._roster_news.get().close()
         self._access.close()
 
 

@@ -6,7 +6,6 @@ event, and the calls wait for that thread.
 
 from __future__ import annotations
 
-import os
 import threading
 from contextlib import suppress
 from functools import partial
@@ -27,10 +26,6 @@ class News:
         self._access = access
         self._directory = directory
         self.is_closed = False
-        self._begin()
-
-    def _begin(self) -> None:
-        self._pid = os.getpid()
         self._changed = threading.Condition()
         self._listens = False
         self._count = 0
@@ -42,8 +37,6 @@ class News:
         Raises:
             RendezvousConnectionError: The directory cannot be watched.
         """
-        if self._pid != os.getpid():
-            self._begin()  # a forked child does not have the thread
         with self._changed:
             if not self._listens and not self.is_closed:
                 index = self._present_index()

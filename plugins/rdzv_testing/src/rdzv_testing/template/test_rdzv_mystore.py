@@ -13,6 +13,7 @@ class TestMystore(conformance.RegisterConformance):
     # A file has no answers to lose, and no connections to count.
     powers = frozenset(conformance.Power) - {conformance.Power.LOSE_ANSWER, conformance.Power.COUNT}
     connections = 0
+    forks = True
 
     @pytest.fixture
     def folder(self, tmp_path):

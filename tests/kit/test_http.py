@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from rdzv_k8s.response import Response
+
+from rdzv_core.kit.http.response import Response
 
 SIZED = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\nDate: today \r\n\r\nbody"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\ndate: today\r\n\r\n"
@@ -52,7 +53,7 @@ def test_a_wrong_response_is_refused(before, last, text):
 
 
 def test_a_watch_may_be_endless_but_no_line_of_it(monkeypatch):
-    monkeypatch.setattr("rdzv_k8s.response.LARGEST_ANSWER", 200)
+    monkeypatch.setattr("rdzv_core.kit.http.response.LARGEST_ANSWER", 200)
     response = Response()
     response.feed(CHUNKED + chunk(b"li"))
     for _ in range(100):

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 _LARGEST_HEAD = 65536
+
+
+class NotHttpError(ConnectionError):
+    """The server speaks another protocol.
+
+    Attributes:
+        piece: What it has sent last.
+    """
+
+    def __init__(self, piece: bytes) -> None:
+        super().__init__("its answer is not HTTP")
+        self.piece = piece
 
 
 class Response:
@@ -15,20 +29,23 @@ class Response:
     Attributes:
         status: 0 until the head is complete.
         headers: By their names in small letters.
-        body: What the caller has not taken yet.
-        keeps_connection: It is complete, and the connection may take another request.
+        keeps_connection: The connection may take another request.
     """
 
     def __init__(self) -> None:
         self.headers: dict[bytes, bytes] = {}
-        self.body = bytearray()
-        self.on_body = self.body.extend
+        self._pieces: list[bytes] = []
+        self._line = bytearray()
+        self.on_body = self._pieces.append
         self._parser = HttpResponseParser(self)
         self.expect()
+        self.keeps_connection = True
 
     def expect(self) -> None:
         """Begin with the next response."""
         self.status = 0
+        self._pieces.clear()
+        self._line.clear()
         self.is_complete = self.keeps_connection = False
         self._size = 0  # of what has arrived since the last complete line was taken
 
@@ -36,26 +53,35 @@ class Response:
         """Take the next piece; an empty one is the end of the connection. Raise ``ConnectionError`` if it is wrong."""
         if not piece:
             if not self.status or self.headers.keys() & {b"content-length", b"transfer-encoding"}:
-                raise ConnectionError("it closed the connection")
+                raise ConnectionResetError("it closed the connection")
             self.is_complete = True
         try:
             self._parser.feed_data(piece)
         except (HttpParserError, HttpParserUpgrade) as error:
-            raise ConnectionError("its answer is not HTTP") from error
+            raise NotHttpError(piece) from error
         self._size += len(piece)
         if self._size > (limit := LARGEST_ANSWER if self.status else _LARGEST_HEAD):
-            raise ConnectionError(f"its answer has more than {limit} bytes")
+            raise ConnectionError(f"its answer is too large (more than {limit} bytes)")
 
     def take_body(self) -> bytes:
         """Remove the body, and return it."""
-        body, self.body[:] = bytes(self.body), b""
+        body, self._pieces[:] = b"".join(self._pieces), []
         return body
 
-    def take_lines(self) -> list[bytearray]:
+    def take_lines(self, is_whole: Callable[[bytearray], bool] | None = None) -> list[bytearray]:
         """Remove the complete lines from the body, and return them."""
-        *lines, self.body[:] = self.body.split(b"\n")
+        lines: list[bytearray] = []
+        for piece in self._pieces:
+            self._line += piece
+            if b"\n" in piece:
+                lines += self._line.split(b"\n")
+                self._line = lines.pop()
+            if is_whole and is_whole(self._line):
+                lines.append(self._line)
+                self._line = bytearray()
+        self._pieces.clear()
         if lines:
-            self._size = len(self.body)
+            self._size = len(self._line)
         return lines
 
     def on_message_begin(self) -> None:

@@ -1,0 +1,11 @@
+"""An HTTP/1.1 client with one deadline for a whole call, a largest answer, and answers that stay open for watches.
+
+It needs the package ``httptools``, which the core does not install: list it among your plugin's dependencies.
+Deadlines are times of ``time.monotonic()``. Each failure is an ``OSError``. It follows no redirect and uses no proxy.
+"""
+
+from rdzv_core.kit.http.connection import Connection, Head
+from rdzv_core.kit.http.pool import Pool
+from rdzv_core.kit.http.response import NotHttpError
+
+__all__ = ["Connection", "Head", "NotHttpError", "Pool"]

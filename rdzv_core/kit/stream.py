@@ -1,0 +1,92 @@
+"""A TCP connection, with or without TLS, on which each step has a deadline.
+
+A socket's timeout counts for each piece anew, so a server that answers byte by byte could hold a call for ever.
+Deadlines are times of ``time.monotonic()``. Each failure is an ``OSError``.
+"""
+
+from __future__ import annotations
+
+import math
+import select
+import socket
+import ssl
+from contextlib import suppress
+from time import monotonic
+
+from rdzv_core.endpoint import Address
+from rdzv_core.kit.dialling import dial, time_left
+
+__all__ = ["Stream"]
+
+_PIECE = 65536  # more than a record of TLS, so none stays half read where poll() does not see it
+_LONGEST_POLL = 3600.0
+_NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class Stream:
+    """Connects when it is made. For one thread at a time, except ``interrupt()``.
+
+    Args:
+        address: The server.
+        tls: From ``rdzv_core.kit.tls.client_context``; None for no TLS.
+        deadline: For DNS, connecting and the handshake together.
+        server_name: The name that the certificate must have, if that is not the host.
+    """
+
+    def __init__(
+        self, address: Address, tls: ssl.SSLContext | None, deadline: float, *, server_name: str | None = None
+    ) -> None:
+        self._socket = dial(address.host, address.port, time_left(deadline))
+        if tls is not None:
+            with self._socket as plain:
+                plain.settimeout(time_left(deadline))
+                self._socket = tls.wrap_socket(plain, server_hostname=server_name or address.host)
+        self._socket.setblocking(False)  # each new timeout would be a system call
+        self._readable, self._writable = select.poll(), select.poll()
+        self._readable.register(self._socket, select.POLLIN)
+        self._writable.register(self._socket, select.POLLOUT)
+        self._missed = -math.inf  # the latest deadline that has had its last read
+
+    def write(self, data: bytes, deadline: float) -> None:
+        """Send all data, or raise ``TimeoutError``."""
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[self._socket.send(rest) :]
+            except _NOT_READY:
+                self._writable.poll(_milliseconds_until(deadline))
+            if rest and monotonic() >= deadline:
+                raise TimeoutError("timed out")
+
+    def read(self, deadline: float) -> bytes:
+        """Return the next piece; an empty one when the server has closed the connection.
+
+        After the deadline, one more call returns what has arrived. So a loop of reads ends even if the data does not.
+
+        Raises:
+            TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline goes on.
+        """
+        while deadline > self._missed:
+            if monotonic() >= deadline:
+                self._missed = deadline
+            if self._socket.fileno() < 0 or self._readable.poll(_milliseconds_until(deadline)):
+                with suppress(*_NOT_READY):
+                    return self._socket.recv(_PIECE)
+        raise TimeoutError("timed out")
+
+    def is_quiet(self) -> bool:
+        """Return whether it is open, and the server has neither closed it nor sent anything that is still unread."""
+        return self._socket.fileno() >= 0 and not self._readable.poll(0)
+
+    def interrupt(self) -> None:
+        """End the connection, from any thread. The thread that reads wakes up, and must still close it."""
+        with suppress(OSError):
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket's own is not safe beside a reader
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._socket.close()
+
+
+def _milliseconds_until(deadline: float) -> float:
+    return 1000 * min(max(deadline - monotonic(), 0.0), _LONGEST_POLL)
