@@ -13,11 +13,11 @@ from importlib.util import find_spec
 from typing import Any
 
 CORE = ("backend", "discovery", "endpoint", "errors", "events", "hooks", "options", "registry", "runs", "servers")
-FOR_PLUGINS = ("dialling", "server_store", "torchrun.entry")
+FOR_PLUGINS = ("dialling", "server_store", "tcp_store", "text", "tls", "torchrun.entry", "worker")
 TESTING = ("conformance", "memory", "proxy")
-BACKENDS = ("c10d", "etcd", "redis")
+BACKENDS = ("c10d", "etcd", "k8s", "redis")
 MODULES = (
-    *(f"rdzv_{name}" for name in ("core", "dashboard", "otel", *BACKENDS)),
+    *(f"rdzv_{name}" for name in ("core", "dashboard", "health", "otel", *BACKENDS)),
     *(f"rdzv_core.{name}" for name in (*CORE, *FOR_PLUGINS)),
     *(f"rdzv_{name}.options" for name in BACKENDS),
     *(f"{package}.{name}" for package in ("rdzv_core.testing", "rdzv_testing") for name in TESTING),

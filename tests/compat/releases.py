@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+SITE = Path(sysconfig.get_path("purelib"))
 RELEASES = ("46339aa", "a95d3d4", "e729d1d")
 """Oldest first, as in docs/compatibility.md."""
 FIRST, LATEST = RELEASES[0], RELEASES[-1]
 MINOR_1 = "7804fb3"
-"""Not a release, but its nodes must meet ours too: it has the format of today, and no channel for each node."""
+"""Not a release, but its nodes must meet ours too: it has the format of 0.1.2, and no channel for each node."""
 
 MARKS = [
     pytest.mark.needs_history,
@@ -31,7 +32,7 @@ MARKS = [
 class Release:
     sources: Path
     python: Path
-    """Sees this release and the libraries of the tests, and nothing of this tree."""
+    """Sees this release and the libraries of the tests."""
 
 
 def are_in_history() -> bool:
@@ -45,16 +46,26 @@ def run(*command: str | Path, cwd: Path) -> str:
 
 
 def install(commit: str, folder: Path) -> Release:
-    sources, venv = folder / "sources", folder / "venv"
+    sources = folder / "sources"
     run("git", "archive", "--prefix=sources/", f"--output={folder}/sources.tar", commit, cwd=ROOT)
     run("tar", "-xf", "sources.tar", cwd=folder)
-    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=folder)
-    site = next(venv.glob("lib/*/site-packages"))
-    for library in Path(sysconfig.get_path("purelib")).iterdir():
-        if "rdzv" not in library.name:
-            (site / library.name).symlink_to(library)
-    python = venv / "bin" / "python"
+    python = _make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
     run(python, "-m", "pip", "install", *offline, sources, *sources.glob("plugins/*"), cwd=folder)
-    assert str(site) in run(python, "-c", "import rdzv_core; print(rdzv_core.__file__)", cwd=folder)
+    assert str(folder) in run(python, "-c", "import rdzv_core; print(rdzv_core.__file__)", cwd=folder)
     return Release(sources=sources, python=python)
+
+
+def upgrade_core(release: Release, folder: Path) -> Release:
+    """The plugins of a release with the core of today."""
+    kept = [path for path in release.python.parents[1].glob("lib/*/site-packages/*") if "rdzv_core" not in path.name]
+    core = ROOT / "rdzv_core", *SITE.glob("rdzv_core-*.dist-info")
+    return Release(sources=release.sources, python=_make_environment(folder, [*kept, *core]))
+
+
+def _make_environment(folder: Path, libraries: list[Path]) -> Path:
+    run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=folder)
+    site = next(folder.glob("venv/lib/*/site-packages"))
+    for library in libraries:
+        (site / library.name).symlink_to(library)
+    return folder / "venv" / "bin" / "python"

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import signal
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
+from urllib.request import urlopen
 
 import pytest
 import redis
@@ -80,7 +83,7 @@ def end_well(job: Job, *nodes: Node) -> None:
 
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize(("first", "signed"), [(0, False), (1, True), exhaustive(0, True), exhaustive(1, False)])
-@pytest.mark.parametrize("old", [LATEST, exhaustive(MINOR_1)])
+@pytest.mark.parametrize("old", [LATEST, *map(exhaustive, (*RELEASES[1:-1], MINOR_1))])
 def test_nodes_are_upgraded_one_after_the_other_and_rolled_back(start, job, old, first, signed):
     """The node that stays leads, so each release leads the other. ``first`` is the rank that is replaced first."""
     job.conf = {**job.conf, "placement": "hint", "keep_alive_interval": 5}
@@ -155,7 +158,7 @@ def test_the_command_shows_and_restarts_a_run_of_the_other_release(start, releas
 
 
 @pytest.mark.parametrize("store", ["redis"])
-@pytest.mark.parametrize("commit", [LATEST, exhaustive(MINOR_1)])
+@pytest.mark.parametrize("commit", [LATEST, *map(exhaustive, (*RELEASES[1:-1], MINOR_1))])
 def test_nodes_meet_on_the_functions_that_a_release_has_installed(start, release, job, commit):
     run(release(commit).python, "-m", "rdzv_redis.functions", job.endpoint, cwd=job.folder)
     with redis.Redis.from_url(f"redis://{job.endpoint}") as admin:
@@ -164,3 +167,58 @@ def test_nodes_meet_on_the_functions_that_a_release_has_installed(start, release
     nodes = start(job, TODAY), start(job, TODAY)
     train_together(job, *nodes)
     end_well(job, *nodes)
+
+
+@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("commit", [LATEST, *map(exhaustive, RELEASES[:-1])])
+def test_a_job_runs_with_earlier_plugins_on_the_core_of_today(start, job, commit):
+    nodes = [start(job, f"{commit}-plugins") for _ in range(2)]
+    train_together(job, *nodes)
+    end_well(job, *nodes)
+
+
+@pytest.mark.parametrize("store", ["redis"])
+@pytest.mark.parametrize("commit", RELEASES[1:])
+def test_an_earlier_dashboard_has_its_commands_on_the_core_of_today(start, release, job, commit):
+    job.worker = "alone"
+    node = start(job, TODAY)
+    train_together(job, node)
+    rdzv = release(f"{commit}-plugins").python, Path(sys.executable).with_name("rdzv")
+    endpoint = f"--endpoint=redis://{job.endpoint}"
+    with subprocess.Popen([*rdzv, "dashboard", "--port=0", endpoint], stdout=subprocess.PIPE, text=True) as dashboard:
+        try:
+            with urlopen(re.search(r"http://[\w.:]+", dashboard.stdout.readline())[0] + "/metrics") as page:
+                assert job.run_id in page.read().decode()
+        finally:
+            dashboard.kill()
+    end_well(job, node)
+    assert "<svg" in run(*rdzv, "timeline", job.run_id, endpoint, cwd=job.folder)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("store", ["redis"])
+def test_a_run_key_that_from_backend_ignored_does_not_split_a_job_in_an_upgrade(release, job):
+    """The upgraded node refuses the unsigned run, and joins it without the variable."""
+    program = f"""if True:
+        import sys, time, rdzv_core as core, rdzv_redis
+        backend, _ = rdzv_redis.create_backend(core.RendezvousParameters("redis", "{job.endpoint}", "job", 1, 2))
+        options = dict(last_call_timeout=0.1)
+        node = core.DynamicRendezvousHandler.from_backend("job", None, backend, 1, 2, "127.0.0.1", options=options)
+        print(node.next_rendezvous().world_size, flush=True)
+        while "stay" in sys.argv:
+            time.sleep(0.05)
+            if node.num_nodes_waiting():
+                node.next_rendezvous()
+    """
+    with_key = {"env": {**os.environ, "RDZV_RUN_KEY": "a long key of this run"}, "cwd": job.folder, "text": True}
+    with subprocess.Popen(
+        [release("e729d1d").python, "-c", program, "stay"], stdout=subprocess.PIPE, **with_key
+    ) as old:
+        try:
+            assert old.stdout.readline() == "1\n"
+            refused = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=100, **with_key)
+            assert not refused.stdout
+            assert "RDZV_RUN_KEY" in refused.stderr
+            assert run(sys.executable, "-c", program, cwd=job.folder) == "2\n"
+        finally:
+            old.kill()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 from rdzv_testing.compat import RENAMED_LAWS
 
-from tests.compat.releases import FIRST, LATEST, MARKS, RELEASES, run
+from tests.compat.releases import FIRST, MARKS, RELEASES, run
 
 pytestmark = MARKS
 
@@ -69,11 +70,11 @@ def test_each_public_name_is_still_there_and_takes_the_same_arguments(release, c
     assert not faults, "\n".join(faults)
 
 
-@pytest.mark.parametrize("commit", [FIRST, pytest.param(LATEST, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("commit", [FIRST, *(pytest.param(c, marks=pytest.mark.exhaustive) for c in RELEASES[1:])])
 def test_the_programs_in_the_readmes_of_the_plugins_run(release, commit, tmp_path):
     pages = "".join(page.read_text() for page in release(commit).sources.glob("plugins/*/README.md"))
     programs = re.findall(r"^```python\n(.*?)^```$", pages, flags=re.MULTILINE | re.DOTALL)
-    assert len(programs) == 3
+    assert len(programs) >= 3
     run(sys.executable, "-c", "".join(programs), cwd=tmp_path)
 
 
@@ -103,9 +104,20 @@ def test_two_nodes_meet_on_a_level_2_backend_of_the_first_release(release, tmp_p
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("level", [1, 2])
-def test_a_backend_that_the_latest_release_wrote_passes_its_tests(release, level, tmp_path, monkeypatch):
-    run(release(LATEST).python.with_name("rdzv"), "new-backend", "earlier", f"--level={level}", cwd=tmp_path)
+@pytest.mark.parametrize("commit", RELEASES[1:])
+def test_a_backend_that_a_release_wrote_passes_its_tests(release, commit, level, tmp_path, monkeypatch):
+    run(release(commit).python.with_name("rdzv"), "new-backend", "earlier", f"--level={level}", cwd=tmp_path)
     project, site = tmp_path / "rdzv-earlier", tmp_path / "site"
     run(sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "-t", site, ".", cwd=project)
     monkeypatch.setenv("PYTHONPATH", str(site))
     assert " passed" in run(*PYTEST, cwd=project)
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_the_core_has_each_name_that_earlier_plugins_import(release, commit):
+    paths = release(commit).sources.glob("plugins/*/src/**/*.py")
+    nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text())))
+    imports = {ast.unparse(node) for node in nodes if isinstance(node, ast.ImportFrom)}
+    ours = [line for line in imports if line.startswith("from rdzv_core")]
+    assert ours
+    exec("\n".join(ours), {})

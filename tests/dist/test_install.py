@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from rdzv_redis import RedisServer
 
+from tests.compat.releases import LATEST
 from tests.dist.outside import ROOT, lend_torch, run
 
 pytestmark = [pytest.mark.xdist_group("dist"), pytest.mark.timeout(600)]
@@ -78,6 +79,7 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path,
         commands = f"mkdir mine; echo '{project}' >mine/pyproject.toml; pip install ./mine"
     elif way == "Without network access":
         commands = commands.replace("make dist", f"cp -r '{request.getfixturevalue('dist')}' dist")
+        shell(commands.replace("redis", "etcd").replace("pip install", f"{pip} install") + "rm -r dist")  # has an sdist
     shell(commands.replace("pip install", f"{pip} install"))
     shutil.rmtree(tmp_path / "rdzv-core")
 
@@ -101,3 +103,18 @@ def test_the_example_of_two_nodes_trains(shell, tmp_path):
         shell(f"cd rdzv-core\n{copy}{install}")
         said = "".join(on_two_nodes(shell, train))
     assert re.search(r"^step 400 of 400 on 4 workers: 9\d% ", said, flags=re.MULTILINE), said
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_uv_finds_the_plugin_of_an_extra_in_a_clone(shell):
+    assert "rdzv-etcd @ file:" in shell('cd rdzv-core; uv pip install ".[etcd]"; uv pip freeze')
+
+
+@pytest.mark.exhaustive
+@pytest.mark.needs_history
+@pytest.mark.needs_torch
+def test_pip_upgrades_the_last_release(shell):
+    shell(WAYS["From git"].replace("URL", f"URL@{LATEST}"))
+    shell(WAYS["From git"].replace("install", "install --upgrade"))
+    assert shell("pip freeze").count(run("git", "rev-parse", "HEAD").strip()) == 2
