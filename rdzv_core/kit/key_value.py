@@ -27,7 +27,16 @@ from rdzv_core.backend import (
 )
 from rdzv_core.errors import RendezvousStateError
 
-__all__ = ["KeyValueBackend"]
+__all__ = ["HISTORY", "LEASE", "NODES", "NOTHING", "REGISTER", "KeyValueBackend", "Stored"]
+
+REGISTER = "run.register"
+"""The key of the register. ``runs`` lists the runs that have it, or a node."""
+LEASE = "run.lease"
+"""The key that the leader writes at each keep-alive."""
+HISTORY = "history"
+"""The key of the history. ``remembered_runs`` lists the runs that have it."""
+NODES = "node."
+"""The prefix of the keys of records and tombstones."""
 
 FIRST_KEEP = 900.0
 """Seconds that a new register lives until a leader's keep-alive says how long to keep it."""
@@ -129,7 +138,7 @@ class KeyValueBackend(CoordinationBackend):
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""
-        return _content(self._read("run.register", _Register))
+        return _content(self._read(REGISTER, _Register))
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is still ``token``. It lives for as long as the leader last said."""
@@ -140,24 +149,28 @@ class KeyValueBackend(CoordinationBackend):
             ttl = FIRST_KEEP if held is None else held.ttl
             return _Register(state=bytes(state), token=secrets.token_hex(8), ttl=ttl)
 
-        held, written = self._change("run.register", _Register, write)
+        held, written = self._change(REGISTER, _Register, write)
         return None if held is None else (held.state, held.token, written)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Block until the register's token differs, the register is lost, or a leader gives up its lease."""
+        """Block until the register's token differs, the register is lost, or a lease is given up or expires."""
+        had_leader = False
         if not self._has_waited:
-            self._lease_reported, self._has_waited = self._read("run.lease", _Lease), True
+            self._lease_reported, self._has_waited = self._read(LEASE, _Lease), True
 
         def is_news(stored: Mapping[str, Stored]) -> bool:
+            nonlocal had_leader
             lease = lease_in(stored)
+            if lease is not None:
+                had_leader = lease.leader is not None
             was_given_up = lease is not None and lease.leader is None and lease != self._lease_reported
-            return was_given_up or token != _token(register_in(stored))
+            return was_given_up or (had_leader and lease is None) or token != _token(register_in(stored))
 
         def lease_in(stored: Mapping[str, Stored]) -> _Lease | None:
-            return self._decode("run.lease", _Lease, stored.get("run.lease", NOTHING))
+            return self._decode(LEASE, _Lease, stored.get(LEASE, NOTHING))
 
         def register_in(stored: Mapping[str, Stored]) -> _Register | None:
-            return self._decode("run.register", _Register, stored.get("run.register", NOTHING))
+            return self._decode(REGISTER, _Register, stored.get(REGISTER, NOTHING))
 
         stored = self.watch_values("run.", is_news, timeout)
         if _token(register := register_in(stored)) != token:
@@ -205,7 +218,7 @@ class KeyValueBackend(CoordinationBackend):
         if buried:
             self._answer(node_id, ttl, known=True, lead=False)
             if keep is not None:
-                self._keep(keep, "page.")
+                self._keep_after_end(keep)
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the nodes. Block while their version is ``seen``."""
@@ -218,7 +231,7 @@ class KeyValueBackend(CoordinationBackend):
                 last = contents, self._roster(stored)
             return last[1].version != seen
 
-        self.watch_values("node.", is_news, timeout)
+        self.watch_values(NODES, is_news, timeout)
         return None if last[1].version == seen else last[1]
 
     def _roster(self, stored: Mapping[str, Stored]) -> Roster:
@@ -241,7 +254,7 @@ class KeyValueBackend(CoordinationBackend):
                 return _Lease(leader=node_id if lead else None, ttl=ttl)
             return None
 
-        lease, claimed = self._change("run.lease", _Lease, claim)
+        lease, claimed = self._change(LEASE, _Lease, claim)
         if claimed and lead and not self._is_alive(node_id):  # it was withdrawn meanwhile
             return dataclasses.replace(self._answer(node_id, ttl, known=True, lead=False), known=False)
         if lease != self._lease_seen[0]:
@@ -249,7 +262,7 @@ class KeyValueBackend(CoordinationBackend):
         leader, left = None, 0.0
         if lease is not None and lease.leader is not None:
             leader, left = lease.leader, max(0.0, self._lease_seen[1] + lease.ttl - time.monotonic())
-        token = _token(self._read("run.register", _Register))
+        token = _token(self._read(REGISTER, _Register))
         return KeepAliveAnswer(known=known, leads=known and leader == node_id, lease_remaining=left, token=token)
 
     def _is_alive(self, node_id: str) -> bool:
@@ -282,18 +295,18 @@ class KeyValueBackend(CoordinationBackend):
                 del entries[0]
             return _History(entries=tuple(entries), ttl=keep if held is None else max(keep, held.ttl))
 
-        self._change("history", _History, add)
+        self._change(HISTORY, _History, add)
 
     def history(self) -> tuple[bytes, ...]:
         """Return the entries, oldest first."""
-        held = self._read("history", _History)
+        held = self._read(HISTORY, _History)
         return () if held is None else held.entries
 
     # --- the whole run
 
     def forget(self) -> None:
         """Delete the run, unless nodes are alive."""
-        roster = self._roster(self.watch_values("node.", lambda _: True, 0.0))
+        roster = self._roster(self.watch_values(NODES, lambda _: True, 0.0))
         if roster.records:
             raise live_run_error([entry.node_id for entry in roster.records], run_id=self.run_id, backend=self.name)
         self.delete_values()
@@ -322,15 +335,24 @@ class KeyValueBackend(CoordinationBackend):
 
     def _keep_if_due(self, seconds: float, pages: str) -> None:
         """Keep register and pages once half of the time is over, or when a node that left has shortened it."""
-        register = self._read("run.register", _Register)
+        register = self._read(REGISTER, _Register)
         kept, due = self._kept
         if register is None or register.ttl != seconds or pages != kept or time.monotonic() >= due:
             self._kept = pages, time.monotonic() + seconds / 2
-            self._keep(seconds, pages)
+            self._change(REGISTER, _Register, lambda held: None if held is None else replace(held, ttl=seconds))
+            self._keep_pages(seconds, pages)
 
-    def _keep(self, seconds: float, pages: str) -> None:
-        """Let the register and these pages expire after so many seconds."""
-        self._change("run.register", _Register, lambda held: None if held is None else replace(held, ttl=seconds))
+    def _keep_after_end(self, seconds: float) -> None:
+        """All nodes of a job do this at once. One of them is enough to write the pages, and to renew the register."""
+        while (register := self._decode(REGISTER, _Register, stored := self.read_value(REGISTER))) is not None:
+            version = self._write(REGISTER, replace(register, ttl=seconds), stored[1])
+            if register.ttl == seconds:
+                return
+            if version is not None:
+                break
+        self._keep_pages(seconds, "page.")
+
+    def _keep_pages(self, seconds: float, pages: str) -> None:
         for key, stored in self.watch_values(pages, lambda _: True, 0.0).items():
             page = self._decode(key, _Page, stored)
             if page is not None:
@@ -366,7 +388,7 @@ def _content(register: _Register | None) -> tuple[bytes, Token] | None:
 
 
 def _node(node_id: str) -> str:
-    return f"node.{_word(node_id)}"
+    return f"{NODES}{_word(node_id)}"
 
 
 def _pages(group: str) -> str:

@@ -129,6 +129,33 @@ def test_a_leader_writes_its_pages_again_only_when_half_of_their_time_is_over(mo
     assert writes() == record_and_lease + register_and_page, "a node that left has shortened their time"
 
 
+def test_only_the_first_node_that_leaves_an_ended_run_writes_its_pages():
+    shelf = Shelf()
+    backend = ShelfBackend(shelf, "run")
+    backend.set_state(b"state")
+    backend.publish("g", [b"page"], 600.0)
+    pages = [shelf.find("run", "page.")]
+    for node_id in ("n1", "n2"):
+        ShelfBackend(shelf, "run").withdraw(node_id, 1, 60.0, keep=60.0)
+        pages.append(shelf.find("run", "page."))
+    assert pages[0] != pages[1] == pages[2]
+
+
+def test_a_lease_that_expires_ends_the_wait_for_the_register():
+    """A node sees a renewal only at its own keep-alive, so its timer is late by up to one interval."""
+    answers = []
+
+    class Expiring(ShelfBackend):
+        def watch_values(self, prefix, is_news, timeout):
+            answers.extend(map(is_news, ({}, self.shelf.find("run", prefix), {})))
+            return {}
+
+    backend = Expiring(Shelf(), "run")
+    backend.announce("leader", 1, b"", 60.0)
+    assert backend.wait_state(None, 60.0) is None
+    assert answers == [False, False, True]
+
+
 def test_a_longer_time_is_not_shortened(monkeypatch):
     now = 0.0
     monkeypatch.setattr(key_value.time, "monotonic", lambda: now)
