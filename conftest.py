@@ -62,6 +62,10 @@ NEEDS = {
         can_make_namespaces,
         "there are no network namespaces: they need root and the program ip (Debian: apt-get install iproute2)",
     ),
+    "needs_nfs": (
+        lambda: all(shutil.which(name, path="/usr/bin:/usr/sbin") for name in ("linux.uml", "rpc.nfsd", "modprobe")),
+        "there is no NFS (Debian: apt-get install user-mode-linux nfs-kernel-server kmod iproute2)",
+    ),
     "needs_torch": (
         lambda: importlib.util.find_spec("torch") is not None,
         "torch is not installed (make venv TORCH=yes)",

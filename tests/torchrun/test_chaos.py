@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -40,8 +41,11 @@ class Store:
     server: ProgramServer | None = None
 
 
-@pytest.fixture(params=["redis", "etcd-v3", "rdzv-c10d"])
-def store(request: pytest.FixtureRequest) -> Iterator[Store]:
+@pytest.fixture(params=["redis", "etcd-v3", "rdzv-c10d", "folder"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
+    if request.param == "folder":
+        yield Store(request.param, str(tmp_path / "rdzv"))
+        return
     if request.param == "rdzv-c10d":
         yield Store(request.param, f"127.0.0.1:{free_port()}")
         return
@@ -97,9 +101,26 @@ def restart_store(job: Job, node: Node, store: Store, lot: random.Random) -> str
     return "store restarted"
 
 
+def unmount(job: Job, node: Node, store: Store, lot: random.Random) -> str:
+    """The folder is away for up to two TTLs."""
+    seconds = lot.uniform(0.0, 2 * TTL)
+    aside = Path(store.endpoint).rename(job.folder / "unmounted")
+    job.let_pass(seconds)
+    aside.rename(store.endpoint)
+    return f"folder away for {seconds:.1f} s"
+
+
+def purge(job: Job, node: Node, store: Store, lot: random.Random) -> str:
+    """Somebody deletes all that is in the folder, file by file."""
+    for run in Path(store.endpoint).iterdir():
+        shutil.rmtree(run, ignore_errors=True)
+    return "folder emptied"
+
+
 Fault = Callable[[Job, Node, Store, random.Random], str]
 ON_NODES: tuple[Fault, ...] = (kill_node, kill_launcher, stop_launcher, freeze)
 ON_STORES: tuple[Fault, ...] = (cut, restart_store)
+ON_FOLDERS: tuple[Fault, ...] = (unmount, purge)
 
 
 def check_journals(job: Job) -> None:
@@ -120,7 +141,7 @@ def test_a_job_survives_faults_that_are_drawn_by_lot(store: Store, make_job: Mak
     settings = {"conf": FEWER_AT_FIRST, "max_restarts": 100, "environment": {"PYTHONPATH": path}}
     job = make("2:4", worker=lot.choice(["alone", "all_reduce"]), arguments=[f"--until={end}"], **settings)
     alive = [job.start(f"n{number}") for number in range(3)]
-    faults = ON_NODES + (ON_STORES if store.server is not None else ())
+    faults = ON_NODES + (ON_STORES if store.server is not None else ON_FOLDERS if store.backend == "folder" else ())
     said = []
     for _ in range(CYCLES):
         job.wait(lambda: work_in_one_round(alive), f"{len(alive)} nodes at work after {said}")

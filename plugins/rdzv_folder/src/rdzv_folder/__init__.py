@@ -1,0 +1,26 @@
+"""The rendezvous of rdzv-core in a folder that all nodes share.
+
+torch imports this package in every launcher, whatever its backend. So it imports the rest when it is first used.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from rdzv_core import RendezvousHandler, RendezvousParameters
+
+__all__ = ["create_handler"]
+
+__version__ = "0.1.3"
+
+
+def create_handler(params: RendezvousParameters) -> RendezvousHandler:
+    """Create the handler of ``--rdzv-backend=folder``. Does not touch the folder yet.
+
+    Raises:
+        ValueError: The endpoint or an option is wrong.
+    """
+    from rdzv_folder.handler import open_folder_handler
+
+    return open_folder_handler(params)

@@ -1,0 +1,106 @@
+"""Gives file operations a timeout, and turns their errors into ours."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from functools import partial
+from typing import TypeVar
+
+from rdzv_core import RendezvousConnectionError
+
+from .cells import Cells
+from .files import Files, UnfitFolderError
+from .names import run_name
+from .threads import Threads
+
+THREADS = 12
+AT_ONCE = 4
+"""Calls of one :meth:`Access.map`. Threads must be left for the keep-alive."""
+
+_DENIED = "permission denied. This user must be allowed to write there, and no other user may have the same run id"
+CAUSES = {
+    errno.ENOSPC: "the disk is full, or has no free inodes. Free some space",
+    errno.EDQUOT: "the disk quota for bytes or files is used up. Free some space",
+    errno.EROFS: "it is mounted read-only on this node. Choose a folder that all nodes can write to",
+    errno.EACCES: _DENIED,
+    errno.EPERM: _DENIED,
+    errno.ENOTDIR: "a part of the path is a file, not a folder. Choose another path",
+    errno.ENAMETOOLONG: "a name is too long for this file system. Choose another path",
+    errno.ELOOP: "the path has a loop of symbolic links. Choose another path",
+}
+"""These end a join at once. A node that has written before retries, because its job may be running."""
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+
+class Access:
+    """The way of one process to the folder of a run."""
+
+    def __init__(self, root: str, run_id: str, timeout: float) -> None:
+        self.cells = Cells(Files(root), run_name(run_id))
+        self.timeout = timeout
+        self._run_id = run_id
+        self._threads = Threads(THREADS)
+        self._cleaner = Threads(1)
+        self._last_cleaning: Future[None] | None = None
+        self._is_checked = False
+        self._has_written = False
+
+    def call(self, call: Callable[[], T], *, writes: bool = False) -> T:
+        """Return the result of file operations.
+
+        Raises:
+            RendezvousConnectionError: They failed, or did not end in time.
+        """
+        result = self._result(self._submit(call), writes=writes)
+        self._has_written |= writes
+        return result
+
+    def map(self, read: Callable[[A], T], items: Sequence[A]) -> Iterator[T]:
+        """Like :meth:`call` for each item, with several at once."""
+        for start in range(0, len(items), AT_ONCE):
+            futures = [self._submit(partial(read, item)) for item in items[start : start + AT_ONCE]]
+            yield from map(self._result, futures)
+
+    def clean(self, call: Callable[[], None]) -> None:
+        """Delete files in the background. If that fails, a later sweep deletes them."""
+        self._last_cleaning = self._cleaner.submit(call)
+
+    def await_cleaning(self, seconds: float) -> None:
+        """Wait for all calls of :meth:`clean`, unless they take too long."""
+        if self._last_cleaning:
+            wait([self._last_cleaning], seconds)
+
+    def close(self) -> None:
+        """Let the threads end."""
+        self._threads.close()
+        self._cleaner.close()
+
+    def _submit(self, call: Callable[[], T]) -> Future[T]:
+        def checked() -> T:
+            if not self._is_checked:
+                self.cells.files.check()
+                self.cells.files.check_owner(self.cells.path)
+                self._is_checked = True
+            return call()
+
+        return self._threads.submit(checked)
+
+    def _result(self, future: Future[T], *, writes: bool = False) -> T:
+        try:
+            if not wait([future], self.timeout).done:
+                future.cancel()
+                raise TimeoutError(f"no answer within {self.timeout:g} s. Check the file server, or raise read_timeout")
+            return future.result()
+        except OSError as error:
+            cause = CAUSES.get(error.errno or 0)
+            raise RendezvousConnectionError(
+                f"Cannot use the folder {self.cells.files.root}: {cause or error.strerror or error}.",
+                maybe_applied=writes,
+                permanent=not self._has_written and (bool(cause) or isinstance(error, UnfitFolderError)),
+                run_id=self._run_id,
+                backend="folder",
+            ) from error

@@ -1,0 +1,239 @@
+"""Keys with compare-and-set and a TTL, made of folders. There is no lock.
+
+A writer stores its value, and renames the head. Only one rename finds the old name, and no name returns. The first
+writer renames a whole cell into place, which works only if there is none, or an empty one.
+
+A key expires when a reader has seen the same head for its TTL. The reader deletes that head, so all nodes agree.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from .files import (
+    ATTEMPTS,
+    GONE,
+    MOST_REMEMBERED,
+    NOT_EMPTY,
+    READ_ONLY,
+    Files,
+    UnfitFolderError,
+    ignoring,
+    remove_if_empty,
+)
+from .names import KEY, TRAIL, Head, group_of, replaces
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sighting:
+    """What this client knows of a key. Times are of its monotonic clock."""
+
+    head: Head
+    since: float
+    """The head was written at this time or earlier."""
+    at: float
+    """The head was current at this time or later."""
+    content: bytes | None = None
+    """None if the value was not read, or is lost."""
+
+    @property
+    def expires_at(self) -> float:
+        """Unless the key is written again."""
+        return self.since + self.head.ttl
+
+
+class Cells:
+    """The keys of the run whose folder is called ``name``. Any thread may call any member; each may block for ever."""
+
+    def __init__(self, files: Files, name: str) -> None:
+        self.files = files
+        self.path = os.path.join(files.root, name)
+        self.seen: dict[str, Sighting] = {}
+        """The last look at each key."""
+        self._writer = secrets.token_hex(4)
+        self._version = 0
+        self._writers: dict[str, tuple[int, float]] = {}
+        """The highest version that was seen of each writer, and its ``since``."""
+
+    def path_of(self, key: str, value: str = "") -> str:
+        """Return the folder of a cell, or of one of its values."""
+        return f"{self.path}/{group_of(key)}/{key}{value and '@'}{value}"
+
+    def names(self, group: str) -> list[str]:
+        """List the cells and values of a group, and forget the keys that are gone."""
+        before = {key for key in self.seen.copy() if group_of(key) == group}
+        names = self.files.names(f"{self.path}/{group}")
+        for key in before.difference(names):
+            self.seen.pop(key, None)
+        return names
+
+    def keys(self, group: str) -> list[str]:
+        """List the keys of a group, also expired ones that nobody has looked at."""
+        return [*filter(KEY.fullmatch, self.names(group))]
+
+    # --- reading
+
+    def read(self, key: str) -> Sighting | None:
+        """Like :meth:`look`, with the content."""
+        seen = self.look(key)
+        while seen and seen.content is None:
+            if (stored := self.files.read(f"{self.path_of(key, seen.head.value)}/value")) is not None:
+                seen = self.seen[key] = replace(seen, content=stored.partition(b"\n")[2])
+                break
+            missing, seen = seen.head.value, self.look(key)
+            if seen and seen.head.value == missing:
+                break  # not replaced, but deleted by hand: the next write repairs it
+        return seen
+
+    def read_run_id(self, key: str) -> str | None:
+        """Return the id of the run, if it has this key."""
+        for _ in range(ATTEMPTS):
+            if not (seen := self.look(key)):
+                break
+            with suppress(ValueError, RecursionError):
+                stored = self.files.read(f"{self.path_of(key, seen.head.value)}/value") or b""
+                return str(json.loads(stored.partition(b"\n")[0]))
+        return None
+
+    def look(self, key: str) -> Sighting | None:
+        """Read the head of a key, and delete it if it has expired. Return None if there is none."""
+        for _ in range(ATTEMPTS):
+            began = time.monotonic()
+            if head := self._read_head(key):
+                seen = self.seen[key] = self._sight(key, head, began)
+                if began < seen.expires_at:
+                    return seen
+                with ignoring(*READ_ONLY):
+                    self.delete(key, head)
+                    continue
+                return None
+            self.seen.pop(key, None)
+            return None
+        raise OSError(f"the expired key {self.path_of(key)} cannot be deleted")
+
+    def _read_head(self, key: str) -> Head | None:
+        cell = self.path_of(key)
+        for attempt in range(ATTEMPTS):  # during a rename, a listing may have both names, or none
+            names = self.files.names(cell)
+            heads = [head for name in names if (head := Head.parse(name))]
+            if len(heads) == 1:
+                return heads[0]
+            if not names and remove_if_empty(cell):
+                return None
+            time.sleep(0.001 * attempt)
+        if names and not heads:
+            raise UnfitFolderError(
+                f"{cell} has files of another program, or of a later rdzv-folder. Delete it, or use another run id"
+            )
+        raise OSError(f"{cell} has {len(heads)} entries instead of one. If this stays so, delete it")
+
+    def _sight(self, key: str, head: Head, began: float) -> Sighting:
+        last = self.seen.get(key)
+        if last and last.head.version == head.version:
+            return replace(last, at=began)
+        is_watched = last and began - last.at < head.ttl / 2
+        age = 0.0 if is_watched else self.files.age(self.path_of(key), self.path)
+        since = time.monotonic() - age
+        # A write is at least as old as a later one of its writer. So a leader's record ends with its lease.
+        latest, latest_since = self._writers.get(head.writer, (0, since))
+        if head.version > latest:
+            if len(self._writers) > MOST_REMEMBERED:
+                self._writers.clear()
+            self._writers[head.writer] = head.version, since
+        elif not is_watched:
+            since = min(since, latest_since)
+        content = last.content if last and last.head.value == head.value else None
+        return Sighting(head=head, since=since, at=began, content=content)
+
+    # --- writing
+
+    def store(self, key: str, base: int, run_id: str, content: bytes) -> str:
+        """Store a value that is to replace the version ``base``. Return its name."""
+        value = f"{base}-{secrets.token_hex(4)}"
+        folder = self.path_of(key, value)
+        self._make_with_parents(folder)
+        try:
+            self.files.write(f"{folder}/value", json.dumps(run_id).encode() + b"\n" + content)
+        except OSError:
+            with suppress(OSError):
+                self.discard(key, value)
+            raise
+        return value
+
+    def _make_with_parents(self, folder: str) -> None:
+        for _ in range(ATTEMPTS):  # any node may delete an empty folder
+            with ignoring(*GONE):
+                return self.files.make_folder(folder)
+            self.files.make_root()
+            with ignoring(*GONE):
+                self.files.make_folder(self.path)
+                self.files.check_owner(self.path)
+                self.files.make_folder(os.path.dirname(folder))
+            self.files.names(os.path.dirname(folder))  # NFS may still remember that it is missing
+        return self.files.make_folder(folder)
+
+    def swap(self, key: str, old: Head | None, value: str, content: bytes, ttl: float) -> Head | None:
+        """Make a stored value current, if the head is still ``old``. Return the new head, or None."""
+        # The time of day only puts nodes in their order of arrival.
+        version = max(self._version, old.version if old else 0, time.time_ns()) + 1 + secrets.randbelow(1000)
+        self._version = version
+        trail = (secrets.token_hex(4), *(old.trail if old else ()))[:TRAIL]
+        new = Head(version=version, ttl=ttl, writer=self._writer, value=value, trail=trail)
+        began = time.monotonic()
+        if not self._rename(key, old, new):
+            return new if self._has_worked(key, old, new) else None
+        self.seen[key] = Sighting(head=new, since=time.monotonic(), at=began, content=content)
+        return new
+
+    def _rename(self, key: str, old: Head | None, new: Head) -> bool:
+        cell = self.path_of(key)
+        with ignoring(*GONE, *NOT_EMPTY):
+            if old:
+                os.rename(f"{cell}/{old}", f"{cell}/{new}")
+            else:
+                draft = f"{self.path_of(key, new.value)}/cell"
+                self.files.make_folder(draft)
+                self.files.make_folder(f"{draft}/{new}")
+                os.rename(draft, cell)
+            return True
+        return False
+
+    def _has_worked(self, key: str, old: Head | None, new: Head) -> bool:
+        """NFS repeats a request whose answer was lost, and may report that the second rename has failed."""
+        trail = head.trail if (head := self._read_head(key)) else ()
+        if new.trail[0] in trail:
+            return True
+        if len(trail) < TRAIL or (old and old.trail[0] in trail):
+            return False
+        raise OSError(f"{TRAIL} other writes have overtaken a write of '{key}'")
+
+    # --- deleting
+
+    def delete(self, key: str, head: Head) -> None:
+        """Delete a key, if this is still its head. Its value stays."""
+        with ignoring(*GONE):
+            os.rmdir(f"{self.path_of(key)}/{head}")
+        remove_if_empty(self.path_of(key))
+
+    def discard(self, key: str, value: str) -> None:
+        """Delete a value that is not current.
+
+        On NFS 4 this takes minutes if a host that has read it is gone, and locks the file's folder meanwhile. That is
+        why each value has a folder of its own.
+        """
+        folder = self.path_of(key, value)
+        with ignoring(*GONE):
+            os.unlink(f"{folder}/value")
+        if replaces(value, 0):
+            with ignoring(*GONE):  # first: a paused writer could still make it the cell
+                os.rename(f"{folder}/cell", f"{folder}/unused")
+            with ignoring(*GONE):
+                for name in os.listdir(f"{folder}/unused"):
+                    os.rmdir(f"{folder}/unused/{name}")
+                os.rmdir(f"{folder}/unused")
+        remove_if_empty(folder)  # NFS keeps a file that another thread has open; a sweep comes later

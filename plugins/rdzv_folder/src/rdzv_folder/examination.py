@@ -1,0 +1,48 @@
+"""The checks of ``rdzv doctor``. Its trial run also finds a folder that is read-only, or over its quota."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+from rdzv_core import Finding
+
+from .files import Files
+from .mounts import Mount
+
+LITTLE_SPACE = 100 * 2**20
+"""Bytes."""
+
+
+def doubt_on_sharing(folder: str, mount: Mount) -> str:
+    """Say why a node may be alone in its folder."""
+    if mount.is_local:
+        return (
+            f"The folder {folder} is on a local file system ({mount.kind}). It is not shared with other machines, "
+            "unless this one exports it."
+        )
+    return f"Is the folder {folder} ({mount.kind}) shared with the other nodes?"
+
+
+def examine(files: Files, nodes: int) -> Iterator[Finding]:
+    """Check the kind of the file system, and its free space."""
+    files.make_root()
+    yield _check_kind(files.root, files.mount, nodes)
+    disk = os.statvfs(files.root)
+    free = disk.f_bavail * disk.f_frsize
+    text = f"The file system has {free // 2**20:,} MiB free."
+    if free < LITTLE_SPACE:
+        yield Finding(level="warning", check="space", text=text, advice="No round can form while the disk is full.")
+    else:
+        yield Finding(level="ok", check="space", text=text)
+
+
+def _check_kind(folder: str, mount: Mount, nodes: int) -> Finding:
+    if mount.is_local and nodes > 1:
+        advice = "Choose a folder that all nodes mount. With --peer on two nodes, this command tests that."
+        return Finding(level="warning", check="folder", text=doubt_on_sharing(folder, mount), advice=advice)
+    text = f"The folder {folder} is on a file system of the type {mount.kind}."
+    if mount.is_local or mount.is_nfs:
+        return Finding(level="ok", check="folder", text=text)
+    advice = "This type was not tested. It must rename folders atomically, and show each change to all nodes at once."
+    return Finding(level="warning", check="folder", text=text, advice=advice)

@@ -1,0 +1,195 @@
+"""File operations that the caches of NFS do not mislead. Each may block for ever."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from .mounts import Mount, find_mount
+
+GONE = errno.ENOENT, errno.ESTALE
+NOT_EMPTY = errno.ENOTEMPTY, errno.EEXIST
+READ_ONLY = errno.EACCES, errno.EPERM, errno.EROFS
+
+TICK = 1.0
+"""Seconds in which a file server may give two changes the same time stamp."""
+
+CLOCK_SKEW = 300.0
+"""Seconds by which the clocks of two nodes may differ, where nodes and not the server set the time stamps."""
+
+ATTEMPTS = 8
+"""How often a step is tried that another node can spoil."""
+
+LARGEST = 16 * 2**20
+"""Bytes of one file."""
+
+MOST_REMEMBERED = 10_000
+"""Entries of a cache. A larger one starts anew."""
+
+
+class UnfitFolderError(OSError):
+    """Nodes cannot meet in this folder, and a retry does not help."""
+
+
+class ignoring:
+    """Like ``suppress``, for numbers of ``errno``."""
+
+    def __init__(self, *numbers: int) -> None:
+        self._numbers = numbers
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, OSError) and error.errno in self._numbers
+
+
+def remove_if_empty(path: str) -> bool:
+    """Delete a folder, if this user may. Return False if it has entries."""
+    with ignoring(*NOT_EMPTY):
+        with ignoring(*GONE, *READ_ONLY):
+            os.rmdir(path)
+        return True
+    return False
+
+
+class Files:
+    """The files below ``root``, the user's folder. All paths are full paths."""
+
+    def __init__(self, root: str) -> None:
+        self.root = root
+        self.mount = Mount()
+        """Known after :meth:`check`."""
+        self._has_seen_root = False
+        self._mode = stat.S_IRWXU
+        self._listed: dict[str, tuple[tuple[int, int], float, bool]] = {}
+        """By folder: its inode and time stamp, when these were first seen, and whether the cached listing is final."""
+        self._clock = -math.inf, 0.0
+        """A time of the monotonic clock, and the file system's time then."""
+
+    def check(self) -> None:
+        """Look at the user's folder, before any other call."""
+        self.mount = find_mount(self.root)
+        if self.mount.defect:
+            raise UnfitFolderError(self.mount.defect)
+        with ignoring(*GONE):
+            self._take_rights()
+
+    def _take_rights(self) -> None:
+        mode = os.stat(self.root).st_mode
+        if mode & stat.S_ISGID:  # without it, files would belong to whichever group the user has
+            self._mode = stat.S_IRWXU | stat.S_ISGID | mode & stat.S_IRWXG
+        self._has_seen_root = True
+
+    def check_owner(self, path: str) -> None:
+        """Refuse what another user may have put in the place of a run's folder."""
+        with ignoring(*GONE):
+            found = os.lstat(path)
+            if stat.S_ISLNK(found.st_mode):
+                raise UnfitFolderError(f"{path} is a symbolic link. Delete it, or use another run id")
+            if found.st_uid != os.geteuid() and found.st_mode & ~self._mode & (stat.S_IWGRP | stat.S_IWOTH):
+                mode = os.stat(self.root).st_mode
+                if mode & stat.S_ISVTX:
+                    raise UnfitFolderError(f"{path} belongs to another user. Use another run id")
+
+    def names(self, path: str) -> list[str]:
+        """List a folder as it is now. One that does not exist is empty."""
+        parent, name = os.path.split(path)
+        for _ in range(ATTEMPTS):
+            with ignoring(*GONE):
+                return self._list(path)
+            if path == self.root:
+                if self._has_seen_root:
+                    raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
+                return []
+            if name not in self.names(parent):
+                return []
+            with suppress(OSError):
+                os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new time stamp
+        return self._list(path)
+
+    def _list(self, path: str) -> list[str]:
+        with _opened(path) as folder:
+            if not self.mount.is_nfs:
+                return os.listdir(folder)
+            # NFS keeps a listing while the time stamp is the same. It can miss a second change within one tick.
+            found, now = os.fstat(folder), time.monotonic()
+            stamp = found.st_ino, found.st_ctime_ns
+            known = self._listed.get(path)
+            since, is_final = known[1:] if known and known[0] == stamp else (now, False)
+            if not is_final:
+                os.posix_fadvise(folder, 0, 0, os.POSIX_FADV_DONTNEED)
+            names = os.listdir(folder)
+        if len(self._listed) > MOST_REMEMBERED:
+            self._listed.clear()
+        self._listed[path] = stamp, since, now - since > TICK
+        return names
+
+    def age(self, path: str, probe: str) -> float:
+        """Return the seconds for which a folder has surely not changed. May touch the folder ``probe``."""
+        now = self._read_clock(probe)
+        with ignoring(*GONE), _opened(path) as folder:
+            return max(0.0, now - os.fstat(folder).st_mtime)
+        return 0.0
+
+    def _read_clock(self, probe: str) -> float:
+        """Return a time that no time stamp from now on is earlier than."""
+        if self.mount.is_local or self.mount.is_nfs:
+            with suppress(OSError):  # this user may only read
+                if time.monotonic() - self._clock[0] > TICK:
+                    os.utime(probe)
+                    self._clock = time.monotonic(), os.stat(probe).st_mtime
+                return self._clock[1] - TICK
+        return time.time() - CLOCK_SKEW
+
+    def make_root(self) -> None:
+        """Create the user's folder, unless it was there before. Its parent must exist: a mount may be missing."""
+        if self._has_seen_root:
+            return
+        try:
+            with suppress(FileExistsError):
+                os.mkdir(self.root, stat.S_IRWXU)
+        except FileNotFoundError:
+            parent = os.path.dirname(self.root)
+            raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
+        self._take_rights()
+
+    def make_folder(self, path: str) -> None:
+        """Create a folder, unless it exists."""
+        with suppress(FileExistsError):
+            os.mkdir(path, self._mode)
+            if self._mode & stat.S_IRWXG:
+                os.chmod(path, self._mode)  # against the umask
+
+    def write(self, path: str, content: bytes) -> None:
+        """Write a file that outlives this host."""
+        if len(content) > LARGEST:
+            raise OSError(errno.EFBIG, f"a value of {len(content)} bytes is larger than {LARGEST}")
+        mode = self._mode & 0o660
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, mode), "wb") as file:
+            if mode & stat.S_IRWXG:
+                os.fchmod(file.fileno(), mode)
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def read(self, path: str) -> bytes | None:
+        """Read a file; None if it does not exist."""
+        with ignoring(*GONE), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            return file.read(min(LARGEST, os.fstat(file.fileno()).st_size))
+        return None
+
+
+@contextmanager
+def _opened(path: str) -> Iterator[int]:
+    """Unlike ``stat``, ``open`` makes NFS ask the server."""
+    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield folder
+    finally:
+        os.close(folder)

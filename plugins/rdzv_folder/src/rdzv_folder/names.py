@@ -1,0 +1,78 @@
+"""The names in the folder. They are the stored format.
+
+::
+
+    RUN/GROUP/KEY/HEAD               the cell of a key, with one empty folder: its name says which value is current
+    RUN/GROUP/KEY@BASE-STAMP/value   a value, which never changes; BASE is the version that it replaces
+
+The group is the first word of the key. The file has the run id as a line of JSON, and then the bytes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+RUN = re.compile(r"[A-Za-z0-9_-]*\.[0-9a-f]{24}")
+GROUP = re.compile(r"[a-z]+")
+KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9.]*")
+_ENTRY = re.compile(rf"({KEY.pattern})(?:@([0-9]+-[0-9a-f]{{8}}))?")
+_HEAD = re.compile(r"v1\.([0-9]{1,20})\.([0-9]{1,20})\.([0-9a-f]{8})\.([0-9]+-[0-9a-f]{8})\.([0-9a-f-]+)")
+
+TRAIL = 16
+"""How many writes a head remembers. A name has at most 255 bytes."""
+
+
+def run_name(run_id: str) -> str:
+    """Return the name of a run's folder: a part for people, and a hash."""
+    readable = re.sub(r"[^A-Za-z0-9_]+", "-", run_id).strip("-")[:40] or "run"
+    return f"{readable}.{hashlib.sha256(run_id.encode(errors='surrogatepass')).hexdigest()[:24]}"
+
+
+def group_of(key: str) -> str:
+    """Return the group of a key, or of a prefix."""
+    return key.partition(".")[0]
+
+
+def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
+    """Sort the listing of a group. Names of other programs are left out."""
+    found: dict[str, set[str]] = {}
+    for entry in filter(None, map(_ENTRY.fullmatch, names)):
+        values = found.setdefault(entry[1], set())
+        if entry[2]:
+            values.add(entry[2])
+    return found
+
+
+def replaces(value: str, version: int) -> bool:
+    """Return whether a value was stored to replace this version. A key that does not exist has the version 0."""
+    return value.startswith(f"{version}-")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Head:
+    """One write of a key. ``str()`` is its name."""
+
+    version: int
+    """Grows with each write of the key, and with each write of the writer."""
+    ttl: float
+    writer: str
+    value: str
+    """``BASE-STAMP``."""
+    trail: tuple[str, ...]
+    """The random stamps of this write and of those before it."""
+
+    def __str__(self) -> str:
+        milliseconds = round(min(self.ttl, 1e12) * 1000)
+        return f"v1.{self.version}.{milliseconds}.{self.writer}.{self.value}.{'-'.join(self.trail)}"
+
+    @classmethod
+    def parse(cls, name: str) -> Head | None:
+        """Return None if this is not the name of a head."""
+        if not (found := _HEAD.fullmatch(name)):
+            return None
+        version, ttl, writer, value, trail = found.groups()
+        head = cls(version=int(version), ttl=int(ttl) / 1000, writer=writer, value=value, trail=(*trail.split("-"),))
+        return head if str(head) == name else None

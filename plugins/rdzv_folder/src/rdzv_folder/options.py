@@ -1,0 +1,41 @@
+"""The endpoint and the options of the backend ``folder``."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from rdzv_core.options import Option
+from rdzv_core.text import clean, show, unexpanded
+
+__all__ = ["FOLDER_OPTIONS"]
+
+READ_TIMEOUT = 3.0
+
+FOLDER_OPTIONS: tuple[Option, ...] = (
+    Option(
+        name="read_timeout",
+        kind="duration",
+        default=READ_TIMEOUT,
+        unit="s",
+        above=0,
+        sentence="Timeout of one read or write in the folder.",
+    ),
+)
+
+
+def read_endpoint(endpoint: str) -> str:
+    """Return the full path of the folder.
+
+    Raises:
+        ValueError: The endpoint is no path.
+    """
+    path = os.path.expanduser(re.sub(r"(?i)^(folder|file)://", "", clean(endpoint)))
+    if variable := unexpanded(path):
+        raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which no shell has replaced.")
+    if not re.match(r"/|\.\.?(/|$)", path) or not path.isprintable():
+        raise ValueError(
+            f"The endpoint {show(endpoint)} must be the path of a folder that all nodes share, such as /shared/rdzv, "
+            "~/rdzv or ./rdzv."
+        )
+    return os.path.abspath(path)

@@ -1,0 +1,62 @@
+"""Deletes what has expired, and what killed writers have left."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from random import SystemRandom
+
+from .cells import Cells
+from .files import Files, remove_if_empty
+from .names import GROUP, RUN, replaces, values_by_key
+
+NEIGHBOURS = 10
+"""How many other runs one sweep visits. Each job adds one run, so more than one is enough."""
+
+ABANDONED = 60.0
+"""Seconds after which a value without a cell is taken for a leftover, and not for a first write."""
+
+
+def find_runs(files: Files) -> list[Cells]:
+    """Return all runs that have a folder."""
+    return [Cells(files, name) for name in files.names(files.root) if RUN.fullmatch(name)]
+
+
+def sweep_neighbours(own: Cells) -> None:
+    """Sweep some runs that have ended: no node of theirs is left to do it."""
+    others = [cells for cells in find_runs(own.files) if cells.path != own.path]
+    for cells in SystemRandom().sample(others, min(NEIGHBOURS, len(others))):
+        with suppress(OSError):  # it may be another user's
+            cells.files.check_owner(cells.path)
+            if not any(map(cells.look, cells.keys("run"))):
+                sweep(cells)
+
+
+def sweep(cells: Cells) -> None:
+    """Delete the expired keys and unused values of a run, and its folder if that is all."""
+    for _ in sweep_in_steps(cells, everything=False):
+        pass
+
+
+def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
+    """Like :func:`sweep`, but yield after each key. With ``everything``, also delete keys that have not expired."""
+    for group in filter(GROUP.fullmatch, cells.files.names(cells.path)):
+        cells.files.check_owner(f"{cells.path}/{group}")
+        for key, values in values_by_key(cells.names(group)).items():
+            if everything and (seen := cells.look(key)):
+                cells.delete(key, seen.head)
+            _sweep_key(cells, key, values, 0.0 if everything else ABANDONED)
+            yield True
+        remove_if_empty(f"{cells.path}/{group}")
+    remove_if_empty(cells.path)
+
+
+def _sweep_key(cells: Cells, key: str, values: set[str], patience: float) -> None:
+    seen = cells.look(key)  # after the listing: a value that is unused now stays so
+    for value in values:
+        if seen:
+            is_needed = value == seen.head.value or replaces(value, seen.head.version)
+        else:
+            is_needed = replaces(value, 0) and cells.files.age(cells.path_of(key, value), cells.path) < patience
+        if not is_needed:
+            cells.discard(key, value)

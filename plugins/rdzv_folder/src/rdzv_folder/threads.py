@@ -1,0 +1,57 @@
+"""Threads for file operations. These have no timeout, and a mount that hangs blocks them for ever."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+class Threads:
+    """Like ``ThreadPoolExecutor``, but works during ``atexit``, and a blocked thread does not keep the process."""
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._calls: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
+        self._lock = threading.Lock()
+        self._started = 0
+        self._unfinished = 0
+        self._is_closed = False
+
+    def submit(self, call: Callable[[], T]) -> Future[T]:
+        """Make the call in one of the threads."""
+        future: Future[T] = Future()
+        with self._lock:
+            if self._is_closed:
+                future.set_exception(OSError("this backend was closed"))
+                return future
+            self._unfinished += 1
+            self._calls.put((call, future))
+            if self._started < min(self._unfinished, self._most):
+                with suppress(RuntimeError):  # no more threads are allowed: the call waits for an earlier one
+                    threading.Thread(target=self._work, name="rdzv-folder", daemon=True).start()
+                    self._started += 1
+        return future
+
+    def _work(self) -> None:
+        while task := self._calls.get():
+            call, future = task
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(call())
+                except Exception as error:
+                    future.set_exception(error)
+            with self._lock:
+                self._unfinished -= 1
+        self._calls.put(None)
+
+    def close(self) -> None:
+        """Let the threads end after the calls that were submitted."""
+        with self._lock:
+            self._is_closed = True
+            self._calls.put(None)

@@ -1,0 +1,58 @@
+"""The laws on a local folder."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+from rdzv_testing.conformance import Power
+
+from plugins.rdzv_folder.tests.laws import BackDoor, FolderLaws
+
+pytestmark = pytest.mark.slow
+
+
+class LocalBackDoor(BackDoor):
+    def __init__(self, folder, monkeypatch):
+        super().__init__(folder)
+        self.monkeypatch, self.opened = monkeypatch, []
+        real = os.open
+        monkeypatch.setattr(os, "open", lambda path, *a, **k: self.opened.append(path) or real(path, *a, **k))
+
+    def traffic(self):
+        self.settle()
+        return sum(str(path).startswith(str(self.folder)) for path in self.opened)
+
+    def cut(self):
+        self.folder.rename(self.aside)
+
+    def mend(self):
+        self.aside.rename(self.folder)
+
+    def lose_next_answer(self):
+        self.settle()
+        real = os.rename
+
+        def repeated(old, new):
+            self.monkeypatch.setattr(os, "rename", real)
+            real(old, new)
+            raise OSError(errno.ENOENT, "the answer to the repeated request")
+
+        self.monkeypatch.setattr(os, "rename", repeated)
+
+
+class TestLocalFolder(FolderLaws):
+    powers = FolderLaws.powers | {Power.CUT, Power.LOSE_ANSWER}
+
+    @pytest.fixture
+    def back_door(self, tmp_path, monkeypatch):
+        return LocalBackDoor(tmp_path / "shared", monkeypatch)
+
+    @pytest.fixture
+    def views(self, back_door):
+        return [back_door.folder]
+
+    @pytest.fixture
+    def endpoint(self, back_door):
+        return str(back_door.folder)
