@@ -15,13 +15,14 @@ BACKEND ?= redis
 RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
+QUICK := -m "not slow and not alone and not exhaustive and not chaos"
 VERSION ?= 2.6.0
 RUNS ?= 10
 EXAMPLES ?= 1000000
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-cluster chaos bench servers conda docs dist clean FORCE
+	test-lowest test-compat test-cluster chaos bench servers conda docs dist clean FORCE
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -55,11 +56,18 @@ check: lint ## Lint, format, types, layers, texts: in seconds
 	$(PYTEST) -q tests/repo $(ARGS)
 
 test: lint servers ## The checks and the tests that find most faults: in minutes
-	$(PYTEST) $(SPREAD) -m "not slow and not alone and not exhaustive and not chaos" $(ARGS)
+	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
 test-all: docs simulate servers conda ## The rest of what CI runs, after `make test`
-	$(PYTEST) -m alone
+	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
+
+test-lowest: venv servers ## The tests of `make test` with the oldest libraries that we allow, installed into build/
+	@sh scripts/lowest.sh $(VENV) build/lowest
+	PYTHONPATH='$(CURDIR)/build/lowest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
+
+test-compat: venv ## Programs, plugins and nodes of the earlier releases: part of `make test-all`
+	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part of `make test-all`, needs root
 	$(PYTEST) tests/torchrun/test_hosts.py $(ARGS)
@@ -67,9 +75,10 @@ test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part
 test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
 	@sh scripts/cluster.sh $(RUN) $(ARGS)
 
-test-torch: venv servers ## Not in CI: torchrun of torch VERSION, installed into build/ (several GB)
-	test -d build/torch-$(VERSION) || $(RUN) -m pip install --no-compile --target build/torch-$(VERSION) torch==$(VERSION)
-	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) \
+test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (several GB)
+	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
+	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/*)) # also after TORCH=no
+	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" \
 		$(patsubst %,tests/torchrun/test_%.py,door any_store endings bad_nodes store_tls) $(ARGS)
 
 test-trainers: venv ## Not in CI: Lightning, Transformers, Accelerate and TorchX, installed into build/

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ast
+import functools
 import importlib.util
 import os
 import shutil
 import subprocess
 import sys
 import threading
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -112,14 +114,32 @@ def imports_at_top(path: Path) -> set[str]:
     return {name.partition(".")[0] for name in names}
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--require-needs", action="store_true", help="fail the tests that lack a server or library")
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Under xdist, send to build/ what torch's threads print between two tests, where pytest captures nothing."""
+    if worker := getattr(session.config, "workerinput", {}).get("workerid"):
+        capture = session.config.pluginmanager.getplugin("capturemanager")
+        (folder := session.config.rootpath / "build").mkdir(exist_ok=True)
+        if capture.is_globally_capturing():
+            capture.stop_global_capturing()
+            with (folder / f"stderr-{worker}.log").open("w") as log:
+                os.dup2(log.fileno(), 2)
+            capture.start_global_capturing()
+            capture.suspend_global_capture()
+
+
 def pytest_configure(config: pytest.Config) -> None:
     for marker, (_, missing) in NEEDS.items():
         config.addinivalue_line("markers", f"{marker}: left out, and counted, if {missing}")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    is_met, _ = NEEDS["needs_torch"]
-    if is_met() or not (collection_path.name.startswith("test_") and collection_path.suffix == ".py"):
+    if is_met("needs_torch") or config.option.require_needs:
+        return None
+    if not (collection_path.name.startswith("test_") and collection_path.suffix == ".py"):
         return None
     if not imports_at_top(collection_path) & NEED_TORCH_TO_BE_READ:
         return None
@@ -127,22 +147,37 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True
 
 
+@functools.cache
+def is_met(marker: str) -> bool:
+    return NEEDS[marker][0]()
+
+
+def unmet_need(item: pytest.Item) -> str | None:
+    for marker in item.iter_markers():
+        if marker.name in NEEDS and not is_met(marker.name):
+            return NEEDS[marker.name][1]
+        if marker.name == "needs_conda" and not conda.is_installed(*marker.args):
+            return "servers from conda-forge are missing (make conda)"
+    return None
+
+
+def is_required(item: pytest.Item) -> bool:
+    return item.config.option.require_needs and not item.get_closest_marker("needs_chromium")  # no script installs it
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if need := unmet_need(item):
+        pytest.fail(need, pytrace=False)
+
+
+@pytest.hookimpl(trylast=True)  # after -m and -k have chosen
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    sentences = []
+    unmet = {item: need for item in items if (need := unmet_need(item)) and not is_required(item)}
+    config.hook.pytest_deselected(items=[*unmet])
+    items[:] = [item for item in items if item not in unmet]
+    sentences = [f"{number} tests left out: {need}" for need, number in Counter(unmet.values()).items()]
     if files := config.stash.get(files_left_out, []):
         sentences.append(f"{len(files)} files left out ({', '.join(sorted(files))}): {NEEDS['needs_torch'][1]}")
-    unmet = set()
-    for marker, (is_met, said) in NEEDS.items():
-        marked = [item for item in items if item.get_closest_marker(marker)]
-        if marked and not is_met():
-            unmet.update(marked)
-            sentences.append(f"{len(marked)} tests left out: {said}")
-    if marked := [i for i in items if not all(conda.is_installed(*m.args) for m in i.iter_markers("needs_conda"))]:
-        unmet.update(marked)
-        sentences.append(f"{len(marked)} tests left out: servers from conda-forge are missing (make conda)")
-    if unmet:
-        config.hook.pytest_deselected(items=[item for item in items if item in unmet])
-        items[:] = [item for item in items if item not in unmet]
     config.stash[left_out] = sentences
     if hasattr(config, "workeroutput"):  # under xdist only the workers collect
         config.workeroutput["left_out"] = sentences

@@ -17,7 +17,7 @@ fi
 
 log=$(mktemp)
 # RUNLEVEL=1: Debian's own way to install a service without starting it.
-# shellcheck disable=SC2086: the packages are several words
+# shellcheck disable=SC2086 # the packages are several words
 if apt-get update >"$log" 2>&1 &&
     RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $missing >>"$log" 2>&1; then
     echo "servers: installed $missing"

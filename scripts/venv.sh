@@ -1,7 +1,7 @@
 #!/bin/sh
 # Makes the virtual environment that `make` works in: sh scripts/venv.sh DIRECTORY
 #
-#   PYTHON  the Python to use; empty: the first of python3.11, 3.12, 3.13, 3.10, python3 that will do
+#   PYTHON  the Python to use; empty: the first of python3.11, 3.12, 3.13, 3.14, 3.10, python3 that will do
 #   TORCH   where torch comes from
 #             auto  a wheel at hand (pip's find-links), or pip's own choice where that is small; else none
 #             yes   whatever pip fetches: on Linux with x86_64 a CUDA build of several GB
@@ -41,7 +41,7 @@ if [ -n "${PYTHON:-}" ]; then
 else
     # 3.11 first: the one for which CPU wheels of torch most often lie at hand.
     faults=
-    for candidate in python3.11 python3.12 python3.13 python3.10 python3; do
+    for candidate in python3.11 python3.12 python3.13 python3.14 python3.10 python3; do
         wrong=$(fault "$candidate")
         if [ -z "$wrong" ]; then PYTHON=$candidate; break; fi
         faults="$faults

@@ -1,4 +1,4 @@
-# Publishes all distributions when a tag such as v0.1.0 is pushed. See docs/releasing.md.
+# Publishes all distributions when a tag such as v0.1.3 is pushed. See docs/releasing.md.
 name: release
 
 on:
@@ -8,6 +8,11 @@ on:
 permissions: {}
 
 jobs:
+  tests:
+    uses: ./.github/workflows/tests.yml
+    permissions:
+      contents: read
+
   build:
     runs-on: ubuntu-latest
     permissions:
@@ -38,7 +43,7 @@ jobs:
 
   # Only this job can publish, and it runs no code of the project.
   publish:
-    needs: build
+    needs: [tests, build]
     runs-on: ubuntu-latest
     strategy:
       fail-fast: false

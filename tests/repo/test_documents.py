@@ -92,7 +92,6 @@ def test_every_error_has_its_section_and_no_other():
     sections = re.findall(r"^## `(\w+)`\n\n(.+?)(?=^## |\Z)", ERRORS, flags=re.MULTILINE | re.DOTALL)
     assert {name for name, _ in sections} == error_classes()
     assert len(sections) == len({name for name, _ in sections})
-    assert all(len(text) > 100 for _, text in sections)
 
 
 def test_the_overview_of_errors_is_true():

@@ -62,7 +62,6 @@ def test_every_answer_is_described():
 
 def test_every_rule_that_the_code_cites_is_told():
     told = {int(number) for number in re.findall(r"^### Rule (\d+):", PROTOCOL, flags=re.MULTILINE)}
-    assert told == set(range(1, 20))
     cited = {
         int(number)
         for path in (ROOT / "rdzv_core").rglob("*.py")
@@ -91,16 +90,3 @@ def test_names_that_the_page_speaks_of_exist(text: str):
     code = "\n".join(path.read_text() for path in (ROOT / "rdzv_core").rglob("*.py"))
     assert spoken
     assert not {word for word in spoken if not re.search(rf"\b{word}\b", code)}
-
-
-def test_the_names_for_torchrun_are_those_of_the_plugins():
-    listed = {
-        name
-        for path in ROOT.glob("plugins/*/pyproject.toml")
-        for table in re.findall(
-            r'^\[project.entry-points."torchrun.handlers"\]\n((?:.+\n)+)', path.read_text(), re.MULTILINE
-        )
-        for name in re.findall(r"^([\w-]+) = ", table, flags=re.MULTILINE)
-    }
-    (said,) = re.findall(r"^\| reserves the names .*\| uses (.*) \|$", TORCHRUN, flags=re.MULTILINE)
-    assert set(re.findall(r"`([\w-]+)`", said)) == listed

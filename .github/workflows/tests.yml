@@ -1,0 +1,57 @@
+# The tests. release.yml calls them before it publishes.
+name: tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    name: ${{ matrix.verb }}, Python ${{ matrix.python }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { verb: test, python: "3.10" }
+          - { verb: test, python: "3.14" }
+          - { verb: test-lowest, python: "3.10" }
+          - { verb: test-compat, python: "3.11" }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the earlier releases
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: sudo sh scripts/servers.sh
+      - run: make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
+
+  torch:
+    name: torch ${{ matrix.torch }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        torch: ["2.6.0", "2.*"] # the oldest whose torchrun takes plugins, and the newest
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: sudo sh scripts/servers.sh
+      - run: make test-torch VERSION='${{ matrix.torch }}' PYTHON=python TORCH=no ARGS=--require-needs
