@@ -22,7 +22,7 @@ EXAMPLES ?= 1000000
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-lowest test-compat test-cluster chaos bench servers conda docs dist clean FORCE
+	test-lowest test-compat test-cluster chaos bench servers conda trainers docs dist clean FORCE
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -58,7 +58,7 @@ check: lint ## Lint, format, types, layers, texts: in seconds
 test: lint servers ## The checks and the tests that find most faults: in minutes
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
-test-all: docs simulate servers conda ## The rest of what CI runs, after `make test`
+test-all: docs simulate servers conda trainers ## The rest of what CI runs, after `make test`
 	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
 
@@ -81,10 +81,15 @@ test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (se
 	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" \
 		$(patsubst %,tests/torchrun/test_%.py,door any_store endings bad_nodes store_tls) $(ARGS)
 
-test-trainers: venv ## Not in CI: Lightning, Transformers, Accelerate and TorchX, installed into build/
-	test -d build/trainers || $(RUN) -m pip install --no-compile --target build/trainers \
-		$(shell grep '^torch==' requirements/constraints.txt) -r requirements/trainers.txt
-	PYTHONPATH='$(CURDIR)/build/trainers' $(PYTEST) tests/torchrun/test_trainers.py $(ARGS)
+trainers: venv ## Install Lightning, Transformers and Accelerate into build/, for tests and benchmarks
+	@cmp -s requirements/trainers.txt build/trainers/trainers.txt || { rm -rf build/trainers && \
+		$(RUN) -m pip install -q --no-deps --target build/trainers -r requirements/trainers.txt && \
+		cp requirements/trainers.txt build/trainers/; }
+
+test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
+	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
+		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
+	$(PYTEST) tests/torchrun/test_trainers.py $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
 	@sh scripts/steady.sh $(RUNS)

@@ -18,6 +18,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -60,7 +61,16 @@ def begin_like_a_command() -> None:
 
 
 class ForkServer:
-    """The server; use as a context manager. It begins when it is first needed, and its launchers end with it."""
+    """The server; use as a context manager. It begins when it is first needed, and its launchers end with it.
+
+    Args:
+        modules: What it imports besides torch.
+        folders: Where it looks for them first.
+    """
+
+    def __init__(self, modules: Sequence[str] = (), folders: Sequence[Path] = ()) -> None:
+        self._imports = json.dumps([modules, [str(folder) for folder in folders]])
+        self._lock = threading.Lock()
 
     def __enter__(self) -> ForkServer:
         return self
@@ -72,7 +82,7 @@ class ForkServer:
     @cached_property
     def _process(self) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
-            [sys.executable, __file__],
+            [sys.executable, __file__, self._imports],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
@@ -93,9 +103,10 @@ class ForkServer:
         """Send a request and wait for its answer."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(json.dumps(request).encode() + b"\n")
-        self._process.stdin.flush()
-        return json.loads(self._process.stdout.readline())
+        with self._lock:
+            self._process.stdin.write(json.dumps(request).encode() + b"\n")
+            self._process.stdin.flush()
+            return json.loads(self._process.stdout.readline())
 
 
 class Fork:
@@ -171,6 +182,9 @@ if __name__ == "__main__":
     # Not torch.distributed.run itself: it looks for the plugins, and those are the launcher's. _dynamo is imported by a
     # launcher that logs an exception.
     for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo", "rdzv_core.dynamic.runtime.handler"):
+        importlib.import_module(name)
+    more, sys.path[:0] = json.loads(sys.argv[1])
+    for name in more:
         importlib.import_module(name)
     gc.freeze()  # else the end of each fork visits, and so copies, all that torch has made
     asked_for = serve()

@@ -26,10 +26,13 @@ import psutil
 from tests.torchrun.fork_server import Fork, ForkServer, begin_like_a_command
 
 WORKERS = Path(__file__).parent / "workers"
+TRAINERS = Path(__file__).parents[2] / "build" / "trainers"
+"""Where `make trainers` installs Lightning and Transformers."""
+
 MARK = "RDZV_TEST_JOB"
 """An environment variable that every process of a job carries, orphans too; how they are found."""
 
-NEED_TORCH = frozenset({"all_reduce", "resume"})
+NEED_TORCH = frozenset({"all_reduce", "resume", "trainer"})
 """The programs in ``workers/`` that import torch."""
 
 LEAK_REPORT = re.compile(r"^nanobind: leaked.*?refleaks.html\n?", re.MULTILINE | re.DOTALL)
