@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import MOST_NAMES, Page, Register
+from rdzv_core.dynamic.machine.register import LISTED_RANKS, MOST_NAMES, Page, Register
 from rdzv_core.dynamic.machine.report import NO_REPORT, Report
 from rdzv_core.errors import RendezvousStateError, visible
 
@@ -125,6 +125,8 @@ class _Register(_Form):
     asked: Annotated[list[_Id], msgspec.Meta(max_length=MOST_NAMES)] = []
     notice: _Notice | None = None
     ledger: _Ledger | None = None
+    done: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]*\Z", max_length=LISTED_RANKS // 4)] = ""
+    job: _Word = ""
 
 
 class _Claim(_Form):
@@ -241,9 +243,9 @@ def _explain(data: bytes, error: Exception) -> str:
 
 
 def encode_register(register: Register) -> bytes:
-    """Encode the register; long reasons are cut."""
-    closed = register.closed and replace(register.closed, reason=register.closed.reason[:1000])
-    register = replace(register, reason=register.reason[:1000], closed=closed)
+    """Encode the register. Long reasons are cut, and lose what is not printable, such as bytes of a file name."""
+    closed = register.closed and replace(register.closed, reason=visible(register.closed.reason[:1000]))
+    register = replace(register, reason=visible(register.reason[:1000]), closed=closed)
     return _encode(register, _Register, MAX_REGISTER, "register")
 
 

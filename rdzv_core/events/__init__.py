@@ -15,6 +15,7 @@ __all__ = [
     "EVENTS",
     "Event",
     "EventSink",
+    "FinishAwaited",
     "HintShared",
     "HostCrowded",
     "HostDrained",

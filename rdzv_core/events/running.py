@@ -119,6 +119,16 @@ class RegisterRepublished(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FinishAwaited(Event):
+    """The workers of this node have finished, and others have not. Repeated each minute."""
+
+    template = "Node {node_id} has finished, and waits for the end of round {round} of run '{run_id}'; {reason}"
+
+    round: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RunClosed(Event):
     """The run is closed: no further round will complete."""
 

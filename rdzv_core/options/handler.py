@@ -95,6 +95,14 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "How long a node may take to stop its workers when a round has to restart. After that, the others go on "
         "without it.",
     ),
+    Option(
+        name="finish_timeout",
+        kind="duration",
+        unit="s",
+        minimum=0,
+        sentence="How long a launcher whose workers have finished waits for the other nodes; by default until the job "
+        "ends. It then exits with 75, unless they need its store.",
+    ),
     _seconds(
         "connect_timeout",
         300.0,
@@ -125,7 +133,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         choices=RESTARTS,
         sentence="What the other nodes do when a node is lost. `always`: restart their workers, and wait for new nodes "
         "if too few are left. `if_possible`: restart if enough nodes are left, else let the workers go on. `never`: "
-        "let them go on.",
+        "let them go on. A job that ends without a lost member has failed.",
     ),
     Option(
         name="placement",
@@ -203,7 +211,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="flag",
         default=False,
         sentence="Whether a node that is drained or has given notice fails, so that a scheduler replaces it: torchrun "
-        "exits with 69 instead of 0.",
+        "exits with 69 instead of 0. It also exits with 143 after any SIGTERM, and with 75 after a timeout.",
     ),
     _seconds(
         "leave_notice",

@@ -50,6 +50,14 @@ def choose_run_id(params: Any) -> str:
     return run_id
 
 
+def tag_job(spec: Any, handler: DynamicRendezvousHandler) -> str:
+    """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id."""
+    words = [os.getcwd(), spec.get_entrypoint_name(), *(a for a in spec.args if isinstance(a, str | int | float))]
+    step, tasks = slurm.read_step(os.environ)
+    launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
+    return f"{zlib.crc32(ascii(words).encode()):08x}/{launch}"
+
+
 def choose_endpoint(given: str | None, backend: str) -> str:
     """Return ``--rdzv-endpoint``; without it, ``RDZV_ENDPOINT`` unless that is the endpoint of another backend."""
     if endpoint := clean(given or ""):

@@ -63,7 +63,7 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
 
     handler.observe(Observers(events=log_events(logging.getLogger("rdzv_core"))))
     handler.observe(Observers(events=TorchRecorder()))
-    return TorchrunHandler(handler, name)
+    return TorchrunHandler(handler, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
 
 
 def _make_log_visible() -> None:

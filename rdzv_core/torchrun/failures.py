@@ -11,19 +11,12 @@ from types import TracebackType
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
-from rdzv_core.errors import (
-    RendezvousError,
-    RendezvousGracefulExitError,
-    RendezvousNoProgressError,
-    RendezvousVetoError,
-)
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError
 from rdzv_core.options import OptionError
+from rdzv_core.torchrun.status import exit_status, part_after
 
 logger = logging.getLogger(__name__)
-
-
-EXIT_STATUSES: dict[type[RendezvousError], int] = {RendezvousVetoError: 69, RendezvousNoProgressError: 70}
-"""Errors that a scheduler can tell by torchrun's exit status: ``EX_UNAVAILABLE`` and ``EX_SOFTWARE`` of sysexits.h."""
 
 
 def as_torch_error(error: RendezvousError) -> Exception:
@@ -34,25 +27,29 @@ def as_torch_error(error: RendezvousError) -> Exception:
 
 
 @contextmanager
-def torch_errors() -> Iterator[None]:
-    """Raise our errors as torch's.
-
-    When a job ends without a spare node, its torchrun exits by ``SystemExit(0)``: the only way to status 0 without a
-    trace. A library that runs torch's agent gets torch's graceful-exit error instead, so that its own process goes on.
-    """
+def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[None]:
+    """Raise our errors as torch's, or end torchrun with the status that fits what ``handler`` knows."""
     try:
         yield
-    except RendezvousGracefulExitError as error:
-        if under_the_launcher():
-            raise SystemExit(0) from None
-        raise as_torch_error(error) from None
     except RendezvousError as error:
         if error.story:
             logger.debug("The last decisions before an error were:\n%s", "\n".join(error.story))
-        if (status := EXIT_STATUSES.get(type(error))) and under_the_launcher():
-            logger.error("Exiting with status %d. %s", status, error)  # noqa: TRY400 - the trace is only torch's
-            raise SystemExit(status) from None
-        raise as_torch_error(error) from None
+        outcome, is_replaced = (handler.outcome, handler.options["fail_when_drained"]) if handler else (None, False)
+        raise ending_with(exit_status(outcome, part_after(error, outcome, is_replaced=is_replaced)), error) from None
+
+
+def ending_with(status: int, error: RendezvousError) -> BaseException:
+    """Return what to raise so that torchrun exits with this status. Any error makes it 1.
+
+    A library that runs torch's agent always gets torch's error, so that its own process goes on.
+    """
+    if status != 1 and under_the_launcher():
+        if status:
+            logger.error("Exiting with status %d. %s", status, error)
+        return SystemExit(status)
+    if status and isinstance(error, RendezvousGracefulExitError):  # torch's agent would swallow it
+        error = RendezvousClosedError(error.message)
+    return as_torch_error(error)
 
 
 def print_errors_without_trace() -> None:

@@ -18,15 +18,20 @@ from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.api import Observers, RendezvousInfo
 from rdzv_core.dynamic.machine.reach import UNREACHABLE
+from rdzv_core.dynamic.machine.record import JOB_ATTRIBUTE
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.errors import RendezvousTimeoutError
+from rdzv_core.errors import RendezvousClosedError, RendezvousTimeoutError
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.torchrun import agent
+from rdzv_core.torchrun.arguments import tag_job
 from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told
-from rdzv_core.torchrun.failures import torch_errors, under_the_launcher
+from rdzv_core.torchrun.environment import pass_variables
+from rdzv_core.torchrun.failures import ending_with, torch_errors, under_the_launcher
+from rdzv_core.torchrun.finish import Finish, doubt_success
 from rdzv_core.torchrun.notice_command import watch_command
 from rdzv_core.torchrun.signals import LeaveSignals
+from rdzv_core.torchrun.status import Part, exit_status
 from rdzv_core.torchrun.store import AgentStore
 from rdzv_core.torchrun.workers import WorkerMonitor
 
@@ -41,6 +46,9 @@ LAST_ARRIVAL_SECONDS = 3.0
 COMMAND_NOTICE = 30.0
 """Seconds of notice after ``notice_command`` if ``leave_notice`` is not set: the shortest that large clouds give."""
 
+ECHO_SECONDS = 1.0
+"""A second SIGTERM within this time is the same one: Slurm and ``timeout`` send it more than once."""
+
 TERMINATED = "its launcher got SIGTERM"
 
 
@@ -52,12 +60,14 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
         workers: The state of the agent's workers, such as ``FAILED``; None without an agent.
 
     Returns:
-        How the job has ended, None if only this node leaves; and the reason.
+        What this node reports of its work, None if it only leaves; and the reason.
     """
     if isinstance(error, ChildFailedError) or (error is None and workers in ("FAILED", "UNHEALTHY")):
         return "failed", "its workers have failed, and no restart was left"
-    if error is None and workers in ("SUCCEEDED", None):
-        return "success", "its workers have succeeded"
+    if error is None and workers == "SUCCEEDED":
+        return "success", "the workers have finished"
+    if error is None and workers is None:
+        return "ended", "shutdown() was called"
     if error is None:
         return None, "its launcher has ended"
     if isinstance(error, KeyboardInterrupt | SignalException):
@@ -73,23 +83,31 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
     Args:
         handler: Our handler.
         name: The name given as ``--rdzv-backend``; torch checks ``get_backend()``.
+        has_default_id: The user gave no run id, so another job may have the same.
         clock: Monotonic seconds.
     """
 
     def __init__(
-        self, handler: DynamicRendezvousHandler, name: str, *, clock: Callable[[], float] = time.monotonic
+        self,
+        handler: DynamicRendezvousHandler,
+        name: str,
+        *,
+        has_default_id: bool = False,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._handler = handler
         self._name = name
+        self._has_default_id = has_default_id
         self._clock = clock
-        self._signals = LeaveSignals(handler.post_leave, self._give_notice_at_sigterm)
+        self._signals = LeaveSignals(handler.post_leave, self._take_sigterm)
         self._store: AgentStore | None = None
         self._world = 0
         self._agent: Any = None
         self._workers: WorkerMonitor | None = None
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
-        self._got_sigterm = False
+        self._finish: Finish | None = None
+        self._sigterm_at: float | None = None
         self._command: threading.Thread | None = None
         self._has_ended = threading.Event()
         self._was_spare = threading.Event()
@@ -111,17 +129,16 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
     def next_rendezvous(self) -> Any:
         """Wait for a round with this node; see :meth:`DynamicRendezvousHandler.next_rendezvous`."""
         self._signals.wrap()
-        self._agent, self._callers_error = agent.calling_agent(), sys.exc_info()[1]
+        self._callers_error = sys.exc_info()[1]
+        self._serve(agent.calling_agent())
         if self._workers is not None:
             self._workers.report_end()
         self._forget_workers()
-        if self._got_sigterm:
+        if self._got_sigterm():
             self._handler.leave(TERMINATED)
-            if under_the_launcher():
-                raise SystemExit(128 + signal.SIGTERM)
-            raise SignalException(f"Process {os.getpid()} got SIGTERM, and its notice is over.", signal.SIGTERM)
+            raise _terminated()
         self._start_notice_command()
-        with self._signals.handle_unhandled(), torch_errors():
+        with self._signals.handle_unhandled(), torch_errors(self._handler):
             try:
                 info = self._join_until_all_arrive()
             except BaseException:
@@ -129,7 +146,11 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 raise
         os.environ["RDZV_ROUND"] = str(self._handler.round)  # for the workers
         self._watch_workers()
-        self._store = AgentStore(info.store, self._handler, info.rank, info.world_size)  # C++ keeps no reference
+        if self._agent is not None:
+            pass_variables(self._agent.get_worker_group().spec)
+        self._finish = Finish(self._handler, info.rank, self._got_sigterm)
+        # C++ keeps no reference to the store.
+        self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self._finish)
         self._world = info.world_size
         bootstrap = info.bootstrap_store_info
         assert bootstrap is not None  # our handler always sets it
@@ -139,6 +160,25 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             info.world_size,
             torch_api.RendezvousStoreInfo(bootstrap.master_addr, bootstrap.master_port),
         )
+
+    def _serve(self, caller: Any) -> None:
+        """Get to know the agent that calls."""
+        is_new, self._agent = caller is not None and caller is not self._agent, caller
+        if not is_new:
+            return
+        doubt_success(caller, self._have_workers_finished)
+        if self._has_default_id:
+            tag = tag_job(caller.get_worker_group().spec, self._handler)
+            self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}))
+
+    def _have_workers_finished(self) -> bool:
+        assert self._finish is not None
+        assert self._store is not None
+        self._signals.wrap()
+        return self._finish.judge(has_ranks=not self._store.must_restart)
+
+    def _got_sigterm(self) -> bool:
+        return self._sigterm_at is not None
 
     def _join_until_all_arrive(self) -> RendezvousInfo:
         # A member that cannot reach the store gives up within one bootstrap_timeout.
@@ -174,9 +214,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
     def num_nodes_waiting(self) -> int:
         """Return the number of waiting and lost nodes. If there are any, torch's agent stops its workers."""
         self._signals.wrap()
-        with torch_errors():
+        with torch_errors(self._handler):
             waiting = self._handler.num_nodes_waiting()
-        if self._store is not None and self._store.must_restart:
+        if any(part is not None and part.must_restart for part in (self._store, self._finish)):
             waiting = max(waiting, 1)
         if waiting and self._store is not None and self._handler.restart_is_planned:
             await_all_told(self._store, self._world, lambda: self._handler.restart_is_planned)
@@ -200,21 +240,42 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         """Leave the run, and close it if the job has ended. Returns soon.
 
         Raises:
-            SystemExit: The workers have failed, but torchrun would exit with 0. It does if one is stuck in the kernel.
+            SystemExit: torchrun would exit with 0, but the job has not succeeded. A library gets an error of torch's.
         """
         error = None if sys.exc_info()[1] is self._callers_error else sys.exc_info()[1]
         outcome, reason = ending(error, self._state_of_workers())
+        if outcome == "success" and self._finish is not None:
+            return self._end_finished(self._finish, reason)
         has_failed = outcome == "failed"
-        if has_failed and self._got_sigterm:  # a scheduler may have sent it to the workers too
+        if has_failed and self._got_sigterm():  # a scheduler may have sent it to the workers too
             outcome, reason = None, TERMINATED
         elif has_failed and (failure := agent.last_failure()):
             reason += f": {failure}"
-        was_heard = self._end(outcome, reason)
+        was_heard = self._end(outcome, reason, SHUTDOWN_SECONDS)
+        if reason == TERMINATED:
+            raise _terminated()
         if has_failed and error is None and agent.has_returned() and under_the_launcher():
-            raise SystemExit(1)
+            raise SystemExit(exit_status(outcome, Part.FAILED))  # torch would return 0 for a worker that is stuck
         return was_heard
 
-    def _end(self, outcome: str | None, reason: str) -> bool:
+    def _end_finished(self, finish: Finish, reason: str) -> bool:
+        """End a launcher whose workers have finished, with the outcome of the whole job."""
+        finish.wait()
+        if self._handler.outcome is None and finish.failure is None:
+            was_heard = self._end("success", f"{reason}, and finish_timeout is over", None)
+        else:
+            was_heard = self._end("success", reason, SHUTDOWN_SECONDS)
+        outcome = self._handler.outcome
+        if outcome is None and finish.failure is not None:
+            with torch_errors(self._handler):
+                raise finish.failure
+        if status := exit_status(outcome, Part.STAYED):
+            how = self._handler.released if outcome else "others still work, and finish_timeout is over"
+            text = f"The workers of this node have finished, but run '{self.get_run_id()}' has not succeeded: {how}."
+            raise ending_with(status, RendezvousClosedError(text))
+        return was_heard
+
+    def _end(self, outcome: str | None, reason: str, timeout: float | None) -> bool:
         self._has_ended.set()
         self._forget_workers()
         self._signals.restore()
@@ -223,7 +284,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         try:
             if outcome is None:
                 return self._handler.leave(reason, SHUTDOWN_SECONDS)
-            return self._handler.end(outcome, reason, timeout=SHUTDOWN_SECONDS)
+            return self._handler.end(outcome, reason, timeout=timeout)
         except Exception:
             logger.exception("Could not leave the rendezvous: the others notice after the keep-alive TTL.")
             return False
@@ -244,12 +305,22 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if workers is not None:
             workers.close()
 
+    def _take_sigterm(self) -> bool:
+        """Return whether the node stays. torch ends it with status 1, which a scheduler takes for a failed job."""
+        stays = self._give_notice_at_sigterm()
+        if not stays and self._handler.options["fail_when_drained"]:
+            self._handler.post_leave(TERMINATED)
+            raise _terminated()
+        return stays
+
     def _give_notice_at_sigterm(self) -> bool:
         """Return whether the node stays until the workers have saved. A second SIGTERM ends it at once."""
         seconds = self._handler.options["leave_notice"]
-        if not seconds or self._got_sigterm or self._state_of_workers() != "HEALTHY":
+        if self._sigterm_at is not None:
+            return self._clock() - self._sigterm_at < ECHO_SECONDS
+        if not seconds or self._state_of_workers() != "HEALTHY":
             return False
-        self._got_sigterm = True
+        self._sigterm_at = self._clock()
         self._handler.give_notice(seconds, TERMINATED)
         return True
 
@@ -262,6 +333,13 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         watch = partial(watch_command, options["notice_command"], give_notice, self._has_ended)
         self._command = threading.Thread(target=watch, name="rdzv-notice-command", daemon=True)
         self._command.start()
+
+
+def _terminated() -> BaseException:
+    """Return what ends a launcher after SIGTERM."""
+    text = f"Process {os.getpid()} got SIGTERM."
+    error: BaseException = SignalException(text, signal.SIGTERM)
+    return SystemExit(exit_status(None, Part.TERMINATED)) if under_the_launcher() else error
 
 
 def _note_spare(was_spare: threading.Event, event: Event) -> None:

@@ -19,6 +19,10 @@ from typing import Any
 _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 """torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
 
+SPREAD_SECONDS = 2.0
+"""A signal that the user has added, such as SIGUSR1, asks the workers to save, and reaches other nodes a little later.
+This node stays so long: when it leaves, the others stop their workers."""
+
 _TORCHS_MODULE = "torch.distributed.elastic.multiprocessing.api"
 
 
@@ -79,7 +83,10 @@ class LeaveSignals:
         def leave_first(number: int, frame: FrameType | None) -> Any:
             if number == signal.SIGTERM and os.getpid() == self._pid and self._postpone():
                 return None
-            self._got(number)
+            if signal.Signals(number).name in _DEFAULT_SIGNALS.split(","):
+                self._got(number)
+            elif os.getpid() == self._pid:
+                threading.Timer(SPREAD_SECONDS, self._got, [number]).start()  # the process ends after it
             return handler(number, frame)
 
         return leave_first

@@ -6,9 +6,9 @@ launchers would end. This store answers in its place. The agent starts its worke
 round restarts, and stops them again.
 
 An agent whose workers have succeeded waits for all other agents, for up to five minutes. It adds to one key and waits
-for another. At that point this store tells the rendezvous that the node has finished, and ends the wait when the
-rendezvous knows that the others will not come. Rank 0 is the last to go on: its store ends with it, and torch prints
-long errors on each node that is still waiting.
+for another. This store makes it wait for the outcome of the job instead. The count goes on: if it is complete, all
+members have finished, also while the backend is away. Rank 0 is the last to go on: its store ends with it, and torch
+prints long errors on each node that is still waiting.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
@@ -28,8 +28,7 @@ from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.kit.store_call import await_count, call_store
 from rdzv_core.kit.tcp_store import await_keys
 from rdzv_core.torchrun.failures import torch_errors
-
-T = TypeVar("T")
+from rdzv_core.torchrun.finish import Finish
 
 ROLE, RANKS = "torchelastic/role_info/", "torchelastic/assigned_ranks/"
 """The prefixes of the keys of torch's exchange of roles: what each member writes, and what rank 0 answers."""
@@ -47,12 +46,13 @@ PASS_SECONDS = 3.0
 class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
     """Passes all calls to the store of the round, except those with which agents wait for each other."""
 
-    def __init__(self, store: Any, handler: DynamicRendezvousHandler, rank: int, world: int) -> None:
+    def __init__(self, store: Any, handler: DynamicRendezvousHandler, rank: int, world: int, finish: Finish) -> None:
         super().__init__()
         self._store = store
         self._handler = handler
         self._rank = rank
         self._world = world
+        self._finish = finish
         self._role: Any = None
         """What this node has written in the exchange of roles."""
         self.must_restart = False
@@ -60,11 +60,12 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     def set(self, key: str, value: Any) -> None:
         """Write a value."""
-        if not key.startswith(ROLE):
+        if not key.startswith((ROLE, TERMINAL)):
             self._store.set(key, value)
             return
-        self._role = value
-        with suppress(dist.DistError):  # rank 0 has died: get() finds out
+        if key.startswith(ROLE):
+            self._role = value
+        with suppress(dist.DistError):  # rank 0 has died: the next call finds out
             self._store.set(key, value)
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
@@ -92,69 +93,46 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
                 stop.wait()  # rank 0 has died, and the rendezvous will soon know
                 return None
 
-        with torch_errors():
-            values = self._call(read, keys, None, lambda: self._handler.round_is_current)
+        seconds = self.timeout.total_seconds()
+        deadline, is_over = time.monotonic() + seconds, False
+
+        def waits() -> bool:
+            nonlocal is_over
+            is_over = not self._handler.round_is_current  # asked only once: the answer may change back
+            return not is_over and time.monotonic() < deadline
+
+        with torch_errors(self._handler):
+            values = call_store(read, waits)
+        if not values and not is_over:
+            raise dist.DistStoreError(
+                f"Store timeout: other nodes did not answer within {seconds:g} s; missing keys: {', '.join(keys)}"
+            )
         self.must_restart = self.must_restart or values is None
         return values
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a counter. In the exit barrier, this node has finished."""
+        """Add to a counter. The exit barrier counts this node only if it has finished."""
         if not key.startswith(TERMINAL):
             return int(self._store.add(key, amount))
-        self._handler.finish()
-        count = call_store(lambda _: int(self._store.add(key, amount)), lambda: self._handler.released is None)
-        if count is None:
-            raise self._released()
-        return count
+        if self._finish.judge(has_ranks=not self.must_restart):
+            with suppress(dist.DistError):
+                return call_store(lambda _: int(self._store.add(key, amount)), self._finish.waits) or 0
+        return 0
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """Wait for keys. In the exit barrier, wait only while the other nodes are there.
-
-        Raises:
-            torch.distributed.DistStoreError: After the timeout, or when the others have gone. The agent logs it, and
-                succeeds.
-        """
+        """Wait for keys. In the exit barrier, wait for the outcome of the job, whatever the timeout."""
         if not any(key.startswith(TERMINAL) for key in keys):
             self._store.wait(keys, *([] if timeout is None else [timeout]))
             return
-        if not self._call(
-            # Look once more at the end: the first node that passes closes the run, and this releases the others.
-            lambda stop: await_keys(self._store, keys, stop.wait) or self._store.check(keys),
-            keys,
-            timeout,
-            lambda: self._handler.released is None,
-        ):
-            raise self._released()
-        enough = self._world if self._rank == 0 else 0  # only rank 0 waits
-        await_count(self._store, PASSED, enough, lambda: True, PASS_SECONDS)
+        with suppress(dist.DistError):  # rank 0 has died
+            if call_store(lambda stop: await_keys(self._store, keys, stop.wait), self._is_counting):
+                self._handler.finish(self._world)
+            enough = self._world if self._rank == 0 else 0  # only rank 0 waits
+            await_count(self._store, PASSED, enough, lambda: True, PASS_SECONDS)
+        self._finish.wait()
 
-    def _call(
-        self,
-        call: Callable[[threading.Event], T],
-        keys: list[str],
-        timeout: timedelta | None,
-        go_on: Callable[[], bool],
-    ) -> T | None:
-        """Make a call that waits for other nodes, while ``go_on`` returns True."""
-        seconds = (timeout or self.timeout).total_seconds()
-        deadline = time.monotonic() + seconds
-        is_over = False
-
-        def waits() -> bool:
-            nonlocal is_over
-            is_over = not go_on()  # asked only once: the answer may change back
-            return not is_over and time.monotonic() < deadline
-
-        found = call_store(call, waits)
-        if found or is_over:
-            return found
-        raise dist.DistStoreError(
-            f"Store timeout: other nodes did not answer within {seconds:g} s; missing keys: {', '.join(keys)}"
-        )
-
-    def _released(self) -> Exception:
-        text = f"Not waiting for the other nodes: {self._handler.released}. This node has succeeded."
-        return dist.DistStoreError(text)  # type: ignore[no-any-return]
+    def _is_counting(self) -> bool:
+        return self._finish.waits() and self._handler.released is None
 
     def __getattr__(self, name: str) -> Any:
         """Pass on what only this kind of store has."""

@@ -54,6 +54,7 @@ def test_defaults():
         "bootstrap_timeout": 60.0,
         "bootstrap_ports": None,
         "leave_timeout": 300.0,
+        "finish_timeout": None,
         "connect_timeout": 300.0,
         "store_outage_timeout": 300.0,
         "closed_ttl": 60.0,

@@ -352,7 +352,7 @@ def test_a_leader_that_leaves_decides_once_more_and_takes_lease_and_record_along
     hall.settle()
     assert a.session.has_withdrawn
     assert a.over
-    assert [call.name for call in a.calls][-2:] == ["set_state", "withdraw"]
+    assert [call.name for call in a.calls][-3:] == ["set_state", "withdraw", "count"]
     assert hall.register.lost == 1
     assert b.session.follower.waiting == 1
     assert hall.now == began, "nobody has waited for anything"
@@ -745,12 +745,13 @@ def test_who_had_to_write_the_register_again_does_not_take_silence_for_death(hal
 
 
 def test_finished_is_said_once_and_a_new_join_takes_it_back(hall: Hall):
-    (a,) = in_a_round(hall, "a")
+    a, b = in_a_round(hall, "a", "b")
     a.tell(Finish())
     hall.settle()
     assert a.count() == {"announce": 1}
     assert decode_record(hall.back_door.roster().records[0].record).done
     promise = a.join()
+    b.join()
     hall.advance(2.0)
     assert promise.result(0).seat.round == 2
     assert not decode_record(hall.back_door.roster().records[0].record).done

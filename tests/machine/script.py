@@ -26,7 +26,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rdzv_core.dynamic.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_core.dynamic.machine.record import Claim, Record
+from rdzv_core.dynamic.machine.record import JOB_ATTRIBUTE, Claim, Record
 from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import View
@@ -178,6 +178,8 @@ def record(text: str, default: Rules) -> Record:
         after=changes.get("after", ""),
         steady="steady" in changes,
         done="done" in changes,
+        minor=int(changes.get("minor", 0)),
+        attrs={JOB_ATTRIBUTE: changes["job"]} if "job" in changes else {},
         min_nodes=wants.min_nodes,
         max_nodes=wants.max_nodes,
     )
@@ -197,6 +199,8 @@ def told(decision: Decision, before: Register | None) -> str:
         return f"round {after.round}: {', '.join(decision.seats)} | {after.reason}"
     if before is not None and after.rollcall and not before.rollcall:
         return f"rollcall{again}: {after.reason}"
+    if before is not None and after.done != before.done:
+        return f"listed as finished{again}: bits {after.done}"
     counts = f"waiting={after.waiting} lost={after.lost}"
     finished = f" finished={after.finished}" if after.finished else ""
     return f"told {counts}{finished}{again}: {after.reason}".removesuffix(": ")

@@ -102,7 +102,7 @@ def test_the_next_life_does_not_expire_with_the_news_that_the_last_has_ended(par
 def test_it_begins_anew_only_when_the_nodes_of_before_have_left(party: Party):
     first, still_there = [party.guest(1, 2) for _ in range(2)]
     party.meet(first, still_there)
-    first.handler.end("success", "its workers have succeeded")
+    first.handler.shutdown()
     again = party.guest(1, 1)
     joining = again.joins()
     assert again.event(RunBeginsAnew).reason.startswith("the run has ended: closed by")
@@ -264,8 +264,35 @@ def test_finished_nodes_are_released_when_all_the_others_are_lost(party: Party):
     party.until("both have said so", lambda: sum(record.done for record in party.records.values()) == 2)
     guests[2].handler.leave("crashed")
     party.until("both are released", lambda: all(guest.handler.released for guest in guests[:2]))
-    assert party.register.closed.outcome == "success"
-    assert "all who are left of round 1 have finished" in guests[0].handler.released
+    assert party.register.closed.outcome == "failed"
+    assert "2 of 3 members of round 1 have finished; lost: " in guests[0].handler.released
+
+
+def test_the_success_of_one_member_neither_closes_the_run_nor_restarts_it(party: Party):
+    first, last = guests = [party.guest(2, 2) for _ in range(2)]
+    party.meet(*guests)
+    assert first.handler.end("success", "its part is done")
+    assert (party.register.closed, party.register.disturbed) == (None, False)
+    assert last.handler.end("success", "its part is done")
+    assert (party.register.closed.outcome, party.register.round) == ("success", 1)
+
+
+def test_a_reason_that_is_not_utf_8_closes_the_run_too(party: Party):
+    party.meet(guest := party.guest(1, 1))
+    assert guest.handler.end("failed", "cannot read caf\udce9.bin")
+    assert party.register.closed.reason.startswith("cannot read caf?.bin")
+
+
+@pytest.mark.parametrize("together", [False, True])
+def test_the_register_says_when_all_members_have_left(party: Party, together: bool):
+    """So the next start does not wait for them when their tombstones have expired."""
+    guests = [party.guest(3, 3, keep_alive_interval=100.0) for _ in range(3)]
+    party.meet(*guests)
+    for guest in guests * together:
+        guest.handler.post_leave("SIGTERM")
+    for guest in guests:
+        guest.handler.leave("SIGTERM", SOON)
+    assert (party.register.lost, party.register.closed) == (3, None)
 
 
 def test_those_left_behind_by_the_finished_are_told_that_they_cannot_go_on(party: Party):

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from rdzv_core.dynamic.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
 from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
-from rdzv_core.dynamic.machine.report import Stall
-from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError
+from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
 from tests.simulator.job import Crew
 from tests.simulator.plan import STALL_TIMEOUT
 
@@ -19,9 +19,6 @@ __all__ = ["Agent"]
 
 MONITOR_INTERVAL = 0.1
 """Seconds between two looks at workers and at ``num_nodes_waiting()``; torch's default."""
-
-BARRIER_TIMEOUT = 300.0
-"""Seconds for which torch's exit barrier waits."""
 
 LEAVE_SECONDS = 2.0
 
@@ -58,6 +55,7 @@ class Agent:
         self._joined_well = False
         self._restarts_left = node.world.plan.max_restarts
         self._workers: str | None = None
+        self._got_sigterm = self._has_counted = self._is_impatient = False
         self._looking = False
 
     def _turn(self, state: str) -> None:
@@ -91,7 +89,8 @@ class Agent:
             self.world.laws.join_failed(self.node, error)
             spare = isinstance(error, RendezvousGracefulExitError)
             self.outcome = f"{'was not needed' if spare else 'did not join'}: {str(error).splitlines()[0]}"
-            self.is_final = spare or isinstance(error, RendezvousTimeoutError)
+            by_hand = self.node.session.follower.outcome == "closed"
+            self.is_final = spare or by_hand or isinstance(error, RendezvousTimeoutError | RendezvousVetoError)
             self._leave("its join failed")
             return
         self.joined = joined = promise.result()
@@ -119,7 +118,7 @@ class Agent:
         if crew is self.crew and self.joined is not None and self.state == "running":
             self.node.post(WorkersStalled(Stall(rank=self.joined.seat.rank, step=step, seconds=STALL_TIMEOUT)))
 
-    def _saved(self, crew: Crew) -> None:
+    def _saved(self, crew: Crew | None) -> None:
         if crew is self.crew and self.state == "running":
             self.saved_in = crew
             self.node.post(WorkersSaved())
@@ -130,8 +129,9 @@ class Agent:
         if self.state == "running" and session.follower.workers.notice is not None and self.saves_in is not self.crew:
             self.saves_in = self.crew
             self.world.agenda.after(self.world.chance.uniform(0.1, 8.0), self.node.happen, self._saved, self.crew)
-        news = (self.state == "running" and (self._workers or session.follower.waiting or session.failure)) or (
-            self.state == "barrier" and self.crew is not None and (self.crew.open or session.follower.released)
+        has_ended = self._workers in ("succeeded", "failed")
+        news = (self.state == "running" and (has_ended or self._must_restart or session.failure)) or (
+            self.state == "barrier" and (self._may_go or self._sees_all_finished)
         )
         if news and not self._looking and self.node.alive:
             self._looking = True
@@ -144,6 +144,9 @@ class Agent:
             return
         self._looking = False
         if self.state == "running":
+            if self._workers == "succeeded" and not self._may_finish():
+                self._workers = "gave up"
+                self._saved(self.crew)
             if self._workers == "succeeded":
                 self._finish()
             elif self._workers == "failed":
@@ -154,10 +157,29 @@ class Agent:
                     self._shutdown("failed", "workers failed")
             elif session.failure is not None:
                 self._shutdown("failed", "the store was away for too long")
-            elif session.follower.waiting > 0:
+            elif self._must_restart:
                 self._restart()
-        elif self.state == "barrier" and self.crew is not None and (self.crew.open or session.follower.released):
-            self._shutdown("success", "workers succeeded")
+        elif self.state == "barrier" and self._may_go:
+            self._pass_barrier()
+        elif self.state == "barrier" and self.crew is not None and self._sees_all_finished:
+            self._has_counted = True
+            self.node.post(Finish(self.crew.world))
+
+    def preempt(self, seconds: float) -> None:
+        """SIGTERM to the launcher and its workers, with ``leave_notice``."""
+        if self.state != "running" or self.crew is None:
+            self.leave("was preempted")
+            return
+        self._got_sigterm = True
+        self.node.post(Notice(seconds=seconds, reason="it is preempted"))
+        self.crew.give_up(self)
+
+    def _may_finish(self) -> bool:
+        return self.node.session.follower.may_finish and not self._got_sigterm
+
+    @property
+    def _must_restart(self) -> bool:
+        return self.node.session.follower.waiting > 0 or (self._workers == "gave up" and self._may_finish())
 
     def _restart(self) -> None:
         self._turn("stopping")
@@ -182,14 +204,34 @@ class Agent:
         assert self.crew is not None
         assert self.joined is not None
         self.finished = self.joined.seat.round_id
-        crew = self.crew
-        crew.sign_in(self)
-        self.world.agenda.after(BARRIER_TIMEOUT, self.node.happen, self._barrier_timed_out, crew)
+        self.crew.sign_in(self)
+        if self.world.plan.finish_timeout is not None:
+            self.world.agenda.after(self.world.plan.finish_timeout, self.node.happen, self._lose_patience)
+        self.look()
 
-    def _barrier_timed_out(self, crew: Crew) -> None:
-        if self.state == "barrier" and self.crew is crew:
-            self.world.laws.barrier_timed_out(self.node)
+    def _lose_patience(self) -> None:
+        self._is_impatient = True
+        self.look()
+
+    @property
+    def _sees_all_finished(self) -> bool:
+        return self.crew is not None and self.crew.open and not self._has_counted
+
+    @property
+    def _may_go(self) -> bool:
+        session = self.node.session
+        is_needed = self.joined is not None and self.joined.seat.rank == 0 and not session.follower.released
+        leaves_early = self._is_impatient and session.follower.may_depart and not is_needed
+        return bool(session.follower.outcome or session.failure or leaves_early)
+
+    def _pass_barrier(self) -> None:
+        outcome = self.node.session.follower.outcome
+        if outcome == "success":
+            self.world.laws.succeeded(self.node)
             self._shutdown("success", "workers succeeded")
+        else:
+            self.outcome, self.is_final = f"finished; the job: {outcome or 'unknown'}", outcome is None
+            self._leave("workers succeeded")
 
     def _shutdown(self, outcome: str, reason: str) -> None:
         """``shutdown()``, as :meth:`rdzv_core.DynamicRendezvousHandler.end` does it."""

@@ -32,6 +32,7 @@ from tests.simulator.plan import (
     PauseDecider,
     Plan,
     PowerOff,
+    Preempt,
     Rival,
     Rollback,
     SilentLink,
@@ -54,14 +55,14 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
         seed: Any number.
         nodes: How many places for nodes; 2 to 5 if not said.
         faults: How many faults; 0 to 4 if not said.
-        kinds: Of which kinds; see :data:`KINDS`.
+        kinds: Of which kinds; a random subset of :data:`KINDS` if not said.
     """
     chance = Random(f"plan {seed}")
     count = chance.randint(2, 5) if nodes is None else nodes
     number = chance.choice((1, 1, 2, 2, 3, 4)) if faults is None else faults
     min_nodes = chance.randint(1, count)
     max_nodes = max(min_nodes, count + chance.choice((-1, 0, 0, 0, 1)))
-    special = (kinds or [*KINDS]) if number else []
+    special = (kinds or _some_kinds(chance)) if number else []
     plan = Plan(
         seed=seed,
         nodes=tuple(NodePlan(start=_start(chance, place, min_nodes)) for place in range(count)),
@@ -78,7 +79,13 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
     )
     for _ in range(number):
         plan = KINDS[chance.choice(list(special))](chance, plan)
-    return replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
+    plan = replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
+    return replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
+
+
+def _some_kinds(chance: Random) -> list[str]:
+    """With few kinds, one strikes several times. A draw from all kinds rarely gives that."""
+    return chance.sample([*KINDS], chance.choice((1, 2, 3, len(KINDS), len(KINDS))))
 
 
 def _start(chance: Random, place: int, min_nodes: int) -> float:
@@ -163,6 +170,7 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     GiveNotice: lambda c, p: GiveNotice(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     HangWorkers: lambda c, p: HangWorkers(at=_at(c), node=_place(c, p)),
     PowerOff: lambda c, p: PowerOff(at=_at(c), node=_place(c, p)),
+    Preempt: lambda c, p: Preempt(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     SilentLink: lambda c, p: SilentLink(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     Wipe: lambda c, _: Wipe(at=_at(c)),
 }
@@ -384,6 +392,41 @@ def _failover(chance: Random, plan: Plan) -> Plan:
     return replace(plan, faults=(*plan.faults, Stall(at=at, seconds=seconds, drop=True), behind))
 
 
+def _old_primary(chance: Random, plan: Plan) -> Plan:
+    """One node is cut off together with the old primary, and writes to it. The others go on, on a replica."""
+    at, seconds, node = round(chance.uniform(8.0, 25.0), 3), round(chance.uniform(5.0, 18.0), 3), _place(chance, plan)
+    others = tuple(place for place in range(len(plan.nodes)) if place != node)
+    faults = (
+        Partition(at=at, seconds=seconds, nodes=others),
+        *(SilentLink(at=at, seconds=seconds, node=other) for other in others),
+        FailWorkers(at=at + 1.0, node=node),
+        Rollback(at=at + seconds, lost=seconds),
+        Partition(at=at + seconds - 0.01, seconds=_short_or_long(chance), nodes=(node,)),
+    )
+    return replace(plan, faults=(*plan.faults, *faults))
+
+
+def _closed_after_failover(chance: Random, plan: Plan) -> Plan:
+    """A failover drops a restart, and somebody closes the run before a node is back."""
+    at = round(chance.uniform(10.0, 25.0), 3)
+    faults = (
+        Rival(at=at, restart=True),
+        Partition(at=at + 2.0, seconds=3.0, nodes=tuple(range(len(plan.nodes)))),
+        Rollback(at=at + 2.5, lost=3.0),
+        Rival(at=at + 3.0, close=True),
+    )
+    return replace(plan, faults=(*plan.faults, *faults))
+
+
+def _last_seconds(chance: Random, plan: Plan) -> Plan:
+    """Any fault, at about the moment at which the workers of the first round succeed."""
+    starts = sorted(node.start for node in plan.nodes)
+    begins = min([starts[plan.min_nodes - 1] + plan.last_call, *starts[plan.max_nodes - 1 :]])
+    fault = _DRAW[chance.choice((Crash, Leave, Preempt, FailWorkers, chance.choice([*_DRAW])))](chance, plan)
+    at = round(begins + plan.work + chance.choice((chance.uniform(-3.0, 0.0), chance.uniform(0.0, 0.8))), 3)
+    return replace(plan, faults=(*plan.faults, replace(fault, at=at)))
+
+
 KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     **{name: _one(kind) for name, kind in FAULTS.items()},
     "flapping": _flapping,
@@ -405,5 +448,8 @@ KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     "run twice": _run_twice,
     "failover": _failover,
     "unplugged": _unplugged,
+    "old primary": _old_primary,
+    "closed after a failover": _closed_after_failover,
+    "last seconds": _last_seconds,
 }
 """What may be added to a plan, by name."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from rdzv_testing.memory import Snapshot
 
+from rdzv_core.dynamic.machine.register import Closed, closing
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.wire import encode_register
 from tests.simulator.plan import (
@@ -33,6 +34,7 @@ from tests.simulator.plan import (
     Pause,
     PauseDecider,
     PowerOff,
+    Preempt,
     Rival,
     Rollback,
     SilentLink,
@@ -84,7 +86,7 @@ def _strike(world: World, fault: Fault) -> None:
         case Deaf(node=place):
             node = world.at_place(place)
             if node is not None:
-                node.agent.deaf_until = fault.at + fault.seconds
+                node.agent.deaf_until = max(node.agent.deaf_until, fault.at + fault.seconds)
         case SlowShutdown(node=place):
             node = world.at_place(place)
             if node is not None:
@@ -99,6 +101,9 @@ def _strike(world: World, fault: Fault) -> None:
             if (node := world.at_place(place)) is not None:
                 world.verdicts.struck(node, fault)
                 _strike_node(world, node, fault)
+        case Preempt(node=place):
+            if (node := world.at_place(place)) is not None:
+                node.happen(node.agent.preempt, fault.seconds)
         case BadHost(node=place):
             world.job.bad_until[place] = max(world.job.bad_until.get(place, 0.0), fault.at + fault.seconds)
             _strike(world, FailWorkers(at=fault.at, node=place))
@@ -158,6 +163,11 @@ def _spoil(world: World, fault: Fault) -> None:
             world.data_lost_at = world.agenda.now
         case LoseLease() if run is not None:
             run.lease = None
+        case Rival(close=True) if world.register is not None:
+            closed = Closed(by="a person", outcome="closed", reason="enough", at="noon")
+            register = closing(world.register, "rival", closed)
+            world.laws.closed[register.life] = register
+            world.store.poke(world.run_id, encode_register(register))
         case Rival() if world.register is not None:
             register = replace(
                 world.register, revision=world.register.revision + 1, write_id="rival", restart=fault.restart

@@ -116,6 +116,17 @@ class Crew:
             self._break()
             agent.workers_ended(self, success=False)
 
+    def give_up(self, agent: Agent) -> None:
+        """The workers of this node exit with 0, and their work is not done."""
+        if agent in self._running:
+            self.stop(agent)
+            agent.workers_ended(self, success=True)
+
+    @property
+    def has_finished(self) -> bool:
+        """The truth: the workers of all nodes have done all their work."""
+        return self._ended == self.world
+
     def _succeed(self, agent: Agent) -> None:
         if agent in self._running and not self.hangs and (not self.broken or self.job.collective == "independent"):
             self._running.remove(agent)
@@ -134,12 +145,10 @@ class Crew:
                 waiting.look()
 
     def host_died(self) -> None:
-        """The node that serves the store of this round is gone: nobody can wait in the barrier any more."""
+        """The node that serves the store of this round is gone, and the count of the barrier with it."""
         self._host_gone = True
-        for waiting in self._barrier:
-            waiting.look()
 
     @property
     def open(self) -> bool:
-        """The exit barrier does not hold anybody."""
-        return self._host_gone or len(self._barrier) >= self.world
+        """The exit barrier has counted all members."""
+        return not self._host_gone and len(self._barrier) >= self.world

@@ -1,8 +1,8 @@
 """The invariants of the protocol, checked on what the store was told, what sessions returned, and how long it took.
 
 The names are those of the design: I1 agreement, I2 validity, I3 monotone, I4 no overlap, I5 final, I6 no zombies,
-I7 progress, I8 economy. Two more watch the simulator's own subject: ``calm`` (restarts come to an end when the faults
-do), and ``sound`` (a session neither breaks nor spins).
+I7 progress, I8 economy, I9 truth. Two more watch the simulator's own subject: ``calm`` (restarts come to an end when
+the faults do), and ``sound`` (a session neither breaks nor spins).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rdzv_core.dynamic.engine.leading import STALE
 from rdzv_core.dynamic.engine.orders import Call, Close, Joined
 from rdzv_core.dynamic.machine.decide import HOLD_INTERVALS
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.wire import decode_page, decode_record, decode_register
 from rdzv_core.errors import RendezvousTimeoutError
 from tests.simulator.journal import Broken
@@ -78,6 +78,7 @@ class Laws:
         self.latest: _Round | None = None
         self.closed: dict[str, Register] = {}
         """By life."""
+        self._ends: set[Closed] = set()
         self._seats: dict[str, dict[str, int]] = {}
         self._records: dict[str, Record] = {}
         """By id, the last record that made a node a candidate."""
@@ -171,7 +172,7 @@ class Laws:
             or node.node_id not in self._seats.get(register.round_id, ())
         ):
             return
-        if node.seat is None or node.seat.round_id != register.round_id:
+        if node.seat is None or node.seat.round_id != register.round_id or register.done_bits >> node.seat.rank & 1:
             return
         leader = self.world.by_id.get(self.world.led_by)
         absent = node.unwell_at > self.world.agenda.now - self.plan.ttl
@@ -201,18 +202,17 @@ class Laws:
         elif before is not None:
             if after.revision <= before.revision:
                 raise Broken("I3", f"{node} wrote revision {after.revision} over revision {before.revision}")
-            if before.closed is not None and after.round > before.round and after.round_id in self.rounds:
-                self.closed.pop(after.life, None)  # the store had lost this round when an older one was closed
-            elif (
-                before.closed is not None
-                and after.closed != before.closed
-                and not (after.closed and after.closed.by_hand)
-            ):
-                raise Broken("I5", f"{node} wrote revision {after.revision} over a closed register")
+            if after.round < before.round and not after.is_closed_by_hand:
+                raise Broken("I3", f"{node} wrote round {after.round} over round {before.round}")
+            if before.closed is not None and after.closed != before.closed and not after.is_closed_by_hand:
+                self._replaces_end(node, after, before)
+        if after.closed is not None and after.closed.outcome == "success":
+            self._is_done(f"{node} closed the run", after.round_id)
         if after.closed is not None:
             if before is None or before.closed is None:
                 self._closed(node, after, before, asked)
             self.closed.setdefault(after.life, after)
+            self._ends.add(after.closed)
         if after.round_id and after.round_id not in self.rounds:
             self._decided(node, after, before, asked)
         if before is not None and before.round_id == after.round_id and not before.disturbed and after.waiting:
@@ -223,9 +223,24 @@ class Laws:
         if known is not None and (after.disturbed or after.closed) and known.told_at is None:
             known.told_at = self.world.agenda.now
 
+    def _replaces_end(self, node: Node, after: Register, before: Register) -> None:
+        """I5: only what the store had lost replaces an end, and nothing replaces a close by hand."""
+        is_newer_round = after.round > before.round and after.round_id in self.rounds
+        assert before.closed is not None
+        is_other_end = after.closed is not None and before.closed.outcome in ("failed", after.closed.outcome)
+        if before.closed.by_hand or not (is_newer_round or (is_other_end and after.closed in self._ends)):
+            raise Broken("I5", f"{node} wrote revision {after.revision} over a closed register")
+        self.closed.pop(after.life, None)
+
+    def _is_done(self, claim: str, round_id: str) -> None:
+        """I9: no success unless the workers themselves know that the work is done."""
+        register = self.rounds[round_id].register
+        if not self.world.job.crew(round_id, register.world).has_finished:
+            raise Broken("I9", f"{claim} as a success, but the workers of round {register.round} have not finished")
+
     def _begins_anew(self, node: Node, after: Register, before: Register) -> None:
         """I3, I5: another life begins only when one has ended, and only with nodes that came after its end."""
-        if after.round_id in self.rounds and after.after == before.life:
+        if after.round_id in self.rounds and after.after == before.life and not before.is_closed_by_hand:
             return  # the store had fallen back to the life before
         if before.closed is None:
             raise Broken("I3", f"{node} overwrote life {before.life} with life {after.life}")
@@ -554,17 +569,17 @@ class Laws:
             raise Broken("I6", f"{node} is {node.agent.state}, and the store has no record of it")
 
     def _is_released(self, node: Node) -> None:
-        """I7: nobody is kept in the exit barrier of a round that others have re-formed."""
+        """I7: nobody is kept in the exit barrier of a run that has ended."""
         register, seat = self.world.register, node.seat
         kept = (
             node.agent.state == "barrier"
             and register is not None
             and seat is not None
-            and register.round_id != seat.round_id
+            and (register.closed is not None or register.life != seat.life)
             and node.agent.deaf_until < self.world.agenda.now
         )
         if self._lasts(self._kept_since, node, holds=kept) > self.plan.interval + SLACK:
-            raise Broken("I7", f"{node} is kept in the exit barrier, though others have re-formed")
+            raise Broken("I7", f"{node} is kept in the exit barrier, though its run has ended")
 
     def _lasts(self, since: dict[str, float], node: Node, *, holds: bool) -> float:
         """For how long something has held for a node that nothing keeps from the store."""
@@ -637,7 +652,8 @@ class Laws:
             return False
         members = [self.world.by_id[n] for n in self._seats.get(register.round_id, ())]
         inside = [m for m in members if m.alive and m.agent.is_in_round]
-        if any(m.agent.state in ("barrier", "closing") for m in inside) or len(inside) >= self.plan.max_nodes:
+        is_ending = register.done or any(m.agent.state in ("barrier", "closing") for m in inside)
+        if is_ending or len(inside) >= self.plan.max_nodes:
             return True
         return len(inside) == len(members) and wait <= self.plan.scale_up_delay + self.bound
 
@@ -651,12 +667,14 @@ class Laws:
         since = max(quiet, node.agent.since)
         for member in self._seats[seat.round_id]:
             ended = self._ended_at.get(member)
-            if ended is not None and now - max(ended, since) > self.bound:
+            has_finished = self.world.by_id[member].agent.finished == seat.round_id
+            if ended is not None and not has_finished and now - max(ended, since) > self.bound:
                 raise Broken("I7", f"{node} was not told in {now - max(ended, since):.1f} s that {member} is gone")
 
-    def barrier_timed_out(self, node: Node) -> None:
-        """A node waited in the exit barrier until its timeout."""
-        raise Broken("I7", f"{node} was silently kept in the exit barrier until it timed out")
+    def succeeded(self, node: Node) -> None:
+        """A launcher is about to exit with 0: its own round, or the one that closed the run, has finished."""
+        known = node.session.replica.known
+        self._is_done(f"{node} ends", known.round_id if known is not None and known.closed else node.agent.finished)
 
     def everybody_ended(self) -> None:
         """I5: a round of which all members have finished closes the run, if the store could be told."""

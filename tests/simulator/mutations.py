@@ -30,6 +30,7 @@ from rdzv_core.dynamic.machine import decide as deciding
 from rdzv_core.dynamic.machine import follow as following
 from rdzv_core.dynamic.machine import verdicts
 from rdzv_core.dynamic.machine.register import Register
+from tests.simulator.agent import Agent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -283,14 +284,42 @@ MUTATIONS = {
         laws=frozenset({"I6", "I7"}),
         make_backend=RevivesTheDead,
     ),
-    "nobody is released from the exit barrier": Mutation(
+    "the finished wait for nodes that are all gone": Mutation(
         rule="15",
-        says="a done node is released when others re-form",
-        changes=lambda: (
-            without(Follower, "_superseded", ("if self.stage.done and self.left_behind is None:", "if False:")),
-        ),
+        says="the run fails if too few nodes are left, because others have finished",
+        changes=lambda: (constant(deciding, "_fall_short", lambda *_: None),),
         kinds=("uneven end",),
         laws=frozenset({"I7"}),
+    ),
+    "a lost member has finished": Mutation(
+        rule="15",
+        says="a success needs the report of every member",
+        changes=lambda: (without(deciding, "run_outcome", ('return "failed" if', 'return "success" if')),),
+        kinds=("last seconds",),
+        laws=frozenset({"I9"}),
+    ),
+    "status 0 is enough": Mutation(
+        rule="15",
+        says="workers that end after a signal or a notice have not finished",
+        changes=lambda: (constant(Agent, "_may_finish", lambda _: True),),
+        kinds=("Preempt",),
+        laws=frozenset({"I9"}),
+    ),
+    "the revision alone orders two histories": Mutation(
+        rule="13",
+        says="an older round never replaces a newer one",
+        changes=lambda: (
+            without(Register, "precedes", ("self.round < other.round", "self.revision < other.revision")),
+        ),
+        kinds=("old primary",),
+        laws=frozenset({"I3", "I5"}),
+    ),
+    "a newer round undoes a close by hand": Mutation(
+        rule="13",
+        says="nothing replaces a close by hand",
+        changes=lambda: (without(Register, "precedes", ("return False", "return self.round < other.round")),),
+        kinds=("closed after a failover",),
+        laws=frozenset({"I5"}),
     ),
     "overstayers block for ever": Mutation(
         rule="16",

@@ -34,6 +34,7 @@ __all__ = [
     "PauseDecider",
     "Plan",
     "PowerOff",
+    "Preempt",
     "Rival",
     "Rollback",
     "SilentLink",
@@ -202,6 +203,8 @@ class Rival(Fault):
     """It asks for a new round."""
     drain: int | None = None
     """It takes the host of this place out of the run."""
+    close: bool = False
+    """It closes the run by hand."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -289,6 +292,13 @@ class GiveNotice(Fault):
     node: int
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Preempt(Fault):
+    """SIGTERM to all processes of the node: its launcher gives notice, and its workers exit with 0."""
+
+    node: int
+
+
 FAULTS: dict[str, type[Fault]] = {
     kind.__name__: kind
     for kind in (
@@ -319,6 +329,7 @@ FAULTS: dict[str, type[Fault]] = {
         GiveNotice,
         HangWorkers,
         PowerOff,
+        Preempt,
         SilentLink,
     )
 }
@@ -355,6 +366,7 @@ class Plan:
     store_outage_timeout: float = 60.0
     closed_ttl: float = 20.0
     close_timeout: float = 10.0
+    finish_timeout: float | None = None
     placement: str = "sorted"
     restart_on_node_loss: str = "always"
     work: float = 20.0

@@ -13,7 +13,7 @@ RARE = {
     "an old life is written over a new one",
     "an overstayer is taken for a newcomer",
     "no hold",
-    "nobody is released from the exit barrier",
+    "the finished wait for nodes that are all gone",
     "old rosters are decided from",
     "shutdown closes whatever round it is",
     "shutdown looks once",

@@ -95,12 +95,12 @@ def test_a_node_that_fails_at_each_start_is_left_out(make, end):
     job = make("2:3", max_restarts=100, conf={**STEADY, "drain_bad_nodes": True})
     bad = start_three(job, "--broken")
 
-    job.expect_to_end_well("c")
+    assert job.statuses("c") == {"c": 69}
     wait_for_world(job, 2, *"ab")
     assert bad.lives() == 3
     wait_until_all_say(job, "rank 2 exited with status 1 (RuntimeError: uncorrectable ECC error)")
     end.touch()
-    job.expect_to_end_well()
+    job.expect_to_end_well(*"ab")
 
 
 def test_a_job_that_gets_nowhere_ends_on_all_nodes(make):

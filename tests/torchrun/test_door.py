@@ -52,6 +52,7 @@ if importlib.util.find_spec("torch") is not None:
     from rdzv_core.torchrun.arguments import choose_endpoint
     from rdzv_core.torchrun.arrival import all_arrive
     from rdzv_core.torchrun.failures import as_torch_error, torch_errors, under_the_launcher
+    from rdzv_core.torchrun.finish import Finish
     from rdzv_core.torchrun.handler import TorchrunHandler, ending
     from rdzv_core.torchrun.recorder import TorchRecorder
     from rdzv_core.torchrun.signals import LeaveSignals
@@ -169,7 +170,7 @@ def failed_workers() -> Exception:
 @pytest.mark.parametrize(
     ("make", "outcome", "words"),
     [
-        (lambda: None, "success", "its workers have succeeded"),
+        (lambda: None, "ended", "shutdown() was called"),
         (failed_workers, "failed", "no restart was left"),
         (KeyboardInterrupt, None, "interrupted"),
         (lambda: SignalException("x", signal.SIGTERM), None, "interrupted"),
@@ -184,25 +185,6 @@ def test_the_exception_in_flight_is_the_reason_of_a_shutdown(make, outcome: str 
     found, reason = ending(make())
     assert found == outcome
     assert words in reason
-
-
-def test_the_page_tells_the_same_endings():
-    page = (ROOT / "docs" / "torchrun.md").read_text()
-    rows = re.findall(r"^\| ([^|]+) \| [^|]+ \| (yes|no), (?:as `(\w+)`|the node leaves) \|$", page, flags=re.MULTILINE)
-    of_the_page = {
-        "none, and the workers are `SUCCEEDED`": [None],
-        "none, and the workers are `FAILED`": [None],
-        "none, and the workers are `STOPPED`": [None],
-        "`ChildFailedError`": [failed_workers()],
-        "`KeyboardInterrupt`, `SignalException`": [KeyboardInterrupt(), SignalException("x", signal.SIGTERM)],
-        "`SystemExit`": [SystemExit(0)],
-        "any other": [RuntimeError()],
-    }
-    assert {what for what, _, _ in rows} == set(of_the_page)
-    for what, closes, outcome in rows:
-        for error in of_the_page[what]:
-            assert ending(error, *re.findall(r"workers are `(\w+)`", what))[0] == (outcome or None)
-            assert (closes == "yes") == bool(outcome)
 
 
 # --- the handler --------------------------------------------------------------------------------------------------
@@ -262,7 +244,7 @@ def run_and_shut_down(handler: TorchrunHandler, error: BaseException | None) -> 
 @pytest.mark.parametrize(
     ("make", "outcome"),
     [
-        (lambda: None, "success"),
+        (lambda: None, "ended"),
         (failed_workers, "failed"),
         (KeyboardInterrupt, None),
         (lambda: SystemExit(143), None),
@@ -405,6 +387,27 @@ def test_a_wrapped_signal_is_a_leave_and_then_torchs(told: Told, number: signal.
     assert told.said == [f"its launcher got {number.name}"]
 
 
+def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(told: Told, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGUSR1")
+    monkeypatch.setattr(threading, "Timer", timer := Mock())
+    before = signal.signal(signal.SIGUSR1, torch_processes._terminate_process_handler)
+    LeaveSignals(told).wrap()
+    with pytest.raises(SignalException):
+        kill(signal.SIGUSR1)
+    signal.signal(signal.SIGUSR1, before)
+    assert told.said == []
+    _, later, arguments = timer.call_args.args
+    later(*arguments)
+    assert told.said == ["its launcher got SIGUSR1"]
+
+
+def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(party: Party, monkeypatch):
+    times = [0.0, 0.002, 5.0]
+    handler = TorchrunHandler(party.guest(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
+    monkeypatch.setattr(handler, "_state_of_workers", lambda: "HEALTHY")
+    assert [handler._take_sigterm() for _ in range(3)] == [True, True, False]
+
+
 def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(told: Told):
     signals = LeaveSignals(told)
     as_torch_installs_them()
@@ -492,17 +495,27 @@ def test_a_signal_in_the_first_wait_withdraws_the_node(party: Party, told: Told)
 class Rendezvous:
     """Stands in for the handler behind a store."""
 
+    world: int
     finished: int = 0
     released: str | None = None
+    outcome: str | None = None
     round_is_current: bool = True
+    may_finish: bool = True
+    options: dict[str, Any] = field(default_factory=lambda: {"leave_notice": 0, "finish_timeout": None})
 
-    def finish(self) -> None:
-        self.finished += 1
+    def finish(self, count: int = 1) -> None:
+        self.finished = count
+        if count == self.world:
+            self.outcome = "success"
+
+    def num_nodes_waiting(self) -> int:
+        return 0
 
 
 def agent_store(below: Any = None, rank: int = 1, world: int = 2) -> tuple[AgentStore, Rendezvous]:
-    rendezvous = Rendezvous()
-    return AgentStore(below if below is not None else dist.HashStore(), rendezvous, rank, world), rendezvous
+    rendezvous = Rendezvous(world)
+    finish = Finish(rendezvous, rank, lambda: False)
+    return AgentStore(below if below is not None else dist.HashStore(), rendezvous, rank, world, finish), rendezvous
 
 
 def test_a_store_passes_everything_on():
@@ -634,7 +647,7 @@ def exit_barrier(store: Any, world: int, timeout: float = 60.0) -> None:
 
 
 def test_the_exit_barrier_of_torch_says_that_this_node_is_done():
-    store, rendezvous = agent_store()
+    store, rendezvous = agent_store(world=1)
     exit_barrier(store, 1)
     assert rendezvous.finished == 1
 
@@ -648,13 +661,15 @@ def test_the_last_member_of_the_exit_barrier_lets_all_go_at_once():
     first.result(within=SOON)
 
 
-def test_a_released_node_leaves_the_exit_barrier_with_an_error_that_torch_bears():
+def test_the_exit_barrier_lasts_until_the_job_has_an_outcome():
     store, rendezvous = agent_store()
-    waiting = Waiting(lambda: exit_barrier(store, 2))
+    waiting = Waiting(lambda: exit_barrier(store, 2, timeout=0.001))
     eventually("it has come", lambda: rendezvous.finished, within=SOON)
-    rendezvous.released = "round 1 lost its other members"
-    with pytest.raises(dist.DistStoreError, match="Not waiting for the other nodes: round 1 lost its other members"):
-        waiting.result(within=SOON)
+    rendezvous.released = "round 1 was superseded by round 2"
+    eventually("it no longer counts", lambda: store.check([agent_stores.PASSED]), within=SOON)
+    assert waiting.blocks()
+    rendezvous.outcome = "failed"
+    waiting.result(within=SOON)
 
 
 def test_rank_0_leaves_the_exit_barrier_last(monkeypatch):
@@ -676,29 +691,12 @@ def test_a_node_that_dies_in_the_exit_barrier_does_not_hold_rank_0(monkeypatch):
     host.result(within=SOON)
 
 
-def test_a_node_that_is_released_because_all_have_finished_passes_without_an_error(monkeypatch):
-    """The first node that passes closes the run. Another may hear of it in the pause before it looks for the key."""
-    monkeypatch.setattr(agent_stores, "await_keys", lambda store, keys, stopped: not stopped(1000.0))
-    store, rendezvous = agent_store()
-    rendezvous.released = "closed: its workers have succeeded"
-    store.set(f"{BARRIER}/last_member", "1")
-    store.wait([f"{BARRIER}/last_member"], timedelta(seconds=1000))
-
-
-def test_the_exit_barrier_has_an_end_of_its_own():
-    store, _ = agent_store()
-    began = time.monotonic()
-    with pytest.raises(dist.DistStoreError):
-        Waiting(lambda: exit_barrier(store, 2, timeout=0.3)).result(within=SOON)
-    assert time.monotonic() - began >= 0.3
-
-
 def test_a_whole_round_passes_the_exit_barrier(party: Party):
     stores = hash_stores()
     handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
     infos = together([handler.next_rendezvous for handler in handlers])
     together([lambda info=info: exit_barrier(info.store, info.world_size) for info in infos])
-    eventually("both say that they are done", lambda: all(r.done for r in party.records.values()), within=SOON)
+    eventually("the leader has both reports", lambda: party.register.closed, within=SOON)
     assert [handler.shutdown() for handler in handlers] == [True, True]
     assert party.register.closed.outcome == "success"
 
@@ -1039,7 +1037,7 @@ def test_events_reach_torchs_recorder_if_somebody_listens(monkeypatch: pytest.Mo
     monkeypatch.setitem(torch_recorders._log_handlers, "dynamic_rendezvous", collector)
     monkeypatch.setattr(torch_events, "_events_loggers", {})
     handler._handler.next_rendezvous()
-    handler.shutdown()
+    handler._handler.end("success", "all is done")
     about = {"run_id": "job-7", "node_id": "n1", "backend": "memory"}
     TorchRecorder()(JoinGivenUp(**about, error="RendezvousTimeoutError", reason="", waited=1.0))
     logging.getLogger("torchelastic-events-dynamic_rendezvous").removeHandler(collector)

@@ -50,6 +50,8 @@ from rdzv_core.dynamic.machine.follow import (
     Wait,
     follow,
 )
+from rdzv_core.dynamic.machine.jobs import are_different
+from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.reach import UNREACHABLE, ip_versions
 from rdzv_core.dynamic.machine.register import Bootstrap, Register, rewritten
 from rdzv_core.dynamic.machine.report import Notice
@@ -79,6 +81,9 @@ from rdzv_core.events import (
 
 PAGE_RETRY = 0.2
 """Seconds between two tries to read a page that the register names and the store does not show yet."""
+
+FOR_FAILURES = "it has ended "
+"""Begins the reason of a drain because the workers of a host have failed. Leaders of all releases write it."""
 
 
 class Follower:
@@ -112,6 +117,10 @@ class Follower:
         """Why this node, whose workers have finished, need not wait for the others; None if it must."""
         self.left_behind: str | None = None
         """Why this node, whose workers have finished, must not close the run: the others go on in it."""
+        self.outcome: str | None = None
+        """How this node's job has ended; None while that is open. See ``DynamicRendezvousHandler.outcome``."""
+        self._is_of_other_job = False
+        """This node has found a round of another job under its default run id (rule 20)."""
         self.last_trouble = ""
         """Why the last round could not start, or had to restart."""
         self.workers = Workers(clock, reporter)
@@ -134,7 +143,7 @@ class Follower:
         joining = Joining(promise=join.promise, since=now, deadline=now + join.timeout)
         self.stage = self.workers.end(self.stage).joins(joining)
         self.waiting, self.is_closed, self.released, self.left_behind = 0, False, None, None
-        self._hosted = None
+        self._hosted = self.outcome = None
         self.obey_own_notice()
 
     def report(self, news: WorkerNews | Notice) -> None:
@@ -167,9 +176,27 @@ class Follower:
         self.stage, self.waiting = self.stage.leaves(), 0
         self._reporter.note("its user was interrupted and does not wait for a round any more")
 
-    def finish(self) -> None:
-        """The workers have succeeded."""
+    def finish(self, count: int) -> None:
+        """The workers have succeeded. With those of ``count`` members in all, the job may have, too (rule 15)."""
         self.stage = self.stage.finishes()
+        seat, known = self.stage.member_of, self._replica.known
+        if seat is not None and known is not None and known.round_id == seat.round_id:
+            self.outcome = self.outcome or run_outcome(members=seat.world, finished=count, lost=0)
+
+    @property
+    def may_finish(self) -> bool:
+        """Workers that end well now have finished. After a notice, or when a peer has gone, they may only give up."""
+        known = self._replica.known
+        is_broken = self.waiting and not (known is not None and known.planned)
+        return not (self.workers.notice or self.workers.own_notice or is_broken)
+
+    @property
+    def may_depart(self) -> bool:
+        """This node has finished, and the others would not take it for lost if it left."""
+        seat, known = self.stage.member_of, self._replica.known
+        if seat is None or known is None or self.released or self.outcome:
+            return True
+        return bool(known.done_bits >> seat.rank & 1)
 
     def claim(self) -> None:
         """Let the record name the round that this node is in."""
@@ -285,7 +312,14 @@ class Follower:
     # --- at the barrier ----------------------------------------------------------------------------------
 
     def _wait(self, answer: Wait) -> None:
+        if answer.spare and not self.stage.last_round_id and (register := self._replica.stored) is not None:
+            self._is_of_other_job = are_different(register.job, self._presence.identity.job)
         now, joining, steady_at = self._clock.monotonic(), self.stage.join, self._steady_at()
+        # Not at once, and not as the leader: the nodes of the other job may be dead.
+        spare_for = now - joining.spare_since if joining is not None and joining.spare_since is not None else 0.0
+        if self._is_of_other_job and spare_for > self._settings.rules.interval / 2 and self._lease.tenure is None:
+            self._refuse_shared_id()
+            return
         if answer.spare and joining is not None and joining.spare_since is None:
             self.stage = self.stage.becomes_spare(now)
             assert self._replica.stored is not None
@@ -296,10 +330,17 @@ class Follower:
         if steady_at is not None and now >= steady_at:
             self.stage = self.stage.becomes_steady()
 
+    def _refuse_shared_id(self) -> None:
+        text = (
+            f"Run '{self._settings.run_id}' belongs to a job with another command or working directory. Both got this "
+            "id by default, so this node's program has not run. Give each job its own --rdzv-id."
+        )
+        self.fail(RendezvousStateError(text))
+
     def _steady_at(self) -> float | None:
         """When this newcomer becomes steady (rule 7); None if that would change nothing."""
         register, stage, page = self._replica.stored, self.stage, self._page
-        if register is None or stage.join is None or stage.steady:
+        if register is None or stage.join is None or stage.steady or self._is_of_other_job:
             return None
         if register.round_id in ("", stage.last_round_id) or register.world >= self._settings.rules.max_nodes:
             return None  # no round to disturb, or a member of it, who counts at once, or no room
@@ -362,7 +403,7 @@ class Follower:
         return self._versions if len(self._versions) > 1 else frozenset()
 
     def _take_seat(self, answer: Seated | Completed, address: Bootstrap | None = None) -> None:
-        seat = answer.seat
+        seat, self._is_of_other_job = answer.seat, False
         if seat != self.stage.seat:
             self._reporter.tell(RankAssigned, round=seat.round, rank=seat.rank, world=seat.world)
         self.stage = self.stage.sits_down(seat, address)
@@ -461,6 +502,9 @@ class Follower:
             self._reporter.tell(NodeSuperseded, round=self.stage.seat.round, reason=answer.why)
         self.waiting = max(1, self.waiting)
         self.claim()
+        stored = self._replica.stored
+        if self.stage.done and stored is not None and stored.life != self.stage.seat.life:
+            self.outcome = self.outcome or "ended"  # nobody remembers how
         if self.stage.done and self.left_behind is None:
             self.left_behind = answer.why
             self.released = self.released or answer.why
@@ -469,7 +513,8 @@ class Follower:
 
     def _drained(self, answer: Drained) -> None:
         self._reporter.tell(NodeDrained, reason=answer.why)
-        kind = RendezvousVetoError if self._settings.fail_when_drained else RendezvousGracefulExitError
+        is_unfit = self._settings.fail_when_drained or answer.why.startswith(FOR_FAILURES)
+        kind = RendezvousVetoError if is_unfit else RendezvousGracefulExitError
         self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
     def _ended(self, answer: Ended) -> None:
@@ -487,7 +532,13 @@ class Follower:
         self.waiting = int(seat is not None and not stage.done and (closed.stops_workers or is_superseded))
         if stage.done:
             self.released = self.released or answer.why
-        if known is not None and known.ledger is not None and known.ledger.gave_up:
+        if self._is_of_other_job:
+            self._refuse_shared_id()
+            return
+        gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
+        is_own = seat is None or known is None or known.life == seat.life
+        self.outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
+        if gave_up:
             self.fail(RendezvousNoProgressError(f"Run '{run}' was {answer.why}."))
             return
         if answer.spare:
@@ -523,7 +574,9 @@ class Follower:
         if members is not None and members.round_id == known.round_id:
             yield from publish(members, self._settings.keep)
         self._reporter.note(f"{answer.why}; writing it again")
-        if (yield from self._replica.write(replace(known, write_id=word(self._chance)))):
+        stored = self._replica.stored  # nodes of older releases go by the revision alone
+        revision = max(known.revision, stored.revision + 1 if stored and stored.life == known.life else 0)
+        if (yield from self._replica.write(replace(known, revision=revision, write_id=word(self._chance)))):
             self._reporter.tell(RegisterRepublished, revision=known.revision)
         return True
 

@@ -147,7 +147,9 @@ class Close(Struct, frozen=True):
 
 
 class Finish(Struct, frozen=True):
-    """This node's workers have succeeded."""
+    """This node's workers have succeeded. ``count`` members are known to have reported that, this one included."""
+
+    count: int = 1
 
 
 class WorkersEnded(Struct, frozen=True):

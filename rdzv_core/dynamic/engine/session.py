@@ -22,7 +22,7 @@ from collections import deque
 from contextlib import suppress
 from random import Random
 
-from rdzv_core.backend import KeepAliveAnswer
+from rdzv_core.backend import CoordinationBackend, KeepAliveAnswer
 from rdzv_core.dynamic.engine.clock import Clock
 from rdzv_core.dynamic.engine.contact import FIRST_RETRY, SLOWEST_RETRY, Contact
 from rdzv_core.dynamic.engine.following import Follower
@@ -53,6 +53,7 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersPaced,
     WorkersSaved,
     WorkersStalled,
+    ask,
     reject,
     resolve,
 )
@@ -63,7 +64,7 @@ from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.engine.trace import Trace
 from rdzv_core.dynamic.engine.waiting import WaitReports
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Closed, Register, closing
+from rdzv_core.dynamic.machine.register import Closed, Register, closing, rewritten
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.errors import (
     RendezvousClosedError,
@@ -122,7 +123,12 @@ class Session:
         self._has_closed = False
         """This node has closed the run, and sets how long the closed register is kept."""
         self._waiting = WaitReports(
-            settings, follower=self.follower, lease=self.lease, clock=clock, reporter=self.reporter
+            settings,
+            follower=self.follower,
+            replica=self.replica,
+            lease=self.lease,
+            clock=clock,
+            reporter=self.reporter,
         )
         self._is_over = False
         self._faulty_since: float | None = None
@@ -253,7 +259,7 @@ class Session:
                 case Close() | Look():
                     self.requests[message] = now + message.timeout
                 case Finish():
-                    self.follower.finish()
+                    self.follower.finish(message.count)
                 case Nudge():
                     # A leader may have gone; or the register was lost. A keep-alive finds out either.
                     self.presence.keep_alive_soon(self._chance.random() * GRACE)
@@ -341,10 +347,32 @@ class Session:
         """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
         if self.lease.tenure is not None and self.replica.is_read:
             yield from self.lease.resign(self.replica, fit=self._is_fit())
+            if self._is_closed:
+                yield from self.follower.react()  # its last decision may belong in the history
         if self.presence.is_there or self._has_closed:
             yield from self._withdraw()
+            with suppress(RendezvousError):
+                yield from self._note_if_last()
         self.reporter.tell(NodeLeft, reason=leave.reason)
         self._is_over = self.has_withdrawn = True
+
+    def _note_if_last(self) -> Steps[None]:
+        """The last node writes that all members have left: the register outlasts their tombstones (rule 9)."""
+        if self.replica.known is None or self._is_closed or (yield from ask(CoordinationBackend.count)):
+            return
+        yield from self.replica.read()
+        register = self.replica.stored
+        if register is None or register.closed is not None or register.lost == register.world:
+            return
+        view = yield from read_view(register)
+        if len(view.withdrawn.intersection(view.gone)) == register.world:
+            left = rewritten(register, word(self._chance), lost=register.world, reason="all members have left")
+            if (yield from self.replica.write(left)):
+                yield from self.presence.withdraw(self._settings.keep)  # no keep-alive gives it a time to live
+
+    @property
+    def _is_closed(self) -> bool:
+        return self.replica.stored is not None and self.replica.stored.closed is not None
 
     # --- leading -----------------------------------------------------------------------------------------
 
@@ -360,7 +388,7 @@ class Session:
             self.follower.has_rank(seats.index(self.reporter.node_id))
         if seats and before is not None and before.closed is not None:
             self.presence.keep_alive_soon()  # the register still has the short time to live of the run that had ended
-        if seats:
+        if seats or (self._is_closed and self.replica.stored is not before):
             yield from self.follower.react()
 
     # --- what users ask for ------------------------------------------------------------------------------

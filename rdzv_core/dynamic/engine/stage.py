@@ -122,7 +122,7 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def finishes(self) -> Stage:
         """The workers of this member have succeeded."""
-        return replace(self, done=self.member_of is not None)
+        return self if self.member_of is None else replace(self, done=True, claims=True)
 
     def loses_seat(self) -> Stage:
         """Back at the barrier: the register does not name the round of the seat any more."""

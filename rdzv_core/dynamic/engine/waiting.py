@@ -1,4 +1,4 @@
-"""Tells people what a node at the barrier waits for, and why its time has run out."""
+"""Tells people what a node waits for, and why its time has run out."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from rdzv_core.dynamic.engine.clock import Clock
 from rdzv_core.dynamic.engine.contact import REMINDER
 from rdzv_core.dynamic.engine.following import Follower
 from rdzv_core.dynamic.engine.lease import Lease
+from rdzv_core.dynamic.engine.lists import read_view
 from rdzv_core.dynamic.engine.orders import Steps, ask
+from rdzv_core.dynamic.engine.replica import Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
-from rdzv_core.dynamic.machine.attendance import attendance
+from rdzv_core.dynamic.machine.attendance import NAMED, attendance, some
 from rdzv_core.dynamic.machine.reach import UNREACHABLE
 from rdzv_core.dynamic.machine.record import split_by_nnodes
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.errors import RendezvousError, visible
-from rdzv_core.events import RoundAwaited
+from rdzv_core.events import FinishAwaited, RoundAwaited
 
 COUNTED_WORLD = 100
 """The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""
@@ -28,10 +30,18 @@ class WaitReports:
     """Only looks at the other parts of a session."""
 
     def __init__(
-        self, settings: SessionSettings, *, follower: Follower, lease: Lease, clock: Clock, reporter: Reporter
+        self,
+        settings: SessionSettings,
+        *,
+        follower: Follower,
+        replica: Replica,
+        lease: Lease,
+        clock: Clock,
+        reporter: Reporter,
     ) -> None:
         self._settings = settings
         self._follower = follower
+        self._replica = replica
         self._lease = lease
         self._clock = clock
         self._reporter = reporter
@@ -40,27 +50,46 @@ class WaitReports:
 
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, and then each minute."""
-        joining, now = self._follower.stage.join, self._clock.monotonic()
-        if joining is None or self._follower.stage.seat is not None or joining.spare_since is not None:
+        stage, now = self._follower.stage, self._clock.monotonic()
+        awaits_round = stage.join is not None and stage.seat is None and stage.join.spare_since is None
+        if not awaits_round and not (stage.done and self._follower.outcome is None):
             self.report_at = None
         elif self.report_at is None:
             self.report_at = now + 1.0
         elif now >= self.report_at:
             self.report_at = now + REMINDER
-            records, rules = self._lease.tenure.records if self._lease.tenure is not None else (), self._settings.rules
-            present, others = split_by_nnodes(records, rules)
-            here = len(present)
-            if not records and rules.max_nodes <= COUNTED_WORLD:
-                with suppress(RendezvousError):  # the next call will tell
-                    here = yield from ask(CoordinationBackend.count)
-            self._reporter.tell(
-                RoundAwaited,
-                min_nodes=rules.min_nodes,
-                here=here,
-                present=tuple(record.addr for record in present),
-                others=tuple(record.addr for record in others),
-                patience=joining.due(now) - now,
-            )
+            yield from self._report_finish() if stage.join is None else self._report_round(stage.join.due(now) - now)
+
+    def _report_round(self, patience: float) -> Steps[None]:
+        records, rules = self._lease.tenure.records if self._lease.tenure is not None else (), self._settings.rules
+        present, others = split_by_nnodes(records, rules)
+        here = len(present)
+        if not records and rules.max_nodes <= COUNTED_WORLD:
+            with suppress(RendezvousError):  # the next call will tell
+                here = yield from ask(CoordinationBackend.count)
+        self._reporter.tell(
+            RoundAwaited,
+            min_nodes=rules.min_nodes,
+            here=here,
+            present=tuple(record.addr for record in present),
+            others=tuple(record.addr for record in others),
+            patience=patience,
+        )
+
+    def _report_finish(self) -> Steps[None]:
+        """Name the members that have not finished. In a large round, the register alone says their ranks."""
+        if (register := self._replica.stored) is None:
+            return
+        done = register.done_bits
+        names = {rank: f"rank {rank}" for rank in range(register.world) if not done >> rank & 1}
+        if register.world <= COUNTED_WORLD:
+            with suppress(RendezvousError):
+                view = yield from read_view(register)
+                for record in view.live_members:
+                    rank = (view.members or {})[record.node_id]
+                    names[rank] = "" if record.done else f"{record.addr} (rank {rank})"
+        if awaited := some([name for name in names.values() if name], NAMED):
+            self._reporter.tell(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
 
     def explain_timeout(self, view: View) -> Steps[str]:
         """Return the text for a join that has run out of time."""

@@ -1,6 +1,6 @@
 """What a leader writes.
 
-``decide`` implements rules 3, 4, 5, 7, 8, 13 and 15 to 19 of the protocol: may a new round form, when, and with which
+``decide`` implements rules 3, 4, 5, 7, 8, 13 and 15 to 20 of the protocol: may a new round form, when, and with which
 nodes? Must the current round restart? The leader calls it when the roster changes, when a keep-alive is answered, and
 at the time that the last decision asked for. It returns the next register, or the reason why there is none. It reads
 no clock: ``now`` is the leader's monotonic time.
@@ -17,16 +17,22 @@ from dataclasses import dataclass, replace
 
 from rdzv_core.dynamic.machine.attendance import some
 from rdzv_core.dynamic.machine.fitness import failure_cause, futility
+from rdzv_core.dynamic.machine.jobs import of_one_job
+from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.placement import choose, place
 from rdzv_core.dynamic.machine.reach import retry_pause, unreachable
 from rdzv_core.dynamic.machine.record import Record, common_minor, most_common_nnodes
-from rdzv_core.dynamic.machine.register import WITH_TLS, Closed, Register, closing, rewritten
+from rdzv_core.dynamic.machine.register import LISTED_RANKS, WITH_TLS, Closed, Register, closing, rewritten
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import Standing, View, next_life, stand
 from rdzv_core.dynamic.machine.verdicts import intervention, settle_round
 
 HOLD_INTERVALS = 2.0
 """Keep-alive intervals that a leader waits after a loss of data, so that nodes can write what they know (rule 13)."""
+
+LIST_DELAY = 1.0
+"""Seconds before the register lists members that have finished, for each 1,000 members: a write wakes all nodes.
+Most jobs have ended by then."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +68,8 @@ class Timers:
     told_round: str = ""
     short_since: float | None = None
     """Since when too few nodes are left for a round, because others are done."""
+    unlisted_since: float | None = None
+    """Since when members have finished that the register does not list."""
     hold: Hold | None = None
     pending: Hold | None = None
     """The intervention that waits for its time."""
@@ -142,7 +150,8 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     if told is not None:
         return replace(completion, register=told, why=told.reason or "the round need not restart any more")
     wake_at = _earliest(completion.wake_at, overstay_at if standing.inside else None)
-    return _intervene(view, standing, policy, replace(completion, wake_at=wake_at), now, fresh)
+    rest = _intervene(view, standing, policy, replace(completion, wake_at=wake_at), now, fresh)
+    return rest if rest.register is not None else _list_finished(view, standing, rest, now, fresh)
 
 
 def _downgrade(view: View, fresh: Fresh) -> Register | None:
@@ -213,7 +222,7 @@ def _complete(
     view: View, standing: Standing, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh
 ) -> Decision:
     """Form a round if it may form now; otherwise say what is missing."""
-    candidates = [r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)]
+    candidates = of_one_job([r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)])
     count = len(choose(candidates, rules.max_nodes, policy.segment))
     if count < rules.min_nodes:
         why = f"{count} of at least {rules.min_nodes} nodes are at the barrier"
@@ -280,6 +289,7 @@ def _form(
         world=len(seats),
         drained=register.drained,
         ledger=register.ledger,
+        job=chosen[0].job if chosen[0].job and common_minor(view.records) >= 1 else "",
         reason=reason,
     )
     overstayed = timers.overstayed | {(r.node_id, r.seq) for r in standing.overstayers}
@@ -295,21 +305,34 @@ def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
 
 
 def _finish(view: View, standing: Standing, timers: Timers, fresh: Fresh) -> Decision | None:
-    """Close the run if its work is done, but some members are missing at the end.
-
-    The work is done when all members that are left have finished. If a member was lost, or the round had to restart,
-    torch's exit barrier cannot end the job, and a round of new nodes would start the finished job again.
-    """
+    """Close the run if it has an outcome."""
     register = view.register
-    if register is None or not (standing.lost or register.disturbed):
+    if register is None or not register.round_id:
         return None
-    if not standing.settled or standing.returned:
+    outcome = run_outcome(members=register.world, finished=standing.done, lost=standing.lost)
+    if outcome is None:
         return None
-    present = (*standing.inside, *standing.finished)
-    if not present or not all(r.done for r in present):
-        return None
-    reason = f"all who are left of round {register.round} have finished ({len(present)}); lost: {standing.lost}"
-    return _close(register, "success", reason, timers, fresh)
+    reason = f"{standing.done} of {register.world} members of round {register.round} have finished"
+    if standing.lost:
+        reason += f"; {_told_why(view, standing, 0, standing.lost)}"
+    return _close(register, outcome, reason, timers, fresh)
+
+
+def _list_finished(view: View, standing: Standing, rest: Decision, now: float, fresh: Fresh) -> Decision:
+    """List the members that have finished, so that they may leave while others work. Otherwise return ``rest``."""
+    register, members, since = view.register, view.members or {}, rest.timers.unlisted_since
+    bits = listed = register.done_bits if register is not None else 0
+    if standing.done and common_minor(view.records) >= 1:
+        ranks = [members.get(r.node_id, LISTED_RANKS) for r in (*standing.inside, *standing.finished) if r.done]
+        bits |= sum(1 << rank for rank in ranks if rank < LISTED_RANKS)
+    if register is None or bits == listed:
+        return rest if since is None else replace(rest, timers=replace(rest.timers, unlisted_since=None))
+    since = now if since is None else since
+    timers, due = replace(rest.timers, unlisted_since=since), since + LIST_DELAY * max(1, register.world / 1000)
+    if now < due:
+        return replace(rest, wake_at=_earliest(rest.wake_at, due), timers=timers)
+    why = f"members that have finished: {standing.done}"
+    return replace(rest, register=rewritten(register, fresh.write_id, done=f"{bits:x}"), timers=timers, why=why)
 
 
 def _fall_short(
@@ -317,24 +340,23 @@ def _fall_short(
 ) -> Decision | None:
     """Close the run if too few nodes are left to go on, because others are done."""
     register = view.register
-    at_barrier = (*standing.returned, *standing.newcomers)
+    if register is None or standing.inside or not standing.settled:
+        return None
+    at_barrier = of_one_job([r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)])
     candidates = len(choose(at_barrier, rules.max_nodes, policy.segment))
-    if (
-        register is None
-        or not register.finished
-        or standing.inside
-        or not standing.settled
-        or not at_barrier
-        or candidates >= rules.min_nodes
-    ):
+    # Those of earlier rounds count when nobody else is left: they would wait for ever.
+    finished = max(register.finished, standing.done, 0 if at_barrier else sum(r.done for r in view.records))
+    if not finished or candidates >= rules.min_nodes:
         return None
     short_since = now if timers.short_since is None else timers.short_since
     timers = replace(timers, short_since=short_since)
     due = short_since + policy.last_call
     why = (
         f"{candidates} of at least {rules.min_nodes} nodes are left to go on after round {register.round}, "
-        f"in which {register.finished} had already finished"
+        f"since {finished} had already finished"
     )
+    if cause := failure_cause(view.live_members, register.round):
+        why += f"; {cause.reason}"
     if now < due:
         return Decision(wake_at=due, timers=timers, why=why)
     return _close(register, "failed", why, timers, fresh)
@@ -354,8 +376,11 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
     if register is None or not register.round_id:
         return None
     waiting, lost = _waiting(register, standing, rules, policy), _lost(standing, rules, policy)
-    finished = sum(1 for r in (*standing.inside, *standing.finished) if r.done) if waiting or lost else 0
+    finished = standing.done if waiting or lost else 0
     same = bool(waiting) == bool(register.waiting) and bool(lost) == bool(register.lost)
+    all_have_left = not view.records and standing.lost == register.world  # the next leader need not wait for them
+    if all_have_left:
+        same, lost = register.lost == register.world, register.world
     if same and finished <= register.finished:
         return None
     return rewritten(
@@ -372,7 +397,7 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
 def _waiting(register: Register, standing: Standing, rules: Rules, policy: Policy) -> int:
     newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
     if newcomers and not standing.broken:
-        finishing = register.notice is not None or any(r.done for r in (*standing.inside, *standing.finished))
+        finishing = register.notice is not None or standing.done
         # The round ends soon after a notice, or once a member is done: do not restart it to admit a new node.
         newcomers = [] if finishing else [r for r in newcomers if r.steady]
     if policy.segment and not standing.returned:

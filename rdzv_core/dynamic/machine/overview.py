@@ -98,7 +98,8 @@ def _with_nodes(view: View) -> Overview:
     register, standing = view.register, stand(view, overstayed=False)
     waiting = (*standing.returned, *standing.newcomers)
     states = dict.fromkeys((r.node_id for r in view.records), "waiting")
-    states |= {r.node_id: "finished" if r.done else "running" for r in (*standing.inside, *standing.finished)}
+    states |= {r.node_id: "running" for r in standing.inside}
+    states |= {r.node_id: "finished" for r in view.records if r.done}
     nodes = _nodes(view, states)
     if register is None or not register.round_id:
         return Overview(state="waiting", sentence=_awaited(waiting, _rules(view)), nodes=nodes)

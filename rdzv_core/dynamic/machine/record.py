@@ -12,7 +12,10 @@ from rdzv_core.dynamic.machine.rules import Rules
 LONGEST_DOMAIN = 64
 """Characters. Of a longer name that was found out, the end counts."""
 
-MINOR = 1
+JOB_ATTRIBUTE = "rdzv-job"
+"""The attribute for the tag of a node's job: see :mod:`~rdzv_core.dynamic.machine.jobs`."""
+
+MINOR = 2
 """The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
 
 
@@ -57,6 +60,11 @@ class Record:
     def report_on(self, number: int) -> Report:
         """What this node says about that round."""
         return self.report if self.report.round == number else NO_REPORT
+
+    @property
+    def job(self) -> str:
+        """The tag of this node's job; empty if the user has chosen the run id."""
+        return self.attrs.get(JOB_ATTRIBUTE, "")[:64]
 
     @property
     def highest_round(self) -> int:

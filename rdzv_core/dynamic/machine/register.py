@@ -20,6 +20,9 @@ WITH_TLS = "tls"
 MOST_NAMES = 32
 """The most entries of each list in the register."""
 
+LISTED_RANKS = 16_000
+"""The register has room to say of so many ranks whether they have finished."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bootstrap:
@@ -120,10 +123,24 @@ class Register:
     """The ids of members that must show at once that they are alive."""
     notice: Notice | None = None
     ledger: Ledger | None = None
+    done: str = ""
+    """The ranks that have finished, as the bits of a hexadecimal number. This outlasts their records."""
+    job: str = ""
+    """The tag of the members' job, if the run has a default id."""
 
     def for_minor(self, minor: int) -> Register:
         """Without the fields that nodes of this minor version do not know."""
-        return self if minor >= 1 else replace(self, asked=(), notice=None, ledger=None)
+        return self if minor >= 1 else replace(self, asked=(), notice=None, ledger=None, done="", job="")
+
+    @property
+    def done_bits(self) -> int:
+        """``done`` as a number."""
+        return int(self.done or "0", 16)
+
+    @property
+    def is_closed_by_hand(self) -> bool:
+        """A person or a program has asked for the end."""
+        return self.closed is not None and self.closed.by_hand
 
     @property
     def disturbed(self) -> bool:
@@ -140,8 +157,24 @@ class Register:
         return self.drained.get(node_id) or self.drained.get(addr)
 
     def precedes(self, other: Register) -> bool:
-        """Whether this one was written before ``other``: in the same life, or in the life before."""
-        return self.life == other.after or (self.life == other.life and self.revision < other.revision)
+        """Whether ``other`` is newer, and must replace this one (rule 13).
+
+        After a failover, two servers may each have continued the history. Then revisions say least.
+        """
+        if self.is_closed_by_hand and not other.is_closed_by_hand:
+            return False
+        if self.life != other.life:
+            return self.life == other.after
+        if self.is_closed_by_hand != other.is_closed_by_hand:
+            return True
+        if self.round_id != other.round_id:
+            return self.round < other.round
+        return self._progress < other._progress
+
+    @property
+    def _progress(self) -> tuple[bool, bool, int]:
+        """Orders the writes of one round. A success rests on the reports of all members, so it beats another end."""
+        return self.closed is not None, self.closed is not None and self.closed.outcome == "success", self.revision
 
 
 def rewritten(register: Register, write_id: str, **changes: Any) -> Register:

@@ -39,8 +39,19 @@ class View:
 
     @property
     def gone(self) -> tuple[str, ...]:
-        """The known members that are not live, sorted."""
-        return tuple(sorted((self.members or {}).keys() - [record.node_id for record in self.records]))
+        """The known members that are not live and have not finished, sorted."""
+        return tuple(sorted(self._not_live - self.departed))
+
+    @property
+    def departed(self) -> set[str]:
+        """The known members that have finished, and are not live any more."""
+        if self.register is None or self.members is None or not (done := self.register.done_bits):
+            return set()
+        return {node_id for node_id in self._not_live if done >> self.members[node_id] & 1}
+
+    @property
+    def _not_live(self) -> set[str]:
+        return (self.members or {}).keys() - [record.node_id for record in self.records]
 
 
 def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
@@ -71,8 +82,10 @@ class Standing:
     """Members that did not leave the round in time (rule 16)."""
     finished: tuple[Record, ...]
     """Members whose workers have succeeded. They do not return (rule 15)."""
+    done: int
+    """The number of members that have finished, whether they are still here or not."""
     absent: int
-    """The number of members that are not live."""
+    """The number of other members that are not live."""
     lost: int
     """How many of these count as lost."""
 
@@ -112,6 +125,7 @@ def stand(view: View, *, overstayed: bool) -> Standing:
         newcomers=tuple(newcomers),
         overstayers=tuple(inside) if overstayed else (),
         finished=tuple(finished),
+        done=len(finished) + sum(record.done for record in inside) + len(view.departed),
         absent=absent,
         lost=lost,
     )

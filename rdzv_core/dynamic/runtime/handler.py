@@ -11,6 +11,7 @@ import logging
 import math
 import os
 import socket
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -82,6 +83,9 @@ T = TypeVar("T")
 
 LEAVE_SECONDS = 2.0
 """Seconds that leaving may take when the process is about to end."""
+
+FINISH_PAUSE = 0.01
+"""Seconds between two looks at what the session knows of the end."""
 
 SLACK_SECONDS = 5.0
 """Seconds beyond a deadline after which the session itself must be stuck."""
@@ -321,11 +325,16 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """Leave, and before that close the run as :meth:`shutdown` does, unless ``close`` is False.
 
         A node does not close the run if others have formed a new round after it finished, or if its last
-        ``next_rendezvous()`` raised. Never raises.
+        ``next_rendezvous()`` raised. With ``success`` it only reports that it has finished itself, unless all members
+        have. Never raises.
         """
         timeout = self.options["close_timeout"] if timeout is None else timeout
         well = True
-        if close and self._runner.is_running and self._joined_well and self._session.follower.left_behind is None:
+        close = close and self._runner.is_running and self._joined_well
+        if close and outcome == "success":
+            well = self._report_finish(timeout)
+            close = self.outcome is not None
+        if close and self._session.follower.left_behind is None:
             try:
                 self._ask(partial(Close, outcome, reason, True, timeout), timeout)
             except RendezvousError:
@@ -351,9 +360,26 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._joined_well = False
         self._runner.post(Abandon())
 
-    def finish(self) -> None:
-        """Tell the others that this node's workers have succeeded; see :attr:`released`."""
-        self._runner.post(Finish())
+    def finish(self, count: int = 1) -> None:
+        """Tell the others that this node's workers have finished by themselves; then wait for the :attr:`outcome`.
+
+        Args:
+            count: How many members the caller knows this of, for example from a barrier.
+        """
+        self._runner.post(Finish(count))
+
+    @property
+    def may_finish(self) -> bool:
+        """Whether workers that end well now have finished. After a notice, or the loss of a peer, they must restart."""
+        return self._session.follower.may_finish
+
+    @property
+    def outcome(self) -> str | None:
+        """How the job has ended, as far as is known without asking; None if it has not.
+
+        It is ``success``, ``failed``, ``no progress``, ``closed`` (by hand), or ``ended`` if nobody has said how.
+        """
+        return self._session.follower.outcome
 
     def report_end(self, step: int | None, failure: str = "") -> None:
         """Before the next join: say how far the workers got, and why they failed; no reason if they were stopped."""
@@ -404,7 +430,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     @property
     def released(self) -> str | None:
-        """After :meth:`finish`: why this node need not wait for the others any longer; None if it must."""
+        """After :meth:`finish`: why this node's round is over; None while it goes on."""
         return self._session.follower.released
 
     @property
@@ -448,6 +474,14 @@ class DynamicRendezvousHandler(RendezvousHandler):
             )
             raise reporter.sign(late)
         return answer
+
+    def _report_finish(self, timeout: float) -> bool:
+        """Return whether the leader has noted in time that this node has finished."""
+        self.finish()
+        deadline = time.monotonic() + timeout
+        while not self._session.follower.may_depart and self._runner.is_running and time.monotonic() < deadline:
+            time.sleep(FINISH_PAUSE)
+        return self._session.follower.may_depart
 
     def _ask_before_joining(self) -> None:
         for check in self._before_join:

@@ -14,6 +14,12 @@ def read_run_id(environ: Mapping[str, str]) -> str:
     return job and "-".join(filter(None, ("slurm", _variable(environ, "SLURM_CLUSTER_NAME"), job)))
 
 
+def read_step(environ: Mapping[str, str]) -> tuple[str, int]:
+    """Return the id of the ``srun`` that has started this process, and its number of tasks; 1 without Slurm."""
+    tasks = _variable(environ, "SLURM_STEP_NUM_TASKS")
+    return _variable(environ, "SLURM_STEP_ID"), int(tasks) if tasks.isdecimal() else 1
+
+
 def read_switch(environ: Mapping[str, str]) -> str:
     """Return the switches that lead to this node. Slurm names them, and then the node: ``spine.leaf.node``."""
     return _variable(environ, "SLURM_TOPOLOGY_ADDR").rpartition(".")[0][-LONGEST_DOMAIN:]

@@ -1,0 +1,97 @@
+"""The two verdicts: the outcome of a run, and the exit status of a launcher."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+
+from rdzv_core import errors
+from rdzv_core.dynamic.machine.outcome import run_outcome
+from rdzv_core.dynamic.machine.register import Closed, Register
+from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.torchrun.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
+
+OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
+
+
+@pytest.mark.parametrize(
+    ("members", "finished", "lost", "outcome"),
+    [
+        (3, 3, 0, "success"),
+        (1, 1, 0, "success"),
+        (3, 2, 0, None),
+        (3, 2, 1, "failed"),
+        (3, 1, 1, None),
+        (3, 1, 2, "failed"),
+        (3, 0, 3, None),
+        (0, 0, 0, None),
+    ],
+)
+def test_the_outcome(members, finished, lost, outcome):
+    assert run_outcome(members=members, finished=finished, lost=lost) == outcome
+
+
+@pytest.mark.parametrize(
+    ("part", "statuses"),
+    [
+        (Part.STAYED, [0, 1, 70, 71, 75, 75]),
+        (Part.EXCUSED, [0] * 6),
+        (Part.UNFIT, [69] * 6),
+        (Part.TERMINATED, [143] * 6),
+        (Part.STRANDED, [75] * 6),
+        (Part.FAILED, [1] * 6),
+    ],
+)
+def test_the_status(part, statuses):
+    assert [exit_status(outcome, part) for outcome in OUTCOMES] == statuses
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome", "is_replaced", "part"),
+    [
+        (errors.RendezvousGracefulExitError(), "failed", False, Part.STAYED),
+        (errors.RendezvousGracefulExitError(), None, False, Part.EXCUSED),
+        (errors.RendezvousClosedError(), "success", False, Part.STAYED),
+        (errors.RendezvousClosedError(), None, False, Part.FAILED),
+        (errors.RendezvousStateError(), "success", False, Part.FAILED),
+        (errors.RendezvousVetoError(), None, False, Part.UNFIT),
+        (errors.RendezvousTimeoutError(), None, False, Part.FAILED),
+        (errors.RendezvousTimeoutError(), None, True, Part.STRANDED),
+        (errors.RendezvousConnectionError(), None, True, Part.STRANDED),
+        (errors.RendezvousConnectionError(permanent=True), None, True, Part.FAILED),
+    ],
+)
+def test_the_part_after_a_join(error, outcome, is_replaced, part):
+    assert part_after(error, outcome, is_replaced=is_replaced) is part
+
+
+def test_the_page_shows_these_statuses():
+    """``RDZV_ACCEPT_TABLES=1`` writes the table anew."""
+    rows = [(status, f"the job {words}") for status, words in BY_OUTCOME.values()]
+    rows += [(status, f"this node {part.value}") for part, status in BY_PART.items()]
+    table = "\n".join(f"| {status} | {words} |" for status, words in rows)
+    page = Path(__file__).parents[2] / "docs" / "torchrun.md"
+    before, head, rest = page.read_text().partition("| status | meaning |\n|---|---|\n")
+    now = before + head + table + rest[rest.index("\n\n") :]
+    if os.environ.get("RDZV_ACCEPT_TABLES") == "1":
+        page.write_text(now)
+    assert page.read_text() == now
+
+
+def written(number: int, revision: int, outcome: str = "") -> Register:
+    rules = Rules(min_nodes=1, max_nodes=2, interval=1, ttl=3)
+    closed = Closed(by="a", outcome=outcome, reason="", at="") if outcome else None
+    about = {"round": number, "round_id": f"r{number}", "revision": revision}
+    return Register(life="life", write_id="w", rules=rules, closed=closed, **about)
+
+
+def test_diverged_histories_are_ordered_by_close_and_round_before_revision():
+    oldest_first = [(1, 8), (1, 9), (1, 7, "failed"), (1, 6, "success"), (2, 5), (1, 4, "closed")]
+    for older, newer in combinations([written(*fields) for fields in oldest_first], 2):
+        assert (older.precedes(newer), newer.precedes(older)) == (True, False)
+    assert not written(2, 5).precedes(replace(written(2, 9), round_id="of the old primary"))
+    assert not written(1, 4, "closed").precedes(replace(written(1, 1), life="next", after="life"))
