@@ -6,14 +6,20 @@ import gc
 import pickle
 import time
 import uuid
+from contextlib import closing
 from datetime import timedelta
+from functools import partial
 
 import etcd
 import pytest
+from rdzv_etcd import create_rdzv_handler
 from rdzv_etcd.gateway import Gateway, seconds_of
 from rdzv_etcd.target import target_of
+from rdzv_etcd.v2.access import clients_of
 from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy
+
+from rdzv_core import DynamicRendezvousHandler, RendezvousParameters
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -168,7 +174,7 @@ def test_a_lost_answer_is_found_again_and_counts_once(etcd35):
 
 
 def test_without_etcd_it_is_a_network_error_of_torch(one_try):
-    store = EtcdStore.connect("127.0.0.1:1", "run")
+    store = EtcdStore.connect("127.0.0.1:1", "run", timeout=SHORT)
     for call in (lambda: store.set("k", "v"), lambda: store.get("k"), lambda: store.add("n", 1)):
         with pytest.raises(dist.DistNetworkError, match=r"127\.0\.0\.1:1"):
             call()
@@ -198,8 +204,28 @@ def test_a_wait_by_v2_goes_on_at_another_member(etcd35):
         store.close()
 
 
-def test_close_wakes_waiting_threads(etcd35):
-    store = by_v3(etcd35, LONG)
+@pytest.mark.parametrize("client", [Gateway, clients_of], ids=["v3", "v2"])
+@pytest.mark.parametrize("fault", ["outage", pytest.param("forgotten", marks=pytest.mark.slow)])
+def test_waits_outlast_passing_trouble(etcd35, run_id, client, fault):
+    def connect(at, seconds):
+        return closing(EtcdStore(client(target_of(at.endpoint, {"read_timeout": seconds}, {}).cluster), run_id, LONG))
+
+    with FaultProxy(etcd35.host, etcd35.port) as proxy, connect(proxy, 1) as store, connect(etcd35, 6) as writer:
+        waits = Waiting(lambda: store.get("key")), Waiting(lambda: store.wait(["queue"]))
+        eventually("both wait", lambda: proxy.open_connections >= 2 and waits[0].blocks())
+        if fault == "outage":
+            proxy.die()
+            assert waits[0].blocks(3)
+            proxy.revive()
+        else:
+            proxy.forget()
+        writer.set("key", "value")
+        writer.queue_push("queue", "value")
+        assert [wait.result(within=50) for wait in waits] == [b"value", None]
+
+
+def test_close_wakes_waiting_threads(store):
+    store.set_timeout(LONG)
     waiting = Waiting(lambda: store.get("never"))
     assert waiting.blocks()
     store.close()
@@ -254,3 +280,37 @@ def test_values_that_are_too_large_together_are_split(etcd35):
     with pytest.raises(dist.DistNetworkError, match="--max-request-bytes"):
         store.set("a", b"x" * 2_200_000)
     store.close()
+
+
+# --- the store of the deprecated handler
+
+
+@pytest.fixture
+def legacy(etcd35, run_id):
+    with pytest.warns(DeprecationWarning, match="etcd-v3"):
+        nodes = [create_rdzv_handler(RendezvousParameters("etcd", etcd35.endpoint, run_id, 2, 2)) for _ in range(2)]
+    yield nodes
+    for node in nodes:
+        node.shutdown()
+
+
+def test_each_round_has_a_new_etcd_store(legacy, monkeypatch):
+    monkeypatch.setattr("rdzv_etcd.round_store._LONGEST_COUNT", LONG)
+    for value in (b"x" * 2_000_000, b"second"):
+        one, other = together([node.next_rendezvous for node in legacy])
+        assert isinstance(one.store, EtcdStore)
+        assert one.store.num_keys() == 0
+        assert one.store.underlying_store.port == one.bootstrap_store_info.master_port
+        one.store.set("key", value)
+        assert other.store.get("key") == value
+    for node in legacy:
+        node.shutdown()
+    with closing(one.store) as store:
+        assert (store.get("key"), store.underlying_store) == (b"second", None)
+
+
+def test_a_round_with_an_older_node_shares_the_store_of_that_node(legacy, monkeypatch):
+    monkeypatch.setattr("rdzv_etcd.round_store._LONGEST_COUNT", SHORT)
+    new, old = together([legacy[0].next_rendezvous, partial(DynamicRendezvousHandler.next_rendezvous, legacy[1])])
+    new.store.set("key", "value")
+    assert old.store.get("key") == b"value"

@@ -23,7 +23,7 @@ WORD = 8
 _STEPS = 100  # per transaction; by default etcd allows 128
 _BYTES = 1_400_000  # per transaction; by default etcd allows 1.5 MiB
 _QUEUED = b"!"  # between a queue's name and the word of a value. It sorts before all characters of names.
-_LONGEST_WAIT = 10.0  # seconds; only a read shows that a member has stopped answering
+_LONGEST_WAIT = 5.0  # seconds; only a read shows that a member has stopped answering
 _RENEW = 10  # a lease is renewed once a tenth of it has passed
 
 

@@ -5,14 +5,20 @@ It runs rdzv-core's protocol, not torch's, so a job cannot mix nodes of both.
 
 from __future__ import annotations
 
+import logging
 import warnings
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
-from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, open_handler
+from rdzv_core import DynamicRendezvousHandler, RendezvousInfo, RendezvousParameters, open_handler
+from rdzv_core.kit.tcp_store import torch_distributed
 
 from .creators import connect_v2
 from .options import LEGACY_OPTIONS
 from .v2.backend import EtcdRendezvousBackend
+
+logger = logging.getLogger("rdzv_core.etcd")
 
 _SUCCESSOR = (
     "The rendezvous backend 'etcd' is deprecated: it needs etcd's v2 API, which etcd 3.6 has removed. "
@@ -23,12 +29,51 @@ _SUCCESSOR = (
 class EtcdRendezvousHandler(DynamicRendezvousHandler):
     """The handler of the deprecated backend; see :func:`create_rdzv_handler`."""
 
+    def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
+        """Join a round, as the dynamic handler does. The store is a new, empty ``EtcdStore``.
+
+        It is the dynamic handler's store in three cases. The handler is from ``from_backend()``. The run has a
+        ``run_key``, which does not protect an ``EtcdStore``. Or a member is missing for 10 s: it has died, or has
+        version 0.1.2 or older.
+        """
+        backend = self.backend
+        if not isinstance(backend, _LegacyBackend):
+            return super().next_rendezvous(timeout)
+        torch_distributed()  # before the round: the others would have to wait for the import
+        from .round_store import agree_on_store
+
+        backend.round = None
+        info = backend.round = super().next_rendezvous(timeout)
+        try:
+            store = agree_on_store(backend.clients, backend.stores, info)
+        except BaseException:
+            self.abandon()
+            raise
+        if store is None:
+            logger.warning(
+                "run '%s': this round uses rank 0's TCPStore, not an EtcdStore: a member has died, or has rdzv-etcd "
+                "0.1.2 or older.",
+                self.get_run_id(),
+            )
+            return info
+        return replace(info, store=store)
+
 
 class _LegacyBackend(EtcdRendezvousBackend):
     """The v2 backend under its deprecated name."""
 
     name = "etcd"
     options = LEGACY_OPTIONS
+
+    def __init__(self, client: Any, run_id: str, key_prefix: str | None = None) -> None:
+        super().__init__(client, run_id, key_prefix)
+        self.clients, self.stores = client, self._names.stores
+        self.round: RendezvousInfo | None = None
+        """Keeps the connection to rank 0's TCPStore."""
+
+    def close(self) -> None:
+        self.round = None
+        super().close()
 
 
 def create_rdzv_handler(params: RendezvousParameters) -> EtcdRendezvousHandler:

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.dialling import time_left
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
 from .gateway import EtcdError, Gateway
@@ -22,6 +25,7 @@ from .keyspace import GatewayKeyspace, Keyspace, Overtaken
 from .target import target_of
 
 _NUMBER = re.compile(rb"\s*([+-]?\d+)")  # at the beginning of a value, as torch's stores read it
+_T = TypeVar("_T")
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)
 """As torch's."""
@@ -29,6 +33,8 @@ DEFAULT_TIMEOUT = timedelta(seconds=300)
 
 class EtcdStore(ServerStore):
     """The keys under one prefix in etcd, as a ``torch.distributed.Store``. :meth:`connect` makes one from an endpoint.
+
+    A wait lasts for its timeout, also while etcd is unreachable. Other calls then fail after ``read_timeout``.
 
     Args:
         etcd_client: A client of python-etcd for the v2 API, or a :class:`rdzv_etcd.gateway.Gateway` for v3.
@@ -56,6 +62,7 @@ class EtcdStore(ServerStore):
             keys = V2Keyspace(etcd_client, etcd_store_prefix, seconds)
         super().__init__(timeout or DEFAULT_TIMEOUT)
         self._keys = keys
+        self._closed = threading.Event()
 
     @classmethod
     def connect(
@@ -167,12 +174,12 @@ class EtcdStore(ServerStore):
 
     def check(self, keys: Sequence[str]) -> bool:
         """Whether all keys exist. A queue with values counts as a key."""
-        return all(self._find(key, or_queue=True)[0] is not None for key in key_list(keys))
+        return self._asked(lambda: all(self._find(key, or_queue=True)[0] is not None for key in key_list(keys)))
 
     def _find(self, key: str, *, or_queue: bool) -> tuple[bytes | None, int]:
         """Return a key's value, and the mark from which to wait for it."""
-        held, _, mark = self._asked(lambda: self._keys.read(key))
-        return b"" if held is None and or_queue and self.queue_len(key) else held, mark
+        held, _, mark = self._keys.read(key)
+        return b"" if held is None and or_queue and self._keys.head(key).length else held, mark
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         """Wait until all keys exist.
@@ -188,16 +195,35 @@ class EtcdStore(ServerStore):
         found: dict[str, bytes] = {}
         for key in keys:
             while key not in found:
-                held, mark = self._find(key, or_queue=or_queue)
+                held, mark = self._retried(partial(self._find, key, or_queue=or_queue), end)
                 if held is not None:
                     found[key] = held
                     continue
-                left = end - monotonic()
-                if left <= 0:
+                if monotonic() >= end:
                     missing = [name for name in keys if name == key or (name not in found and not self.check([name]))]
                     raise self._timed_out(missing, len(keys), monotonic() - began)
-                self._asked(partial(self._keys.wait, key, mark, left))
+                self._await_change(key, mark, end)
         return found
+
+    def _await_change(self, key: str, mark: int, end: float, *, queue: bool = False) -> None:
+        if self._closed.is_set():
+            raise dist.DistNetworkError(f"{self!r} was closed.")
+        self._retried(lambda: self._keys.wait(key, mark, time_left(end), queue=queue), end)
+
+    def _retried(self, call: Callable[[], _T], end: float) -> _T:
+        """Make a call of a wait. While etcd has passing trouble, repeat it until the wait's ``end``."""
+
+        def retry() -> _T:
+            backoff = Backoff(0.1, 1.0)
+            while True:
+                try:
+                    return call()
+                except (EtcdError, RendezvousConnectionError) as error:
+                    is_final = error.permanent or error.maybe_applied or monotonic() >= end
+                    if is_final or self._closed.wait(min(backoff.next(), time_left(end))):
+                        raise
+
+        return self._asked(retry)
 
     # -- queues
 
@@ -213,17 +239,18 @@ class EtcdStore(ServerStore):
             QueueEmptyError: The queue is empty, and ``block`` is False.
         """
         began = monotonic()
+        end = began + self.timeout.total_seconds()
+        retry_until = end if block else began
         while True:
-            head = self._asked(lambda: self._keys.head(key))
-            if head.length and self._asked(partial(self._keys.take, head)):
+            head = self._retried(partial(self._keys.head, key), retry_until)
+            if head.length and self._retried(partial(self._keys.take, head), retry_until):
                 return head.value
             if not head.length and not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty ({self!r}).")
-            left = began + self.timeout.total_seconds() - monotonic()
-            if left <= 0:
+            if monotonic() >= end:
                 raise self._timed_out([key], 1, monotonic() - began)
             if not head.length:
-                self._asked(partial(self._keys.wait, key, head.mark, left, queue=True))
+                self._await_change(key, head.mark, end, queue=True)
 
     def queue_len(self, key: str) -> int:
         """The number of values in a queue."""
@@ -233,4 +260,5 @@ class EtcdStore(ServerStore):
 
     def close(self) -> None:
         """Close the connections of this store and its clones, and wake waiting threads. The keys stay."""
+        self._closed.set()
         self._keys.close()

@@ -38,6 +38,8 @@ class RunNames:
         """The leader's id."""
         self.nodes = f"{self.all}/nodes"
         self.pages = f"{self.all}/pages"
+        self.stores = f"{self.all}/stores"
+        """The ``EtcdStore`` of each round of the deprecated backend."""
 
     def node(self, node_id: str) -> str:
         """``+ <seq> <record in base64>``, or ``- <seq>`` of a node that has withdrawn."""

@@ -1,0 +1,53 @@
+"""The ``EtcdStore`` of one round of the deprecated backend.
+
+Up to version 0.1.2, its handler returned rank 0's TCPStore. All members must use the same store, so they count
+themselves in etcd. If one is missing, all stay with the TCPStore.
+"""
+
+from __future__ import annotations
+
+import secrets
+import weakref
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+from rdzv_core.api import RendezvousInfo
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.server_store import dist
+
+from .store import EtcdStore
+
+_LONGEST_COUNT = timedelta(seconds=10)
+
+
+class RoundStore(EtcdStore):
+    """Stands in for the ``PrefixStore`` of a round, and has its timeout."""
+
+    def __init__(self, clients: Any, prefix: str, replaced: Any) -> None:
+        super().__init__(clients, prefix, replaced.timeout)
+        self._replaced = weakref.ref(replaced)  # an EtcdStore is never freed, and rank 0 needs its port back
+
+    @property
+    def underlying_store(self) -> Any:
+        """Rank 0's TCPStore; None after the round."""
+        replaced = self._replaced()
+        return None if replaced is None else replaced.underlying_store
+
+
+def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundStore | None:
+    """Return a new store below ``directory``, the same on all members; None if a member does not ask for it in time."""
+    try:
+        name = info.store.compare_set("rdzv-etcd/store", "", secrets.token_hex(8)).decode()
+    except RuntimeError:  # rank 0 has gone
+        return None
+    count = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
+    try:
+        if count.add("members", 1) == info.world_size:
+            count.compare_set("store", "", "etcd")
+        with suppress(dist.DistStoreError):
+            count.wait(["store"], min(_LONGEST_COUNT, info.store.timeout / 2))
+        is_agreed = count.compare_set("store", "", "tcp") == b"etcd"
+    except (dist.DistNetworkError, dist.DistStoreError) as error:
+        raise RendezvousConnectionError(str(error), backend="etcd") from error
+    return RoundStore(clients, f"{directory}/{name}", info.store) if is_agreed else None
