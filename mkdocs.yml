@@ -3,7 +3,7 @@ site_name: rdzv-core
 site_description: Rendezvous for distributed PyTorch training
 site_dir: build/site
 use_directory_urls: false
-hooks: [scripts/docs_site.py]
+hooks: [scripts/docs_site.py, scripts/docs_reference.py]
 extra_css: [docs/site.css]
 
 theme:
@@ -13,6 +13,25 @@ theme:
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default }
     - { media: "(prefers-color-scheme: dark)", scheme: slate }
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [., plugins/*/src]
+          options:
+            allow_inspection: false # reads the sources, so it needs neither torch nor a trainer
+            docstring_section_style: list
+            filters: public
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            show_if_no_docstring: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_symbol_type_heading: true
 
 markdown_extensions:
   - pymdownx.highlight
@@ -38,6 +57,7 @@ nav:
   - Start:
       - Overview: README.md
       - docs/install.md
+      - docs/concepts.md
       - examples/two_nodes.md
       - docs/from-torch.md
   - Guides:
@@ -62,6 +82,7 @@ nav:
       - docs/compatibility.md
       - CHANGELOG.md
       - Plugins:
+          - plugins/rdzv_folder/README.md
           - plugins/rdzv_redis/README.md
           - plugins/rdzv_etcd/README.md
           - plugins/rdzv_k8s/README.md
@@ -70,6 +91,14 @@ nav:
           - plugins/rdzv_dashboard/README.md
           - plugins/rdzv_otel/README.md
           - plugins/rdzv_testing/README.md
+  - API:
+      - docs/reference/README.md
+      - docs/reference/implementations.md
+      - docs/reference/backends.md
+      - docs/reference/kit.md
+      - docs/reference/hooks.md
+      - docs/reference/worker.md
+      - docs/reference/tools.md
   - How it works:
       - docs/protocol.md
       - docs/wire.md

@@ -69,7 +69,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         if path.suffix == ".md" and not {"tests", "src"} & set(path.relative_to(ROOT).parts):
             include(path)
     for style in config.extra_css:
-        include(ROOT / style)
+        if ROOT / style in tracked:  # plugins write their own
+            include(ROOT / style)
     if script := fetch_mermaid():
         site.append(File.generated(config, MERMAID_SCRIPT, content=script))
     return site

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import inspect
+import pkgutil
 import re
 from pathlib import Path
 
@@ -72,7 +73,13 @@ def options_read_by_torch() -> set[str]:
 
 
 def test_every_name_of_torchs_has_its_row():
-    missing = sorted(public_names() - NAMES.keys())
+    """A member needs none if our class has it too."""
+
+    def is_in_our_class(name: str) -> bool:
+        owner, _, member = name.rpartition(".")
+        return owner in NAMES and hasattr(pkgutil.resolve_name(NAMES[owner][0]), member)
+
+    missing = sorted(name for name in public_names() - NAMES.keys() if not is_in_our_class(name))
     assert not missing, f"docs/from-torch.md does not say what became of {missing}"
 
 

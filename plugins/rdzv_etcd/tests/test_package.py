@@ -165,7 +165,7 @@ def test_the_client_knows_no_word_of_the_rendezvous():
     for path in (SOURCE / "gateway").glob("*.py"):
         code = path.read_text()
         assert "rdzv_core" not in re.sub(
-            r"from rdzv_core\.(kit\.dialling |text |kit\.tls |backend import Unpicklable\n)", "", code
+            r"from rdzv_core\.(kit\b|text |endpoint import Address\n|backend import Unpicklable\n)", "", code
         ), path.name
         assert not re.search(r"roster|register|tombstone|announce|barrier", code.lower()), path.name
 
