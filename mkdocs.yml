@@ -23,10 +23,12 @@ plugins:
           options:
             allow_inspection: false # reads the sources, so it needs neither torch nor a trainer
             docstring_section_style: list
+            extensions: ["scripts/docs_reference.py:Tidy"]
             filters: public
             heading_level: 3
             members_order: source
             merge_init_into_class: true
+            separate_signature: true
             show_if_no_docstring: true
             show_root_heading: true
             show_signature_annotations: true

@@ -18,6 +18,20 @@ SPHINX_ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):(?=<code>)")
 ENTRY = re.compile(r'<h\d id="(rdzv_[\w.]+)"')
 
 
+class Tidy(griffe.Extension):
+    """Hides special methods and long values. Shows the methods that a subclass must write, also private ones."""
+
+    def on_function_instance(self, *, func: griffe.Function, **_: Any) -> None:
+        """Decide whether to show a method whose name begins with an underscore."""
+        if func.name.startswith("_"):
+            func.public = "abstractmethod" in func.labels
+
+    def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
+        """Drop a value that tells a reader nothing."""
+        if str(attr.value) == attr.name or (attr.name.isupper() and len(str(attr.value)) > 100):
+            attr.value = None
+
+
 def on_page_content(html: str, page: Page, **_: Any) -> str:
     """Show a name that a docstring marks with a role of Sphinx as plain code."""
     return SPHINX_ROLE.sub("", html) if page.file.src_uri.startswith(FOLDER) else html

@@ -1,0 +1,43 @@
+"""The manual's tables of commands and of backends say what the code does."""
+
+from __future__ import annotations
+
+import pkgutil
+import re
+from importlib.metadata import entry_points
+from pathlib import Path
+
+import pytest
+
+from rdzv_core import CoordinationBackend, discovery
+from rdzv_core.command.parser import OWN
+
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text()
+BACKENDS = {
+    "folder": "rdzv_folder.backend:FolderBackend",
+    "k8s": "rdzv_k8s.backend:K8sRendezvousBackend",
+    "redis": "rdzv_redis:RedisRendezvousBackend",
+    "etcd-v3": "rdzv_etcd:EtcdV3RendezvousBackend",
+    "rdzv-etcd-v2": "rdzv_etcd:EtcdRendezvousBackend",
+    "rdzv-c10d": "rdzv_c10d.coordination:C10dCoordinationBackend",
+}
+
+
+def test_each_command_has_its_row():
+    rows = re.findall(r"^\| `rdzv ([a-z-]+)", (ROOT / "docs" / "command.md").read_text(), flags=re.MULTILINE)
+    assert set(rows) == {*OWN, *entry_points(group=discovery.COMMANDS).names}
+
+
+@pytest.mark.needs_torch
+def test_the_table_of_backends_says_which_have_a_history_and_a_list():
+    def has(kind: str, member: str) -> str:
+        return "no" if getattr(pkgutil.resolve_name(kind), member) is getattr(CoordinationBackend, member) else "yes"
+
+    rows = re.findall(r"\| `([\w-]+)` \|[^|]+\| (yes|no) \| (yes|no) \|", README)
+    assert rows == [(name, has(kind, "history"), has(kind, "runs")) for name, kind in BACKENDS.items()]
+
+
+def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
+    (shown,) = re.findall(r"```toml\n(.*?)```", README, flags=re.DOTALL)
+    assert shown in (ROOT / "plugins/rdzv_testing/src/rdzv_testing/template/pyproject.toml").read_text()
