@@ -87,7 +87,7 @@ class Play:
     def run(self, nnodes: str, **settings: Any) -> None:
         policy = {field.name: settings.pop(field.name) for field in fields(Policy) if field.name in settings}
         low, high = map(int, nnodes.split(":"))
-        self.settings = {"low": low, "high": high, "policy": Policy(last_call=1.0, **policy), **settings}
+        self.settings = {"low": low, "high": high, "policy": Policy(regroup=0.5, last_call=1.0, **policy), **settings}
 
     def wait(self, seconds: float) -> None:
         self.hall.advance(seconds)

@@ -125,7 +125,7 @@ def _with_rules(register: Register, rules: Rules) -> Register:
 def policies(draw: st.DrawFn) -> Policy:
     return Policy(
         last_call=draw(st.sampled_from([0.1, 30.0])),
-        regroup=draw(st.sampled_from([0.0, 0.5])),
+        regroup=draw(st.sampled_from([None, 0.0, 0.5])),
         leave_timeout=draw(st.sampled_from([10.0, 300.0])),
         restart_on_node_loss=draw(st.sampled_from(RESTARTS)),
         placement=draw(st.sampled_from(PLACEMENTS)),

@@ -3,7 +3,7 @@
 A stanza is a title and indented lines. Lines set the scene, each until another of its kind:
 
     rules 2:4                           keep-alive every 5 s, dead after 15 s
-    policy last_call=30 regroup=0.5     what is not named has its default
+    policy last_call=30 regroup=0.5     what is not named has its default; regroup has 0.5
     round 3: a, b lost=1                the register names round 3, id r3, whose members are a (rank 0) and b
     round 3: a, b closed=failed         the run is closed with this outcome, ``success`` if none is given
     round 3: a, b drained=host-b        this host, or node id, must stay out
@@ -61,7 +61,7 @@ class Scene:
     """What the lines above have set."""
 
     rules: Rules = field(default_factory=lambda: Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0))
-    policy: Policy = field(default_factory=Policy)
+    policy: Policy = field(default_factory=lambda: Policy(regroup=0.5))
     register: Register | None = None
     members: dict[str, int] = field(default_factory=dict)
     readable: bool = True
@@ -79,7 +79,7 @@ class Scene:
             case "rules":
                 self.rules = rules(rest)
             case "policy":
-                self.policy = replace(Policy(), **{k: _number(v) for k, v in _pairs(rest)})
+                self.policy = replace(Policy(regroup=0.5), **{k: _number(v) for k, v in _pairs(rest)})
             case "round":
                 self._round(rest)
             case "empty":

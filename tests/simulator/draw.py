@@ -80,7 +80,8 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
     for _ in range(number):
         plan = KINDS[chance.choice(list(special))](chance, plan)
     plan = replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
-    return replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
+    plan = replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
+    return replace(plan, regroup=chance.choice((None, None, 0.5)))
 
 
 def _some_kinds(chance: Random) -> list[str]:

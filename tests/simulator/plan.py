@@ -358,7 +358,7 @@ class Plan:
     interval: float = 5.0
     ttl: float = 15.0
     last_call: float = 6.0
-    regroup: float = 0.5
+    regroup: float | None = None
     leave_timeout: float = 60.0
     join_timeout: float = 120.0
     bootstrap_timeout: float = 60.0

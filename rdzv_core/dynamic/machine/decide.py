@@ -34,6 +34,9 @@ LIST_DELAY = 1.0
 """Seconds before the register lists members that have finished, for each 1,000 members: a write wakes all nodes.
 Most jobs have ended by then."""
 
+BURST = 1.0
+"""Seconds to wait for further losses after several members were lost, unless ``regroup`` is set."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fresh:
@@ -236,7 +239,8 @@ def _complete(
         why = f"silent members that are not yet known to be dead: {standing.absent - standing.lost}"
         return Decision(timers=timers, why=why)
     full = count + (policy.segment or 1) > rules.max_nodes
-    patience = min(policy.regroup, policy.last_call) if standing.returned else policy.last_call
+    regroup = policy.regroup if policy.regroup is not None else BURST if standing.lost > 1 else 0.0
+    patience = min(regroup, policy.last_call) if standing.returned else policy.last_call
     assert timers.min_since is not None
     due = timers.min_since + patience
     if not full and now < due:

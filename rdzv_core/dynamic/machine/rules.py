@@ -44,8 +44,8 @@ class Policy:
 
     last_call: float = 30.0
     """Seconds to wait for more nodes once ``min_nodes`` are at the barrier."""
-    regroup: float = 0.5
-    """Replaces ``last_call`` if all live members of the last round are back."""
+    regroup: float | None = None
+    """Replaces ``last_call`` if all live members are back. None: wait only if several were lost."""
     leave_timeout: float = 300.0
     """Seconds that a member may stay in a round after it was told to restart."""
     restart_on_node_loss: str = "always"

@@ -115,7 +115,7 @@ def _session_settings(
         ),
         policy=Policy(
             last_call=values["last_call_timeout"],
-            regroup=values["regroup_timeout"],
+            regroup=None if values.sources["regroup_timeout"] == "default" else values["regroup_timeout"],
             leave_timeout=values["leave_timeout"],
             restart_on_node_loss=values["restart_on_node_loss"],
             placement=values["placement"],
