@@ -36,6 +36,11 @@ class RendezvousHandlerRegistry:
         self._discovery = discovery if discovery is not None else Discovery()
         self._hooks = hooks
 
+    @property
+    def hooks(self) -> Hooks | None:
+        """The hooks for new handlers."""
+        return self._hooks
+
     def register(self, backend: str, creator: RendezvousHandlerCreator) -> None:
         """Register the creator of a backend's handlers. Registering it again is no error.
 

@@ -6,7 +6,9 @@ An implementation declares only the arguments that it needs, so new arguments do
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from typing import Any
 
 import pluggy
 
@@ -82,4 +84,13 @@ def rdzv_place(run_id: str, members: tuple[Member, ...]) -> Sequence[str] | None
     Called on the leader for each new round, with ``members`` in the order of the option ``placement``. The first answer
     counts. After an exception, a wrong answer, or one second without an answer, the order is that of
     ``placement=sorted``.
+    """
+
+
+@hookspec(firstresult=True)
+def rdzv_warm_workers(spec: Any) -> AbstractContextManager[object] | None:
+    """Return a context that keeps the next workers of torch's ``WorkerSpec`` ready, or None to leave it to others.
+
+    Called only with the option ``warm_workers``. The launcher enters the context before its first join, and leaves it
+    at its end. An exception ends the launcher.
     """

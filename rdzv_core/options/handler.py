@@ -66,7 +66,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     _seconds(
         "regroup_timeout",
-        Derived("0.5 s, or `last_call_timeout` if less", lambda v: min(0.5, v["last_call_timeout"])),
+        Derived("0 s; 1 s if several nodes were lost", lambda _: 0.0),
         "How long to wait for more nodes after a restart, once all remaining nodes of the last round have joined "
         "again. It then replaces `last_call_timeout`.",
         or_zero=True,
@@ -224,6 +224,12 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="text",
         sentence="A command that the launcher runs again and again. When it exits with 0, this node gives notice and "
         "leaves.",
+    ),
+    Option(
+        name="warm_workers",
+        kind="flag",
+        default=False,
+        sentence="Whether torchrun's next workers run their imports ahead, to restart sooner; needs the extra `warm`.",
     ),
     Option(
         name="lock_files",

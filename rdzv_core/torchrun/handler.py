@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -33,6 +34,7 @@ from rdzv_core.torchrun.notice_command import watch_command
 from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.status import Part, exit_status
 from rdzv_core.torchrun.store import AgentStore
+from rdzv_core.torchrun.warm import warm_workers
 from rdzv_core.torchrun.workers import WorkerMonitor
 
 logger = logging.getLogger(__name__)
@@ -109,6 +111,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._finish: Finish | None = None
         self._sigterm_at: float | None = None
         self._command: threading.Thread | None = None
+        self._standbys = ExitStack()
         self._has_ended = threading.Event()
         self._was_spare = threading.Event()
         handler.observe(Observers(events=partial(_note_spare, self._was_spare)))
@@ -167,6 +170,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if not is_new:
             return
         doubt_success(caller, self._have_workers_finished)
+        if self._handler.options["warm_workers"]:
+            self._standbys.enter_context(warm_workers(caller.get_worker_group().spec))
         if self._has_default_id:
             tag = tag_job(caller.get_worker_group().spec, self._handler)
             self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}))
@@ -277,6 +282,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def _end(self, outcome: str | None, reason: str, timeout: float | None) -> bool:
         self._has_ended.set()
+        self._standbys.close()
         self._forget_workers()
         self._signals.restore()
         # Do not leave the store to the garbage collector: a forked worker of a later job crashes in its destructor.

@@ -49,7 +49,7 @@ def test_defaults():
         "heartbeat_timeout": 5.0,
         "keep_alive_interval": 5.0,
         "keep_alive_max_attempt": 3,
-        "regroup_timeout": 0.5,
+        "regroup_timeout": 0.0,
         "scale_up_delay": 15.0,
         "bootstrap_timeout": 60.0,
         "bootstrap_ports": None,
@@ -74,6 +74,7 @@ def test_defaults():
         "leave_notice": 0.0,
         "notice_command": None,
         "store_tls": "auto",
+        "warm_workers": False,
         "lock_files": True,
         "peer_connections": True,
         "run_key": None,
@@ -88,8 +89,7 @@ def test_defaults():
 
 
 def test_defaults_follow_the_options_that_they_derive_from():
-    values = read({"last_call_timeout": 0.2, "join_timeout": 10, "keep_alive_interval": 2})
-    assert values["regroup_timeout"] == 0.2
+    values = read({"join_timeout": 10, "keep_alive_interval": 2})
     assert values["leave_timeout"] == 5.0
     assert values["scale_up_delay"] == 6.0
 

@@ -96,6 +96,7 @@ def test_every_plugin_has_a_door_to_torchrun():
         "rdzv_health",
         "rdzv_otel",
         "rdzv_testing",
+        "rdzv_warm",
     }
     assert {module.partition(".")[0] for _, module, _ in DOORS} == backends
 

@@ -1,0 +1,71 @@
+"""Puts standbys where torch's agent starts its workers. Only this module knows torch's launcher."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from importlib import import_module
+from subprocess import Popen
+from typing import Any
+
+from rdzv_warm.pool import Pool, logger
+from rdzv_warm.process import Command, find_obstacle
+
+_PRIVATE_NAMES = {"_popen", "_stdout", "_stderr", "local_rank_id"}
+"""What we use of torch's SubprocessHandler."""
+
+
+@contextmanager
+def warm_workers(spec: Any) -> Iterator[None]:
+    """Keep standbys for the agent that runs in this thread, and has this ``WorkerSpec``."""
+    handler, agent_thread = _subprocess_handler(), threading.get_ident()
+    obstacle = find_obstacle((spec.entrypoint, *spec.args)) if handler else "this torch starts them in an unknown way"
+    if obstacle:
+        logger.warning("The workers of this node start cold: %s.", obstacle)
+        yield
+        return
+    start_cold = handler._popen
+
+    def start(self: Any, args: Sequence[str], env: dict[str, str]) -> Popen[bytes]:
+        warm = None
+        if threading.get_ident() == agent_thread:
+            outputs = self._stdout.fileno() if self._stdout else 1, self._stderr.fileno() if self._stderr else 2
+            warm = pool.take(self.local_rank_id, Command(tuple(args), env, tuple(map(os.isatty, outputs))), outputs)
+        return warm or start_cold(self, args, env)
+
+    with closing(Pool([_predict_command(spec, rank) for rank in range(spec.local_world_size)])) as pool:
+        handler._popen = start
+        try:
+            yield
+        finally:
+            if handler._popen is start:
+                handler._popen = start_cold
+
+
+def _subprocess_handler() -> Any:
+    """Return torch's class that starts a worker; None if it is not as we know it."""
+    try:
+        handler = import_module("torch.distributed.elastic.multiprocessing.subprocess_handler").SubprocessHandler
+        used, popen = handler.__init__.__code__.co_names, handler._popen.__code__
+    except (ImportError, AttributeError):
+        return None
+    parameters = popen.co_varnames[: popen.co_argcount + popen.co_kwonlyargcount]
+    return handler if _PRIVATE_NAMES.issubset(used) and parameters == ("self", "args", "env") else None
+
+
+def _predict_command(spec: Any, local_rank: int) -> Command:
+    """Return how torch will start a worker. If this is wrong, the first worker starts cold, and shows what is right."""
+    environment = {
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        **os.environ,
+        "LOCAL_RANK": str(local_rank),
+        "LOCAL_WORLD_SIZE": str(spec.local_world_size),
+        "ROLE_NAME": spec.role,
+        "TORCHELASTIC_MAX_RESTARTS": str(spec.max_restarts),
+        "TORCHELASTIC_RUN_ID": spec.rdzv_handler.get_run_id(),
+        "TORCHELASTIC_USE_AGENT_STORE": str(spec.rdzv_handler.use_agent_store),
+    }
+    arguments = import_module("torch.distributed.elastic.utils").macros.substitute(list(spec.args), str(local_rank))
+    return Command((spec.entrypoint, *map(str, arguments)), environment, (os.isatty(1), os.isatty(2)))

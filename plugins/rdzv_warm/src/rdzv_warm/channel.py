@@ -1,0 +1,51 @@
+"""What a launcher and a standby say to each other: JSON messages on a socket that keeps them apart.
+
+The standby says WAITS when it has imported what it can. The launcher sends the round's variables at any time. The
+standby answers STARTS, and is the worker from then on. It can always say DECLINES or HAS_CUDA instead, and exit.
+"""
+
+from __future__ import annotations
+
+import json
+import select
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+WAITS, STARTS, DECLINES, HAS_CUDA = "waits", "starts", "declines", "has CUDA"
+
+VARIABLE = "RDZV_WARM_STANDBY"
+"""Has the arguments of a standby, as JSON. The program never sees it."""
+
+_OF_THE_ROUND = frozenset(
+    {"RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE", "RDZV_ROUND"}
+    | {"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_TIMER_FILE"}
+)
+_LARGEST_MESSAGE = 1 << 17
+_MOST_FILES = 4
+
+
+def is_of_the_round(variable: str) -> bool:
+    """Whether the value of an environment variable is unknown until a round has formed."""
+    return variable in _OF_THE_ROUND or variable.startswith(("RDZV_WORKER_", "TORCH_TCPSTORE_TLS_"))
+
+
+def send(channel: socket.socket, message: object, files: Sequence[int] = ()) -> None:
+    """Send a message, and open files with it."""
+    socket.send_fds(channel, [json.dumps(message).encode()], files)
+
+
+def has_message(channel: socket.socket, timeout: float | None) -> bool:
+    """Wait up to ``timeout`` seconds until :func:`receive` would not block."""
+    poll = select.poll()
+    poll.register(channel, select.POLLIN)
+    return bool(poll.poll(None if timeout is None else 1000 * timeout))
+
+
+def receive(channel: socket.socket) -> tuple[Any, list[int]]:
+    """Return the next message and its files. The message is None if the other process has ended."""
+    try:
+        data, files, *_ = socket.recv_fds(channel, _LARGEST_MESSAGE, _MOST_FILES)
+    except ConnectionResetError:  # it has not read all; what it has said comes after this error
+        return receive(channel)
+    return json.loads(data or "null"), files

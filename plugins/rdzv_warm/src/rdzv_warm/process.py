@@ -1,0 +1,175 @@
+"""One standby, as its launcher sees it."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from rdzv_core.text import mask_secrets
+from rdzv_warm import channel
+
+SITE = Path(__file__).parent / "standby" / "site"
+"""A Python with this folder on its path becomes a standby."""
+
+ANSWER_SECONDS = 5.0
+"""How long a standby may need to answer. It looks for a message between any two imports."""
+
+EXIT_SECONDS = 1.0
+"""How long to wait for a process that ends. It may be stuck in the kernel."""
+
+
+class Command(NamedTuple):
+    """How torch starts a worker."""
+
+    arguments: tuple[str, ...]
+    environment: Mapping[str, str]
+    terminals: tuple[bool, ...]
+    """Whether stdout and stderr are terminals."""
+
+
+class Unusable(Exception):
+    """A standby cannot become the worker. With ``is_permanent``, the next ones could not either."""
+
+    def __init__(self, reason: str, *, is_permanent: bool = False) -> None:
+        super().__init__(reason)
+        self.is_permanent = is_permanent
+
+
+def find_obstacle(arguments: Sequence[object]) -> str:
+    """Say why a command cannot have a standby; empty if it can."""
+    if tuple(arguments[:2]) != (sys.executable, "-u") or (str(arguments[2]).startswith("-") and arguments[2] != "-m"):
+        return "a standby needs a script or -m, without --no-python, --run-path and PYTHON_EXEC"
+    # A Python that skips our sitecustomize would not wait, but run the whole program.
+    probe = [sys.executable, "-c", "import sys; print(sys.modules['sitecustomize'].__file__)"]
+    found = subprocess.run(probe, env=_with_site(os.environ), capture_output=True, check=False).stdout
+    return "" if os.fsencode(SITE) in found else "this Python does not take sitecustomize from PYTHONPATH"
+
+
+class StandbyProcess:
+    """Starts a standby for ``command``.
+
+    Raises:
+        OSError: It cannot be started.
+    """
+
+    def __init__(self, command: Command) -> None:
+        self.is_ready = False
+        self._command, self._inherited = command, _inherited()
+        with ExitStack() as ours, ExitStack() as theirs:
+            self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            ours.enter_context(self._channel)
+            theirs.enter_context(other_end)
+            lifeline, _ = _pipe(theirs, ours)
+            self._printed, outputs = zip(_pipe(ours, theirs), _pipe(ours, theirs), strict=True)
+            for pipe in self._printed:
+                os.set_blocking(pipe, False)
+            settings = [command.environment.get("PYTHONPATH"), other_end.fileno(), lifeline, command.terminals]
+            self._process = subprocess.Popen(
+                command.arguments,
+                env={**_with_site(_lasting(command.environment)), channel.VARIABLE: json.dumps(settings)},
+                stdout=outputs[0],
+                stderr=outputs[1],
+                pass_fds=(other_end.fileno(), lifeline),
+                start_new_session=True,
+            )
+            _kill_at_end_of(lifeline, group=self._process.pid)
+            self._files = ours.pop_all()
+
+    def news(self) -> str:
+        """Return where the standby waits, if it has become ready since the last call.
+
+        Raises:
+            Unusable: It has ended.
+        """
+        return self._receive()[1] if channel.has_message(self._channel, 0) else ""
+
+    def become(self, command: Command, outputs: Sequence[int]) -> subprocess.Popen[bytes]:
+        """Turn the standby into the worker of ``command``, with these stdout and stderr.
+
+        Raises:
+            Unusable: It would differ from a new process, has ended, or does not answer.
+        """
+        if command.arguments != self._command.arguments:
+            raise Unusable("torch changes their command, as with --numa-binding", is_permanent=True)
+        if changed := _lasting(command.environment).items() ^ _lasting(self._command.environment).items():
+            raise Unusable(f"the variable {min(changed)[0]} has changed")
+        if changed := _inherited().items() ^ self._inherited.items():
+            raise Unusable(f"the launcher has changed its {min(changed)[0]}")
+        variables = {name: value for name, value in command.environment.items() if channel.is_of_the_round(name)}
+        with suppress(OSError):  # it has ended, and may have said why
+            channel.send(self._channel, variables, [*self._printed, *outputs])
+        while channel.has_message(self._channel, ANSWER_SECONDS):
+            if self._receive()[0] == channel.STARTS:
+                self._files.close()
+                return self._process
+        raise Unusable(f"its standby has not answered for {ANSWER_SECONDS:g} s")
+
+    def kill(self) -> None:
+        """End the standby, and the processes that its imports have started."""
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._await_exit()
+        self._files.close()
+
+    def _receive(self) -> tuple[str, str]:
+        kind, text = channel.receive(self._channel)[0] or (channel.DECLINES, self._describe_exit())
+        if kind in (channel.DECLINES, channel.HAS_CUDA):
+            raise Unusable(text, is_permanent=kind == channel.HAS_CUDA)
+        self.is_ready |= kind == channel.WAITS
+        return kind, text
+
+    def _await_exit(self) -> None:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(EXIT_SECONDS)
+
+    def _describe_exit(self) -> str:
+        self._await_exit()
+        text = "its standby has ended" + (f" with status {status}" if (status := self._process.returncode) else "")
+        with suppress(BlockingIOError, IndexError):
+            last_line = os.read(self._printed[1], 1 << 20).decode(errors="replace").splitlines()[-1]
+            text += f" ({mask_secrets(last_line)[:200]})"
+        return text
+
+
+def _lasting(environment: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if not channel.is_of_the_round(name)}
+
+
+def _with_site(environment: Mapping[str, str]) -> dict[str, str]:
+    return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, [str(SITE), environment.get("PYTHONPATH")]))}
+
+
+def _inherited() -> dict[str, str]:
+    """Return what a new child would inherit from this thread."""
+    return {
+        "working folder": os.readlink("/proc/self/cwd"),
+        "resource limits": Path("/proc/self/limits").read_text(),
+        "CPU affinity": str(sorted(os.sched_getaffinity(0))),
+        "priority": str(os.getpriority(os.PRIO_PROCESS, 0)),
+    }
+
+
+def _pipe(reader: ExitStack, writer: ExitStack) -> tuple[int, int]:
+    read_end, write_end = os.pipe()
+    reader.callback(os.close, read_end)
+    writer.callback(os.close, write_end)
+    return read_end, write_end
+
+
+def _kill_at_end_of(pipe: int, group: int) -> None:
+    """Let the kernel kill a process group when the writer of this pipe ends, or closes it.
+
+    A parent-death signal would reach only one process, and would come when the thread that started it ends.
+    """
+    fcntl.fcntl(pipe, fcntl.F_SETOWN, -group)
+    fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)

@@ -1,0 +1,52 @@
+"""Imports ``torch._dynamo`` ahead. DDP and every optimizer import it when they are built; it takes as long as torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+_SETTING = re.compile(rb"\b(TORCH_?(DYNAMO|INDUCTOR)|TORCH_COMPILE|INDUCTOR|TRITON|SYMPY)_\w*")
+"""The environment variables that it reads when it is imported."""
+
+
+def is_wanted() -> bool:
+    """Whether the program has imported torch, but not yet its compiler."""
+    return "torch" in sys.modules and "torch._dynamo" not in sys.modules
+
+
+def find_setting(files: Iterable[str]) -> str | None:
+    """Return a variable of the compiler that the program names, and so may set later."""
+    for file in files:
+        with suppress(OSError):
+            if found := _SETTING.search(Path(file).read_bytes()):
+                return found[0].decode()
+    return None
+
+
+def preload() -> None:
+    """Import the compiler, and leave the environment as it was."""
+    had_cache = "TORCHINDUCTOR_CACHE_DIR" in os.environ
+    __import__("torch._dynamo")
+    if not had_cache:
+        os.environ.pop("TORCHINDUCTOR_CACHE_DIR", None)  # torch sets it again when it needs it
+
+
+def warn_of_changes(variables: Collection[str]) -> None:
+    """From now on, warn if the program sets one of the compiler's ``variables``, which it has read already."""
+    watched = {name for name in map(os.fsencode, variables) if _SETTING.match(name)} - {b"TORCHINDUCTOR_CACHE_DIR"}
+    put = os.putenv
+
+    def put_and_warn(name: bytes, value: bytes) -> None:
+        if name in watched and os.environb.get(name) != value:
+            watched.remove(name)
+            sys.stderr.write(
+                f"[rdzv] {name.decode()} may have no effect: this warm worker has imported torch._dynamo already. "
+                "Set it before torchrun starts.\n"
+            )
+        put(name, value)
+
+    os.putenv = put_and_warn  # type: ignore[assignment]

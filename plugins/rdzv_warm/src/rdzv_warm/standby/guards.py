@@ -1,0 +1,228 @@
+"""Stops a standby before the first thing that must happen in a round.
+
+That is a line of the script after its leading imports, a use of the round's variables, or an import that reaches
+outside the process. Installed libraries may read files and run commands meanwhile. The user's own modules may not: they
+could read a checkpoint, or take a port of the running worker.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from rdzv_warm.channel import is_of_the_round
+from rdzv_warm.standby import compiler
+from rdzv_warm.standby.leading import lines_that_wait
+from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
+from rdzv_warm.standby.waiting import WORKER_API, Standby
+
+_NEVER_AHEAD = frozenset({"builtins.input", "os.exec", "os.fork", "os.forkpty", "socket.connect", "sys.settrace"})
+"""Python's audit events before which every import waits."""
+
+_ONLY_IN_LIBRARIES = frozenset(
+    {"open", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.link", "os.symlink"}
+    | {"os.chmod", "os.truncate", "os.utime", "os.kill", "os.killpg", "os.system", "os.posix_spawn", "subprocess.Popen"}
+    | {"socket.__new__", "socket.getaddrinfo", "socket.gethostbyname", "sqlite3.connect", "ctypes.dlopen"}
+    | {"_thread.start_new_thread", "_thread.start_joinable_thread"}
+)
+"""Those before which the user's own modules wait."""
+
+_EVENTS = _NEVER_AHEAD | _ONLY_IN_LIBRARIES | {"exec", "import"}
+
+_LIST_THEIR_OWN_VARIABLES = frozenset({"tqdm.utils"})
+"""Modules that go through the environment, but keep only names with their prefix. torch imports tqdm."""
+
+
+class Guards:
+    """Watches what the program does, until ``standby`` has become the worker."""
+
+    def __init__(self, standby: Standby) -> None:
+        self._standby, self._sources = standby, standby.sources
+        self._lock = threading.RLock()
+        self._is_judging = False
+        """What the guards do themselves is not watched."""
+        self._lines_that_wait: set[int] | None = None
+        self._script_raises = False
+        self._variables_read: set[str] = set()
+
+    def install(self) -> None:
+        """Begin to watch."""
+        if sys.gettrace() is not None:
+            self._standby.decline("a debugger or coverage traces the program")
+        self._watch_environment()
+        self._watch_stat()
+        sys.settrace(self._find_script)
+        self._standby.undo.callback(sys.settrace, None)
+        # An audit hook cannot be removed. This one turns into a built-in function that does nothing.
+        hook: Any = partial(self._audit)
+        self._standby.undo.callback(hook.__setstate__, ({}.get, (), None, None))
+        sys.addaudithook(hook)
+
+    def _guard(self, judge: Callable[..., str | None], *arguments: Any) -> None:
+        """Wait for the round if ``judge`` returns where the program is."""
+        where = self._unwatched(judge, *arguments)
+        if where is None:
+            return
+        if compiler.is_wanted() and threading.current_thread() is threading.main_thread() and not _is_importing_torch():
+            if setting := self._unwatched(compiler.find_setting, own_files()):
+                where += f", without torch._dynamo, since the program may set {setting}"
+            else:
+                self._preload_compiler()
+        self._unwatched(self._standby.wait, where)
+
+    def _unwatched(self, work: Callable[..., str | None], *arguments: Any) -> str | None:
+        with self._lock:  # other threads stop here while one waits
+            if self._is_judging or self._standby.is_worker:
+                return None
+            self._is_judging = True
+            try:
+                return work(*arguments)
+            except Exception as error:  # the program must not get it
+                self._standby.decline(f"its standby has failed ({error!r})")
+            finally:
+                self._is_judging = False
+
+    def _preload_compiler(self) -> None:
+        self._variables_read.clear()
+        with suppress(Exception):  # the program gets the error when it needs the module
+            compiler.preload()
+            compiler.warn_of_changes(self._variables_read)
+
+    # --- the lines of the script -------------------------------------------------------------------------
+
+    def _find_script(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        if frame.f_globals.get("__name__") != "__main__" or self._lines_that_wait is not None:
+            return None
+        self._guard(self._read_script, frame.f_code.co_filename)
+        return self._trace_script
+
+    def _read_script(self, file: str) -> None:
+        if hidden := find_hidden_module():
+            self._standby.decline(f"{hidden} has the name of a module of Python")
+        self._lines_that_wait = lines_that_wait(Path(file).read_bytes())
+
+    def _trace_script(self, frame: FrameType, event: str, _argument: object) -> Any:
+        has_ended = event == "return" and not self._script_raises
+        if has_ended or (event == "line" and frame.f_lineno in (self._lines_that_wait or ())):
+            self._guard(_place, frame)
+        self._script_raises = event == "exception"
+        if not self._standby.is_worker:
+            return self._trace_script
+        if sys.gettrace() == self._find_script:  # another thread has waited
+            sys.settrace(None)
+        frame.f_trace = None
+        return None
+
+    # --- the environment ---------------------------------------------------------------------------------
+
+    def _watch_environment(self) -> None:
+        plain = type(os.environ)
+
+        def watched(method: str) -> Callable[..., Any]:
+            def call(environ: object, *arguments: Any) -> Any:
+                self._guard(self._judge_variable, *arguments[:1])
+                return getattr(plain, method)(environ, *arguments)
+
+            return call
+
+        methods = ("__getitem__", "__setitem__", "__delitem__", "__iter__", "__len__", "__repr__")
+        guarded = type(plain.__name__, (plain,), {method: watched(method) for method in methods})
+        for environ in (os.environ, os.environb):
+            environ.__class__ = guarded
+            self._standby.undo.callback(setattr, environ, "__class__", plain)
+
+    def _judge_variable(self, name: object = None) -> str | None:
+        if isinstance(name, str | bytes):
+            variable = os.fsdecode(name)
+            self._variables_read.add(variable)
+            if not is_of_the_round(variable) or _module(_running_module()) == WORKER_API:
+                return None
+            return f"{_place(_caller())}, which uses {variable}"
+        if _module(_caller()) in _LIST_THEIR_OWN_VARIABLES:
+            return None
+        return f"{_place(_caller())}, which reads the whole environment"
+
+    # --- files, processes and the network ----------------------------------------------------------------
+
+    def _watch_stat(self) -> None:
+        """``os.path.exists()`` and its like raise no audit event."""
+        plain = os.stat
+
+        def stat(path: Any, **options: Any) -> os.stat_result:
+            if not self._standby.is_worker:
+                self._guard(self._judge_event, "os.stat", (path,))
+            return plain(path, **options)
+
+        os.stat = staticmethod(stat)  # a class may keep it, as it may the built-in function
+        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            functions.add(os.stat)
+        self._standby.undo.callback(setattr, os, "stat", plain)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _EVENTS:
+            self._guard(self._note_code if event in ("exec", "import") else self._judge_event, event, arguments)
+
+    def _note_code(self, event: str, arguments: tuple[Any, ...]) -> None:
+        file = getattr(arguments[0], "co_filename", None) if event == "exec" else arguments[1]
+        if file and not file.startswith("<"):
+            self._sources.note_file(file)
+        if event == "import":
+            self._sources.note_module(arguments[0])
+            self._standby.pause()
+
+    def _judge_event(self, event: str, arguments: tuple[Any, ...]) -> str | None:
+        frame = _running_module()
+        if frame is None:
+            return None
+        must_wait = event in _NEVER_AHEAD or is_own(_module(frame), frame.f_code.co_filename)
+        if event in ("open", "os.stat") and isinstance(arguments[0], str | bytes | os.PathLike):
+            path, flags = os.fsdecode(arguments[0]), arguments[2] if event == "open" else os.O_RDONLY
+            is_shared = not (flags & os.O_EXCL or path.startswith(("/dev/", "/proc/", "/sys/")) or os.path.isdir(path))
+            if flags & os.O_ACCMODE != os.O_RDONLY:
+                must_wait |= is_shared
+            elif path.endswith(".py") or (event == "open" and is_shared and not must_wait):
+                self._sources.note_file(path)
+                return None
+        return f"{_place(frame)}, which calls {event}" if must_wait else None
+
+
+def _frames() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _caller() -> FrameType:
+    """Return the innermost frame that uses ``os.environ``."""
+    between = (__name__, "os", "collections.abc", "_collections_abc")
+    return next(frame for frame in _frames() if _module(frame) not in between)
+
+
+def _running_module() -> FrameType | None:
+    """Return the frame of the innermost module that is being imported; None while Python looks for one."""
+    for frame in _frames():
+        if frame.f_code.co_filename.startswith("<frozen importlib"):
+            break
+        if frame.f_code.co_name == "<module>" and not frame.f_code.co_filename.startswith("<"):
+            return frame
+    return None
+
+
+def _is_importing_torch() -> bool:
+    return any(frame.f_code.co_name == "<module>" and _module(frame).split(".")[0] == "torch" for frame in _frames())
+
+
+def _module(frame: FrameType | None) -> str:
+    return str(frame and frame.f_globals.get("__name__"))
+
+
+def _place(frame: FrameType) -> str:
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -1,0 +1,64 @@
+"""Lets the running workers have CPU and memory first.
+
+It does not use ``nice``: without privileges, a process cannot take that back.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+NAME = b"rdzv-standby\n"
+"""What ``ps`` and ``top`` call a standby."""
+
+PAUSE_FACTOR = 4
+"""A standby that had to share its core pauses so many times as long. Beside one worker, it takes a sixth of it."""
+
+_PROCESS = Path("/proc/self")
+
+
+class LowPriority:
+    """Lowers the priority of this process, as far as the system allows."""
+
+    def __init__(self) -> None:
+        self._ran = self._waited = 0
+        self._name = _exchange(_PROCESS / "comm", NAME)
+        self._oom_score = _exchange(_PROCESS / "oom_score_adj", b"1000")  # out of memory, the kernel kills it first
+        self._is_batch = _change_policy(0, os.SCHED_OTHER, os.SCHED_BATCH)
+
+    def next_pause(self) -> float:
+        """Return the seconds to pause for the time since the last call; 0 if the core was free."""
+        try:
+            ran, waited, _ = map(int, (_PROCESS / "schedstat").read_bytes().split())
+        except OSError:
+            return 0.0
+        shared = min(ran - self._ran, waited - self._waited)
+        self._ran, self._waited = ran, waited
+        return PAUSE_FACTOR * shared / 1e9
+
+    def restore(self) -> None:
+        """Undo it, also for the threads that imports have started."""
+        _exchange(_PROCESS / "oom_score_adj", self._oom_score)
+        for thread in (_PROCESS / "task").iterdir():
+            if self._is_batch:
+                _change_policy(int(thread.name), os.SCHED_BATCH, os.SCHED_OTHER)
+            with suppress(OSError):
+                if (thread / "comm").read_bytes() == NAME:
+                    _exchange(thread / "comm", self._name)
+
+
+def _exchange(setting: Path, value: bytes) -> bytes:
+    before = b""
+    with suppress(OSError):
+        before = setting.read_bytes()
+        setting.write_bytes(value.strip())
+    return before
+
+
+def _change_policy(thread: int, old: int, new: int) -> bool:
+    with suppress(OSError):
+        if os.sched_getscheduler(thread) == old:
+            os.sched_setscheduler(thread, new, os.sched_param(0))
+            return True
+    return False

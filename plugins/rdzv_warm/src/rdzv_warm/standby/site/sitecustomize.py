@@ -1,0 +1,27 @@
+"""Python imports this module before it runs the program of a standby."""
+
+import json
+import os
+import sys
+
+
+def _become_standby(python_path: str | None, channel: int, lifeline: int, terminals: list[bool]) -> None:
+    sys.path.remove(os.path.dirname(__file__))
+    if python_path is None:
+        del os.environ["PYTHONPATH"]
+    else:
+        os.environ["PYTHONPATH"] = python_path
+    from rdzv_warm.standby.guards import Guards
+    from rdzv_warm.standby.waiting import Standby
+
+    Guards(Standby(channel, lifeline, terminals)).install()
+
+
+if settings := os.environ.pop("RDZV_WARM_STANDBY", ""):
+    try:
+        _become_standby(*json.loads(settings))
+    except BaseException as error:  # Python would go on, and run the whole program
+        sys.stderr.write(f"{error!r}\n")
+        os._exit(1)
+    del sys.modules[__name__]
+    __import__(__name__)  # the one that this file hides; Python ignores the error if there is none

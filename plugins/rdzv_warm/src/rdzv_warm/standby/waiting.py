@@ -1,0 +1,140 @@
+"""Waits for the round, and turns this process into the worker."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from time import monotonic
+from typing import NoReturn
+
+from rdzv_warm import channel
+from rdzv_warm.standby.priority import LowPriority
+from rdzv_warm.standby.sources import Sources
+
+WORKER_API = "rdzv_core.worker"
+"""Looks for its launcher when it is imported, and again at each call. So a standby need not wait for that."""
+
+SLICE = 0.05
+"""Seconds of imports between two pauses."""
+
+
+class Standby:
+    """This process until its round. Not thread-safe.
+
+    Args:
+        launcher: The socket to the launcher.
+        lifeline: The pipe that kills this process when the launcher ends.
+        terminals: Whether the worker's stdout and stderr will probably be terminals.
+    """
+
+    def __init__(self, launcher: int, lifeline: int, terminals: Sequence[bool]) -> None:
+        self.is_worker = False
+        self.sources = Sources()
+        self.undo = ExitStack()
+        """Closed when this process becomes the worker."""
+        self._launcher, self._lifeline = socket.socket(fileno=launcher), lifeline
+        for descriptor in (launcher, lifeline):
+            os.set_inheritable(descriptor, False)
+        self._priority = LowPriority()
+        self._paused_at = monotonic()
+        self._terminals = terminals
+        self._guessed: set[int] = set()
+        for index, stream in enumerate((sys.stdout, sys.stderr)):
+            vars(stream)["isatty"] = partial(self._guess_terminal, index)
+            self.undo.callback(vars(stream).pop, "isatty", None)
+        _stop_ignoring_signals()
+
+    def pause(self) -> None:
+        """Leave the core to the workers if they need it. If the round is there, become the worker."""
+        if monotonic() < self._paused_at + SLICE:
+            return
+        if channel.has_message(self._launcher, self._priority.next_pause()):
+            self._become_worker()
+        else:
+            self._refuse_cuda()
+        self._paused_at = monotonic()
+
+    def wait(self, where: str) -> None:
+        """Wait for the round, and become the worker."""
+        if not channel.has_message(self._launcher, 0):
+            self._refuse_cuda()
+            self._say(channel.WAITS, where)
+        self._become_worker()
+
+    def decline(self, reason: str, kind: str = channel.DECLINES) -> NoReturn:
+        """Exit without the program's exit handlers. The launcher starts a new process."""
+        self._say(kind, reason)
+        os._exit(0)
+
+    def _become_worker(self) -> None:
+        variables, files = channel.receive(self._launcher)
+        if variables is None:
+            os._exit(0)
+        self.is_worker = True
+        self.undo.close()
+        self._priority.restore()
+        printed, outputs = files[:2], files[2:]
+        if changed := self.sources.find_change():
+            self.decline(f"{changed} has changed")
+        if any(os.isatty(outputs[index]) != self._terminals[index] for index in self._guessed):
+            self.decline("an import has asked whether the output is a terminal, and that has changed")
+        if _has_children():
+            self.decline("an import has started a process, which lacks the variables of the round")
+        os.environ.update(variables)
+        for pipe, output in zip(printed, outputs, strict=True):
+            _redirect(pipe, output)
+        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)
+        self._say(channel.STARTS)
+        self._launcher.close()
+        for descriptor in (*files, self._lifeline):
+            os.close(descriptor)
+        if look_for_launcher := getattr(sys.modules.get(WORKER_API), "notice", None):
+            look_for_launcher()
+
+    def _say(self, kind: str, text: str = "") -> None:
+        try:
+            channel.send(self._launcher, (kind, text))
+        except OSError:  # the launcher has ended
+            os._exit(0)
+
+    def _guess_terminal(self, index: int) -> bool:
+        self._guessed.add(index)
+        return os.isatty(1 + index) if self.is_worker else self._terminals[index]
+
+    def _refuse_cuda(self) -> None:
+        """A CUDA context takes GPU memory from the running worker. Other libraries than torch show in the mappings."""
+        is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)
+        if is_initialized() or b"/dev/nvidia-uvm" in Path("/proc/self/maps").read_bytes():
+            self.decline("an import initialises CUDA", channel.HAS_CUDA)
+
+
+def _stop_ignoring_signals() -> None:
+    """torch handles these signals just before it starts workers. So these do not inherit that ``nohup`` ignores one."""
+    for name in os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT").split(","):
+        number = signal.Signals.__members__.get(name.strip())
+        if number and signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+
+
+def _has_children() -> bool:
+    try:
+        return os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+    except ChildProcessError:
+        return False
+
+
+def _redirect(pipe: int, output: int) -> None:
+    """Let all that writes into ``pipe`` write to ``output``, and pass on what the imports have printed."""
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # that of the listing is closed
+            if descriptor != pipe and os.path.sameopenfile(descriptor, pipe):
+                os.dup2(output, descriptor, inheritable=os.get_inheritable(descriptor))
+    with suppress(OSError), open(output, "wb", closefd=False) as file:
+        file.write(os.read(pipe, 1 << 20))

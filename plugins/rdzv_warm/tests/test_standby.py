@@ -1,0 +1,311 @@
+"""A standby that becomes the worker, compared with a new process. No launcher, and mostly no torch."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import psutil
+import pytest
+from rdzv_warm import pool, process
+from rdzv_warm.process import Command, StandbyProcess, Unusable, find_obstacle
+from rdzv_warm.standby.leading import lines_that_wait
+
+slow = pytest.mark.slow
+
+
+def until(found: Callable[[], object]):
+    deadline = time.monotonic() + 100
+    while not (answer := found()):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return answer
+
+
+def write(**modules: str) -> None:
+    for name, source in modules.items():
+        Path(f"{name}.py").parent.mkdir(exist_ok=True)
+        Path(f"{name}.py").write_text(source)
+
+
+def install(**modules: str) -> None:
+    write(**{f"site-packages/{name}": source for name, source in modules.items()})
+
+
+def command(*arguments: str, **variables: str) -> Command:
+    environment = {"RANK": "3", "PYTHONPATH": "site-packages", **variables}
+    environment |= {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH") if name in os.environ}
+    environment["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ""  # no torchrun starts the cold process
+    return Command((sys.executable, "-u", *(arguments or ["train.py"])), environment, (False, False))
+
+
+def outcome(start: Callable[[int, int], subprocess.Popen]) -> tuple[int, str, str]:
+    with open("out", "w") as out, open("err", "w") as err:
+        status = start(out.fileno(), err.fileno()).wait(100)
+    return status, Path("out").read_text(), Path("err").read_text()
+
+
+def cold(given: Command) -> tuple[int, str, str]:
+    same = {"env": given.environment, "start_new_session": True}
+    return outcome(lambda out, err: subprocess.Popen(given.arguments, stdout=out, stderr=err, **same))
+
+
+def warm(standby: StandbyProcess, given: Command) -> tuple[int, str, str]:
+    return outcome(lambda *outputs: standby.become(given, outputs))
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(process, "ANSWER_SECONDS", 100)
+    monkeypatch.setattr(process, "EXIT_SECONDS", 100)
+    monkeypatch.setattr(pool.logger, "handlers", [caplog.handler])
+    caplog.set_level(logging.INFO, pool.logger.name)
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[[Command], StandbyProcess]]:
+    with ExitStack() as stack:
+
+        def started(given: Command) -> StandbyProcess:
+            standby = StandbyProcess(given)
+            stack.callback(standby.kill)
+            return standby
+
+        yield started
+
+
+SHOW_ALL = '''"""A script."""
+import os, sys
+os.environ["MINE"] = "set"
+import library
+import glob, signal, traceback
+print(sorted(os.environ.items()), type(os.environ), os.stat, os.system("echo $RANK $PYTHONPATH"))
+print(sys.argv, sys.orig_argv, sys.path, sys.flags, sys.gettrace(), sys.modules["sitecustomize"], vars(sys.stdout))
+print(list(globals()), __doc__, __file__, __package__, __spec__ and __spec__.name, traceback.format_stack())
+print([signal.getsignal(number) for number in signal.Signals], os.getsid(0) == os.getpid(), os.getppid())
+print(len(os.listdir("/proc/self/fd")), open("/proc/self/oom_score_adj").read(), os.nice(0))
+print([(os.sched_getscheduler(int(t[16:])), open(t + "/comm").read()) for t in glob.glob("/proc/self/task/*")])
+os.write(library.copy, b"through a copy of stderr")
+sys.stdout.reconfigure(encoding="utf-8")
+raise ValueError("the end")
+'''
+LIBRARY = """
+import os, sys, threading
+print("at import:", os.environ["MINE"], sys.argv, sys.stdout.isatty())
+copy = os.dup(2)
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+"""
+
+
+@pytest.mark.parametrize("program", [["train.py"], ["-m", "train"], ["-m", "package"]], ids=" ".join)
+def test_a_warm_worker_sees_and_prints_what_a_cold_one_does(start, program: list[str]):
+    write(**{"train": SHOW_ALL, "package/__init__": "", "package/__main__": SHOW_ALL})
+    install(library=LIBRARY, sitecustomize="print('the sitecustomize of the user')")
+    given = command(*program, "--name", "two words", "")
+    standby = start(given)
+    assert until(standby.news).endswith(".py:6")
+    expected = cold(given)
+    assert expected[2].endswith("ValueError: the end\n")
+    assert warm(standby, given) == expected
+
+
+@pytest.mark.parametrize(
+    ("put", "source", "why"),
+    [
+        (install, "os.getenv('RANK')", "uses RANK"),
+        (install, "os.environ.copy()['RANK']", "reads the whole environment"),
+        (write, "os.path.exists('checkpoint')", "calls os.stat"),
+        *(
+            pytest.param(*case, marks=slow)
+            for case in [
+                (install, "'RANK' in os.environ", "uses RANK"),
+                (install, "os.environb[b'RANK']", "uses RANK"),
+                (install, "{**os.environ}['RANK']", "reads the whole environment"),
+                (install, "os.environ.update(RANK='7')", "uses RANK"),
+                (install, "futures.ThreadPoolExecutor().submit(lambda: os.getenv('RANK')).result()", "uses RANK"),
+                (install, "open('log', 'w').close()", "calls open"),
+                (write, "pathlib.Path('checkpoint').read_text()", "calls open"),
+                (write, "'checkpoint' in os.listdir()", "calls os.listdir"),
+                (write, "os.system('echo $RANK')", "calls os.system"),
+                (write, "socket.socket().close()", "calls socket.__new__"),
+            ]
+        ),
+    ],
+)
+def test_an_import_that_needs_the_round_waits_for_it(start, put, source: str, why: str):
+    write(train="import os, sys, module\nprint(module.SAW, os.environ['RANK'], sys.gettrace())")
+    put(module=f"import os, pathlib, socket; from concurrent import futures\nSAW = {source}")
+    standby = start(command())
+    assert until(standby.news).endswith(f"module.py:2, which {why}")
+    Path("checkpoint").write_text("step 7")
+    assert warm(standby, command()) == (0, *cold(command())[1:])
+
+
+@slow
+@pytest.mark.parametrize("ending", ["", "sys.exit(42)", "os.kill(os.getpid(), 15)", "os.kill(os.getpid(), 2)"])
+def test_it_ends_as_a_cold_one(start, ending: str):
+    write(train=f"import os, sys\n{ending}")
+    standby = start(command())
+    until(standby.news)
+    assert warm(standby, command()) == cold(command())
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        "module.py",
+        *(
+            pytest.param(file, marks=slow)
+            for file in ("train.py", "site-packages/library.py", "settings", "library.py", "site-packages/optional.py")
+        ),
+    ],
+)
+def test_it_declines_if_a_file_was_edited_or_added(start, file: str):
+    write(train="import module, library\ntry: import optional\nexcept ImportError: pass\nprint()", module="")
+    install(library="open('settings').close()")
+    Path("settings").touch()
+    standby = start(command())
+    assert until(standby.news).endswith("train.py:4")
+    Path(file).write_text("edited = True")
+    with pytest.raises(Unusable, match=f"/{file} has changed"):
+        warm(standby, command())
+
+
+@slow
+@pytest.mark.parametrize(
+    ("modules", "later", "why"),
+    [
+        ({"train": ""}, {"NCCL_DEBUG": "INFO"}, "the variable NCCL_DEBUG has changed"),
+        ({"train": "import missing"}, {}, r"ended with status 1 \(ModuleNotFoundError"),
+        ({"train": "(("}, {}, r"ended with status 1 \(SyntaxError"),
+        ({"train": "import json", "json": ""}, {}, "json.py has the name of a module of Python"),
+        ({"train": "import library"}, {}, "an import has started a process"),
+    ],
+)
+def test_it_says_why_it_cannot_be_the_worker(start, modules, later, why: str):
+    write(**modules)
+    install(library="import subprocess; child = subprocess.Popen(['sleep', '100'])")
+    standby = start(command())
+    with pytest.raises(Unusable, match=why):
+        until(standby.news)
+        warm(standby, command(**later))
+
+
+@slow
+def test_it_declines_if_an_import_was_told_of_a_terminal_that_the_worker_lacks(start):
+    write(train="import colours", colours="import sys; assert sys.stderr.isatty()")
+    standby = start(command()._replace(terminals=(True, True)))
+    until(standby.news)
+    with pytest.raises(Unusable, match="terminal"):
+        warm(standby, command())
+
+
+@slow
+def test_a_round_during_the_imports_takes_the_standby_as_it_is(start):
+    imports = "while os.sched_getscheduler(0):\n  import empty; del sys.modules['empty']"
+    write(train="import endless, os\nprint(os.environ['RANK'])", endless=f"import os, sys\n{imports}", empty="")
+    standby = start(command())
+    assert warm(standby, command()) == (0, "3\n", "")
+    assert not standby.is_ready
+
+
+@slow
+def test_a_standby_that_hangs_is_given_up(start, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(process, "ANSWER_SECONDS", 0.1)
+    write(train="")
+    standby = start(command())
+    until(standby.news)
+    standbys()[0].suspend()
+    with pytest.raises(Unusable, match="has not answered"):
+        warm(standby, command())
+
+
+def standbys() -> list[psutil.Process]:
+    return [child for child in psutil.Process().children() if child.name() == "rdzv-standby"]
+
+
+def test_a_killed_launcher_takes_along_a_standby_that_hangs_and_its_children():
+    write(train="import library")
+    install(library="import subprocess; subprocess.run(['sleep', '1000'])")
+    program = f"from rdzv_warm.process import *; standby = StandbyProcess({command()!r}); input()"
+    write(launcher=program)
+    with psutil.Popen([sys.executable, "launcher.py"], stdin=subprocess.PIPE) as launcher:
+        until(lambda: len(launcher.children(recursive=True)) == 2)
+        below = launcher.children(recursive=True)
+        launcher.send_signal(signal.SIGKILL)
+
+    def living() -> list[psutil.Process]:
+        return [one for one in psutil.process_iter(["status"]) if one in below and one.info["status"] != "zombie"]
+
+    until(lambda: not living())
+
+
+def test_standbys_give_way_and_end_when_memory_is_short(monkeypatch: pytest.MonkeyPatch, caplog):
+    write(train="")
+    monkeypatch.setattr(pool, "available_memory", lambda: 1024 << 20)
+    with closing(pool.Pool([command(), command()])) as kept:
+        until(lambda: all(f"local rank {rank} is ready" in caplog.text for rank in (0, 1)))
+        assert [os.sched_getscheduler(one.pid) for one in standbys()] == [os.SCHED_BATCH] * 2
+        monkeypatch.setattr(pool, "available_memory", lambda: 1000 << 20)
+        until(lambda: "cold from now on: memory is short (1000 MiB available, 1024 MiB wanted)" in caplog.text)
+        assert not standbys()
+        assert kept.take(0, command(), (1, 2)) is None
+
+
+@slow
+@pytest.mark.needs_torch
+def test_an_import_that_initialises_cuda_ends_all_standbys(caplog):
+    """There is no GPU here: the module sets the flag that torch would."""
+    write(train="import gpu", other="", gpu="import torch; torch.cuda._initialized = True")
+    with closing(pool.Pool([command(), command("other.py")])) as kept:
+        until(lambda: "cold from now on: an import initialises CUDA" in caplog.text)
+        assert not standbys()
+        assert kept.take(1, command("other.py"), (1, 2)) is None
+
+
+@slow
+@pytest.mark.parametrize(
+    ("name", "is_ahead"), [("'TORCHDYNAMO_DISABLE'", False), ("'torchdynamo_disable'.upper()", True)]
+)
+def test_a_variable_of_the_compiler_that_is_set_late_works_or_warns(start, name: str, is_ahead: bool):
+    install(torch="__path__ = ['site-packages']", _dynamo="import os; OFF = os.getenv('TORCHDYNAMO_DISABLE')")
+    write(train=f"import os, torch\nid(0)\nos.environ[{name}] = '1'\nimport torch._dynamo\nprint(torch._dynamo.OFF)")
+    standby = start(command())
+    assert ("without torch._dynamo" not in until(standby.news)) == is_ahead
+    _, printed, warned = warm(standby, command())
+    assert "TORCHDYNAMO_DISABLE may have no effect" in warned if is_ahead else printed == "1\n"
+
+
+@pytest.mark.parametrize("arguments", [("sh", "train.sh"), (print, "train.py"), (sys.executable, "-u", "-I", "a.py")])
+def test_only_a_python_script_has_a_standby(arguments):
+    assert "needs a script or -m" in find_obstacle(arguments)
+
+
+def test_only_imports_and_what_prepares_them_run_ahead():
+    source = """
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+os.environ.setdefault("A", "1")
+try:
+    import apex
+except ImportError:
+    print("no apex")  # waits
+if TYPE_CHECKING:
+    import numpy
+import a; a.run()  # waits
+BEGAN = time.time()  # waits
+Path(__file__).unlink()  # waits
+if torch.cuda.is_available():  # waits
+    import b  # waits
+@record  # waits
+def main(): ...  # waits
+"""
+    marked = {number for number, line in enumerate(source.split("\n"), 1) if line.endswith("waits")}
+    assert lines_that_wait(source.encode()) == marked
