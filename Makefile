@@ -117,6 +117,8 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py
 	$(RUN) -m benchmarks.recovery
+	$(RUN) -m benchmarks.endings
+	$(RUN) -m benchmarks.bursts
 	$(RUN) -m benchmarks.failover
 	$(RUN) -m benchmarks.k8s
 

@@ -2,10 +2,12 @@
 
     python benchmarks/crowd.py --nodes 16 256 1000 10000 [--json]
     python benchmarks/crowd.py --nodes 1000 --handlers
+    python benchmarks/crowd.py --nodes 1000 --forks
 
 Each node is a real session with its own backend and connection. One thread per process drives them all, and nobody
 opens rank 0's store. With ``--handlers``, each node is a whole handler with its threads, and connects to rank 0's
-TCPStore and launcher; the processes then start with the usual limit of 1,024 open files.
+TCPStore and launcher; the processes then start with the usual limit of 1,024 open files. With ``--forks``, each whole
+handler has a process of its own and default options; 1,000 need about 10 GB.
 
 The first node is always a whole handler in a process of its own. It leads, and is rank 0.
 """
@@ -13,11 +15,14 @@ The first node is always a whole handler in a process of its own. It leads, and 
 from __future__ import annotations
 
 import argparse
+import ctypes
+import gc
 import json
 import math
 import multiprocessing
 import os
 import resource
+import signal
 import sys
 import threading
 import time
@@ -34,9 +39,11 @@ from rdzv_redis import RedisRendezvousBackend, RedisServer
 from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.dynamic.engine.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
 from rdzv_core.errors import RendezvousError
+from rdzv_core.kit.limits import available_memory
 
 DEADLINE = 300.0
 USUAL_FILES = 1024
+BYTES_OF_A_FORK = 12_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +52,7 @@ class Row:
 
     nodes: int
     round: int
+    """Its number in the run. A gap shows that a round was given up."""
     seconds: float
     leader_cpu_s: float
     client_cpu_us: int
@@ -115,8 +123,12 @@ def meet_driven(nodes: list[Driven]) -> list[int]:
 
 def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argparse.Namespace) -> None:
     """One process: let its nodes meet whenever the pipe says so."""
-    threading.stack_size(512 * 1024)
-    sys.setswitchinterval(1.0)  # else each of hundreds of threads that wait for Python's lock wakes every 5 ms
+    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
+    is_whole = given.handlers or given.forks
+    tuning = {"keep_alive_interval": given.interval, "options": {"lock_files": False, "join_timeout": DEADLINE}}
+    if not given.forks:
+        threading.stack_size(512 * 1024)
+        sys.setswitchinterval(1.0)  # else each of hundreds of threads that wait for Python's lock wakes every 5 ms
     if given.handlers:
         import torch.distributed  # noqa: F401 - a launcher has it before it joins
 
@@ -129,14 +141,13 @@ def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argpa
             RedisRendezvousBackend.connect(endpoint, "crowd"),
             nodes,
             nodes,
-            "127.0.0.1" if given.handlers else f"node{index:05}",
-            keep_alive_interval=given.interval,
-            options={"lock_files": False, "join_timeout": DEADLINE},
-            stores=None if given.handlers else NoStores(),
+            "127.0.0.1" if is_whole else f"node{index:05}",
+            stores=None if is_whole else NoStores(),
+            **({} if given.forks else tuning),
         )
         for index in mine
     ]
-    driven = [] if given.handlers or 0 in mine else [Driven(handler) for handler in handlers]
+    driven = [] if is_whole or 0 in mine else [Driven(handler) for handler in handlers]
     threads = ThreadPoolExecutor(len(mine))
     pipe.send("ready")
     while pipe.recv():
@@ -146,13 +157,14 @@ def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argpa
         else:
             infos = [*threads.map(DynamicRendezvousHandler.next_rendezvous, handlers)]  # they hold the connections
             ranks = [info.rank for info in infos]
-        pipe.send((ranks, time.process_time() - cpu, psutil.Process().memory_info().rss - before))
+        pipe.send((ranks, time.process_time() - cpu, psutil.Process().memory_info().rss - before, handlers[0].round))
 
 
 def measure(server: RedisServer, nodes: int, given: argparse.Namespace) -> list[Row]:
     """Let all nodes join at once, for each round."""
-    context, pipes = multiprocessing.get_context("spawn"), []
-    shares = [range(1), *(range(1 + first, nodes, given.processes) for first in range(given.processes))]
+    context, pipes = multiprocessing.get_context("fork" if given.forks else "spawn"), []
+    processes = nodes if given.forks else given.processes
+    shares = [range(1), *(range(1 + first, nodes, processes) for first in range(processes))]
     try:
         for share in filter(None, shares):
             here, there = context.Pipe()
@@ -176,7 +188,7 @@ def one_round(admin: redis.Redis, pipes: list[Connection], nodes: int, number: i
         pass
     for pipe in pipes[1:]:
         pipe.send(True)
-    ranks, cpu, memory = zip(*(pipe.recv() for pipe in pipes), strict=True)
+    ranks, cpu, memory, rounds = zip(*(pipe.recv() for pipe in pipes), strict=True)
     seconds, after = time.monotonic() - began, admin.info()
     if sorted(rank for share in ranks for rank in share) != [*range(nodes)]:
         raise AssertionError(f"the ranks of round {number} are not 0 to {nodes - 1}")
@@ -186,7 +198,7 @@ def one_round(admin: redis.Redis, pipes: list[Connection], nodes: int, number: i
 
     return Row(
         nodes=nodes,
-        round=number,
+        round=rounds[0],
         seconds=round(seconds, 2),
         leader_cpu_s=round(cpu[0], 2),
         client_cpu_us=round(1e6 * sum(cpu[1:]) / nodes),
@@ -202,13 +214,21 @@ def main() -> None:
     """Measure, and print a table or JSON."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--nodes", type=int, nargs="+", default=[16, 256, 1000])
-    parser.add_argument("--handlers", action="store_true", help="whole handlers, with threads and rank 0's store")
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument("--forks", action="store_true", help="a process for each node, with default options")
+    kind.add_argument("--handlers", action="store_true", help="whole handlers, with threads and rank 0's store")
     parser.add_argument("--processes", type=int, default=2, help="for all nodes but the first")
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--interval", type=float, default=60.0, help="seconds between keep-alives")
+    parser.add_argument("--interval", type=float, default=15.0, help="seconds between keep-alives, without --forks")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     given = parser.parse_args()
     os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
+    if given.forks:
+        if (needed := max(given.nodes) * BYTES_OF_A_FORK) > available_memory():
+            parser.error(f"so many processes need {needed / 1e9:.0f} GB of available memory")
+        import torch.distributed  # noqa: F401 - the forks share it
+
+        gc.freeze()  # else each fork copies all that torch has made
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     rows: list[Row] = []

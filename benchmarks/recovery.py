@@ -1,166 +1,200 @@
-"""How soon a job trains again after it has ended, failed, or lost nodes: real launchers with default options.
+"""From SIGKILL of one node of three to the next optimizer step, with plain torchrun and an ordinary script.
 
-    python -m benchmarks.recovery --backends redis etcd-v3 rdzv-c10d c10d --runs 5 [--json]
+    python -m benchmarks.recovery [--script gpt2] [--spare] [--chart docs/recovery.svg] [--json]
 
-``c10d`` is torch's own. All launchers run on this machine, and are forks of one process that has imported torch, so
-the figures do not contain the seconds that this import takes. Compare the columns of one run.
+The variants take turns: torch's own c10d, and Redis with cold and with warm workers. All options have their defaults.
+A phase ends when the last node has ended it. Each column is the run with the median total.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
+import os
+import re
 import socket
-import statistics
+import subprocess
 import sys
 import tempfile
 import time
-import uuid
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from datetime import datetime
 from pathlib import Path
 
-from rdzv_etcd import EtcdServer
+import psutil
 from rdzv_redis import RedisServer
 
+from benchmarks.chart import stacked_bars
 from rdzv_core.kit.servers import free_port
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import PATIENCE, Job, MakeJob
-from tests.torchrun.looking import wait_for_world
+from tests.torchrun.fork_server import begin_like_a_command
 
-SERVERS = {"redis": RedisServer, "etcd-v3": EtcdServer}
-"""The backends that need one; the others have their store in a launcher."""
+VARIANTS = {"c10d": "torch's c10d", "before": "the other checkout", "cold": "rdzv-core", "warm": "with warm workers"}
+PHASES = {
+    "round": "notice, stop, new round",
+    "imports": "Python and imports",
+    "model": "model, DDP, AdamW",
+    "step": "load, first step",
+}
+TOTAL, RATE = "total", "steps per second before"
 
+STEPS = 25
+"""So many steps give the rate."""
 
-def start(job: Job, *names: str) -> float:
-    """Start these nodes; return the seconds until all of them train. A store in a launcher is in that of the first."""
-    began = time.monotonic()
-    job.start(names[0])
-    host, _, port = job.endpoint.rpartition(":")
+STARTS_WORKERS = re.compile(r"^I(\d{4} [\d:.]+) .*Starting worker group", re.MULTILINE)
+"""A line of torch's log. So the end of a rendezvous is measured alike for all variants."""
 
-    def store_is_there() -> bool:
-        with suppress(OSError), socket.create_connection((host, int(port)), timeout=1.0):
-            return True
-        return False
-
-    job.wait(store_is_there, "the store")
-    for name in names[1:]:
-        job.start(name)
-    wait_for_world(job, len(names), *names)
-    return time.monotonic() - began
+Row = dict[str, float]
 
 
-def first_start(make: MakeJob) -> float:
-    """A first start of two nodes"""
-    return start(make("2"), "a", "b")
+class Job:
+    """Launchers on this machine, each with a log in ``folder``."""
 
+    def __init__(self, folder: str, variant: str, endpoint: str, given: argparse.Namespace) -> None:
+        self.launchers: dict[str, psutil.Popen] = {}
+        self._folder, self._patience = Path(folder), given.patience
+        self._command = [
+            str(Path(sys.executable).with_name("torchrun")),
+            *("--nnodes=2:3", "--max-restarts=3", "--local-addr=127.0.0.1", "--rdzv-id=recovery"),
+            f"--rdzv-backend={'c10d' if variant == 'c10d' else 'redis'}",
+            f"--rdzv-endpoint={endpoint}",
+            str(Path(__file__).with_name("training") / f"{given.script}.py"),
+        ]
+        path = [given.before, *given.before.glob("plugins/*/src")] if variant == "before" else []
+        path += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+        self._environment = {
+            **os.environ,
+            "PYTHONPATH": os.pathsep.join(map(os.path.abspath, path)),
+            "RDZV_WARM_WORKERS": str(variant == "warm"),
+            "GPU_SECONDS": str(given.gpu_seconds),
+            "OMP_NUM_THREADS": "1",
+            "GLOO_SOCKET_IFNAME": "lo",
+            "LOGLEVEL": "INFO",
+        }
 
-def again(make: MakeJob) -> float:
-    """The same command again, after the job ended well"""
-    ended = make("2", arguments=["--steps=3"])
-    start(ended, "a", "b")
-    ended.expect_to_end_well()
-    return start(make("2"), "a", "b")
-
-
-def all_killed(make: MakeJob) -> float:
-    """The same command again, after SIGKILL of all"""
-    killed = make("2")
-    start(killed, "a", "b")
-    for node in killed.nodes.values():
-        node.kill()
-    return start(make("2"), "a", "b")
-
-
-def one_killed(make: MakeJob, worker: str = "all_reduce") -> float:
-    """SIGKILL of one node of three, until the others train"""
-    job = make("2:3", worker=worker, max_restarts=3)
-    start(job, "a", "b", "c")
-    job.nodes["c"].kill()
-    began = time.monotonic()
-    wait_for_world(job, 2, "a", "b")
-    return time.monotonic() - began
-
-
-def one_killed_unnoticed(make: MakeJob) -> float:
-    """The same, if their workers do not fail but hang"""
-    return one_killed(make, worker="alone")
-
-
-def failed_for_good(make: MakeJob) -> float:
-    """One node fails with no restart left, until the launchers of the others, whose workers hang, have ended"""
-    job = make("3")
-    job.start("a")
-    job.start("b")
-    job.start("c", "--fail-at=20")
-    job.statuses("c")
-    began = time.monotonic()
-    job.statuses()
-    return time.monotonic() - began
-
-
-CASES: tuple[Callable[[MakeJob], float], ...] = (
-    first_start,
-    again,
-    all_killed,
-    one_killed,
-    one_killed_unnoticed,
-    failed_for_good,
-)
-
-
-def measure(case: Callable[[MakeJob], float], backend: str, endpoint: str | None, fork_server: ForkServer) -> float:
-    """Return the seconds that one run of a case took; infinite if a wait in it was in vain."""
-    settings = {"run_id": f"recovery-{uuid.uuid4().hex[:8]}", "endpoint": endpoint or f"127.0.0.1:{free_port()}"}
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as jobs:
-
-        def make(nnodes: str, **more: object) -> Job:
-            job = Job(
-                folder=Path(tempfile.mkdtemp(dir=folder)),
-                backend=backend,
-                nnodes=nnodes,
-                fork_server=fork_server,
-                **{"worker": "alone", "conf": {}, **settings, **more},
+    def start(self, node: str) -> None:
+        with (self._folder / node).open("w") as log:
+            self.launchers[node] = psutil.Popen(
+                self._command,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                cwd=self._folder,
+                env=self._environment,
+                preexec_fn=begin_like_a_command,
             )
-            return jobs.enter_context(job)
 
-        try:
-            return case(make)
-        except AssertionError:
-            return float("inf")
+    def log(self, node: str) -> str:
+        return (self._folder / node).read_text()
+
+    def times(self, node: str, phase: str) -> list[float]:
+        """When the latest worker of a node has ended a phase."""
+        *earlier, latest = STARTS_WORKERS.split(self.log(node))
+        if phase == "round":
+            return [
+                datetime.strptime(f"{datetime.now().year}{at}", "%Y%m%d %H:%M:%S.%f").timestamp() for at in earlier[-1:]
+            ]
+        return [float(at) for at in re.findall(rf"mark {phase} (\S+)\n", latest)]
+
+    def wait(self, nodes: Iterable[str], condition: Callable[[str], object]) -> None:
+        deadline = time.monotonic() + self._patience
+        for node in nodes:
+            while not condition(node):
+                if time.monotonic() > deadline or self.launchers[node].poll() is not None:
+                    raise TimeoutError(f"Node {node} has ended, or hangs. Its log ends with:\n{self.log(node)[-1000:]}")
+                time.sleep(0.05)
+
+    def kill(self, node: str) -> float:
+        """Kill all processes of a node; return when."""
+        launcher, processes = self.launchers.pop(node), []
+        with suppress(psutil.NoSuchProcess):
+            launcher.suspend()  # so that it starts no other
+            processes = [launcher, *launcher.children(recursive=True)]
+        at = time.time()
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        launcher.wait()
+        return at
+
+    def close(self) -> None:
+        for node in list(self.launchers):
+            self.kill(node)
 
 
-def show(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds < PATIENCE else f"not within {PATIENCE:.0f} s"
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def begin(job: Job, variant: str, port: int, *, spare: bool) -> float:
+    """Start the job, and let it settle. Return its steps per second."""
+    for node in "abc":
+        job.start(node)
+        job.wait(node, lambda _: listens(port))  # torch's store is in the first launcher, which is never killed
+    job.wait("abc", lambda node: job.times(node, "step"))
+    if spare:
+        job.start("d")
+        job.wait("d", lambda node: "Rendezvous'ing" in job.log(node))
+    if variant == "warm":
+        job.wait(job.launchers, lambda node: "is ready" in STARTS_WORKERS.split(job.log(node))[-1])
+    first = len(job.times("a", "step"))
+    job.wait("a", lambda node: len(job.times(node, "step")) > first + STEPS)
+    steps = job.times("a", "step")
+    return STEPS / (steps[first + STEPS] - steps[first])
+
+
+def measure(variant: str, given: argparse.Namespace) -> Row:
+    """Run one job. The total is infinite if it does not train again."""
+    with RedisServer() as server, tempfile.TemporaryDirectory() as folder:
+        port = free_port() if variant == "c10d" else server.get_port()
+        with closing(Job(folder, variant, f"127.0.0.1:{port}", given)) as job:
+            row = {RATE: begin(job, variant, port, spare=given.spare)}
+            # Not rank 0: its death is noticed sooner.
+            killed = last = job.kill(next(node for node in "cb" if "group_rank=0" not in job.log(node)))
+            try:
+                job.wait(job.launchers, lambda node: job.times(node, "round") > [killed] and job.times(node, "step"))
+            except TimeoutError as error:
+                print(error, file=sys.stderr)
+                return {**row, TOTAL: math.inf}
+            for phase, title in PHASES.items():
+                end = max(job.times(node, phase)[0] for node in job.launchers)
+                row[title], last = end - last, end
+            return {**row, TOTAL: last - killed}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--backends", nargs="+", default=["redis", "etcd-v3", "rdzv-c10d", "c10d"])
-    parser.add_argument("--cases", nargs="+", default=[case.__name__ for case in CASES])
-    parser.add_argument("--runs", type=int, default=5, help="the table shows the median")
-    parser.add_argument("--json", action="store_true")
-    arguments = parser.parse_args()
-    cases = [case for case in CASES if case.__name__ in arguments.cases]
-    times: dict[str, dict[str, list[float]]] = {case.__name__: {} for case in cases}
-    with ExitStack() as stack:
-        fork_server = stack.enter_context(ForkServer())
-        endpoints = {b: stack.enter_context(SERVERS[b]()).endpoint for b in arguments.backends if b in SERVERS}
-        fork_server.warm_up()
-        for case in cases:
-            for backend in arguments.backends:
-                endpoint = endpoints.get(backend)
-                taken = [measure(case, backend, endpoint, fork_server) for _ in range(arguments.runs)]
-                times[case.__name__][backend] = taken
-                print(f"{case.__name__}, {backend}: {', '.join(map(show, taken))}", file=sys.stderr, flush=True)
-    if arguments.json:
-        print(json.dumps(times))
+    parser.add_argument("--variants", nargs="+", choices=["c10d", "cold", "warm"], default=["c10d", "cold", "warm"])
+    parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="also measure another version, cold")
+    parser.add_argument("--script", choices=["mlp", "gpt2"], default="mlp", help="gpt2 needs Transformers")
+    parser.add_argument("--spare", action="store_true", help="a fourth node waits, and takes the place")
+    parser.add_argument("--gpu-seconds", type=float, default=0.1, help="a pause in each step, in place of a GPU")
+    parser.add_argument("--patience", type=float, default=120, help="seconds after which a job is given up")
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--chart", type=Path, metavar="SVG", help="draw the phases into this file")
+    parser.add_argument("--json", action="store_true", help="print all runs")
+    given = parser.parse_args()
+    if given.before and not (given.before / "rdzv_core").is_dir():
+        parser.error(f"{given.before} is no checkout of rdzv-core")
+    runs: dict[str, list[Row]] = {name: [] for name in ["before"] * bool(given.before) + given.variants}
+    for _ in range(given.runs):
+        for variant, rows in runs.items():
+            rows.append(measure(variant, given))
+            print(f"{variant}: {rows[-1][TOTAL]:.2f} s", file=sys.stderr)
+    medians = {VARIANTS[name]: sorted(rows, key=lambda row: row[TOTAL])[len(rows) // 2] for name, rows in runs.items()}
+    if given.chart:
+        title = "From SIGKILL of one node of three to the next optimizer step"
+        missing = f"no step within {given.patience:g} s"
+        given.chart.write_text(stacked_bars(title, medians, list(PHASES.values()), missing))
+    if given.json:
+        print(json.dumps(runs).replace("Infinity", "null"))
         return
-    print(f"| median of {arguments.runs} | " + " | ".join(arguments.backends) + " |")
-    print("|---" * (len(arguments.backends) + 1) + "|")
-    for case in cases:
-        medians = [show(statistics.median(taken)) for taken in times[case.__name__].values()]
-        print(f"| {case.__doc__} | " + " | ".join(medians) + " |")
+    print("| seconds | " + " | ".join(medians) + " |\n" + "|---" * (1 + len(medians)) + "|")
+    for title in (*PHASES.values(), TOTAL, RATE):
+        print(
+            f"| {title} | " + " | ".join(f"{row[title]:.2f}" if title in row else "" for row in medians.values()) + " |"
+        )
 
 
 if __name__ == "__main__":

@@ -1,0 +1,38 @@
+"""Draws seconds as bars, in SVG."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from html import escape
+
+COLOURS = ("#0072b2", "#e69f00", "#009e73", "#cc79a7")
+WIDTH, MARGIN, LEFT, LONGEST, LINE = 780, 16, 160, 540, 34
+
+
+def stacked_bars(title: str, bars: Mapping[str, Mapping[str, float]], parts: Sequence[str], missing: str) -> str:
+    """Draw a bar for each name, made of its seconds for ``parts``. One without them gets the text ``missing``."""
+    totals = {name: sum(bar.get(part, 0) for part in parts) for name, bar in bars.items()}
+    scale, height = LONGEST / (max(totals.values()) or 1), LINE * (len(bars) + 2) + MARGIN
+    shapes = [_box(0, 0, WIDTH, height, "white"), _text(MARGIN, 28, title, "bold")]
+    for line, (name, bar) in enumerate(bars.items(), 1):
+        x, y = float(LEFT), 28 + LINE * line
+        for part, colour in zip(parts, COLOURS, strict=True):
+            shapes.append(_box(x, y - 16, width := scale * bar.get(part, 0), 22, colour))
+            x += width
+        shapes += [
+            _text(MARGIN, y, name),
+            _text(x + 6, y, f"{totals[name]:.1f} s" if totals[name] else missing, "bold"),
+        ]
+    for column, (part, colour) in enumerate(zip(parts, COLOURS, strict=True)):
+        x, y = MARGIN + column * WIDTH / len(parts), height - MARGIN
+        shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, part)]
+    frame = f'width="{WIDTH}" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" font-size="14"'
+    return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {frame}>', *shapes, "</svg>\n"])
+
+
+def _box(x: float, y: float, width: float, height: float, colour: str) -> str:
+    return f'<rect x="{x:.1f}" y="{y}" width="{width:.1f}" height="{height}" fill="{colour}"/>'
+
+
+def _text(x: float, y: float, text: str, weight: str = "normal") -> str:
+    return f'<text x="{x:.1f}" y="{y}" font-weight="{weight}">{escape(text)}</text>'
