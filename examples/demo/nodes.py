@@ -36,7 +36,7 @@ class Node:
     began: float
     """When it was started, on this machine's monotonic clock."""
     stopped: bool = False
-    """Whether the demo has ended it, so that its exit status does not matter."""
+    """Whether the demo makes it end, so that its exit status does not matter."""
 
     @property
     def log(self) -> Path:
@@ -49,6 +49,10 @@ class Node:
         lines = path.read_text().splitlines(keepends=True) if path.exists() else []
         found = [json.loads(line) for line in lines if line.endswith("\n")]
         return [line for line in found if event is None or line["event"] == event]
+
+    def is_warm(self) -> bool:
+        """Whether the standby for the next round is ready."""
+        return "local rank 0 is ready" in self.log.read_text().rpartition("Local rank 0 starts")[2]
 
     def preempt(self) -> None:
         """Send SIGTERM to the launcher, as a scheduler does before it takes a machine away."""

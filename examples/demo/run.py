@@ -30,6 +30,7 @@ OPTIONS = {
     "scale_up_delay": 1,  # how long a newcomer waits before it disturbs a healthy round
     "drain_bad_nodes": "true",  # a node that fails three times is left out
     "leave_notice": 60,  # how long all workers get to save when a node gets SIGTERM
+    "warm_workers": "true",  # the next workers import torch while these train
 }
 """Set so that there is something to watch; the defaults suit jobs of hours."""
 
@@ -51,12 +52,15 @@ def name_for_torchrun(backend: str, plugins: Discovery) -> str:
 
 
 @contextmanager
-def server_for(backend: str, port: int, plugins: Discovery) -> Iterator[DevServer]:
-    """A server for ``backend``, found as any plugin's is, for as long as the demo runs.
+def endpoint_for(backend: str, port: int, folder: Path, plugins: Discovery) -> Iterator[str]:
+    """Yield where the nodes meet. A server, found as any plugin's is, runs as long as the demo.
 
     Raises:
         DemoError: There is no such plugin, no server program, or the port is taken.
     """
+    if backend == "folder":
+        yield str(folder.resolve() / "rdzv")
+        return
     fitting = [name for name in plugins.names(SERVERS) if name in backend.split("-")]
     if not fitting:
         raise DemoError(f"no plugin offers a server for '{backend}'. Installed: {', '.join(plugins.names(SERVERS))}.")
@@ -66,7 +70,7 @@ def server_for(backend: str, port: int, plugins: Discovery) -> Iterator[DevServe
     except (ValueError, OSError, RendezvousError) as error:
         raise DemoError(str(error)) from error
     try:
-        yield server
+        yield server.endpoint
     finally:
         server.stop()
 
@@ -95,8 +99,8 @@ def main() -> int:
     try:
         plugins = Discovery()
         backend = name_for_torchrun(arguments.backend, plugins)
-        with server_for(backend, arguments.port, plugins) as server:
-            display.tell("server", f"{backend} at {server.endpoint}; logs in {folder}", folder=str(folder))
+        with endpoint_for(backend, arguments.port, folder, plugins) as endpoint:
+            display.tell("server", f"{backend} at {endpoint}; logs in {folder}", folder=str(folder))
             nodes = Nodes(
                 folder=folder,
                 launcher=[
@@ -104,7 +108,7 @@ def main() -> int:
                     "--nproc-per-node=1",
                     "--max-restarts=10",
                     f"--rdzv-backend={backend}",
-                    f"--rdzv-endpoint={server.endpoint}",
+                    f"--rdzv-endpoint={endpoint}",
                     f"--rdzv-id=demo-{folder.name}",
                     "--rdzv-conf=" + ",".join(f"{name}={value}" for name, value in OPTIONS.items()),
                     "--local-addr=127.0.0.1",

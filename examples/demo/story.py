@@ -70,20 +70,16 @@ class Story:
         return found
 
     def next_round(self, since: float = 0.0, what: str = "") -> int:
-        """Wait for a round of all running nodes after ``what`` happened, and tell it. Return the step it starts from.
-
-        Two times are told: when all had met, which is the rendezvous, and when the first step was done, which
-        is mostly Python and torch being loaded by the new workers.
-        """
+        """Wait for a round of all running nodes after ``what``, and tell it. Return the step it starts from."""
         running = {node.name for node in self.nodes.alive() if not node.stopped}
         number, lines, step = self.wait(f"a round of {len(running)} nodes", self.round_of(running, since))
         times = {}
         suffix = ""
         if what:
-            met = max(self.nodes.all[name].diary("begun")[-1]["at"] for name in lines) - since
+            met = max(line["at"] for line in lines.values()) - since
             trains = step["at"] - since
             times = {"met_after": round(met, 2), "training_after": round(trains, 2)}
-            suffix = f"; met {met:.1f} s and training {trains:.1f} s after {what}"
+            suffix = f"; training {trains:.1f} s after {what}"
         line = next(iter(lines.values()))
         leader = next(name for name, own in lines.items() if own["rank"] == 0)
         names = ", ".join(sorted(lines))
@@ -97,6 +93,11 @@ class Story:
             **times,
         )
         return line["step"]
+
+    def await_standbys(self) -> None:
+        """Wait until the next workers have imported torch, as in a job that has run for a while."""
+        last = self.step() + self.steps // 10  # on a busy machine they give way for longer than the job lasts
+        self.wait("the standbys", lambda: self.step() >= last or all(node.is_warm() for node in self.nodes.alive()))
 
     def _show_progress(self) -> None:
         step, checkpoint = self.nodes.last("step"), self.nodes.last("checkpoint")
@@ -120,6 +121,7 @@ def meet(story: Story) -> None:
 
 def kill_rank_0(story: Story) -> None:
     story.chapter = "a node dies"
+    story.await_standbys()
     victim = next(node for node in story.nodes.alive() if node.diary("gathered")[-1]["rank"] == 0)
     killed = time.monotonic()
     victim.kill()
@@ -140,15 +142,21 @@ def add_a_node(story: Story) -> None:
 def add_a_broken_node(story: Story) -> None:
     story.chapter = "a node fails at each start"
     node = story.nodes.start("e", Path(broken.__file__))
+    node.stopped = True  # it exits with 69 when it is left out
     story.display.tell("start", "node e, whose worker fails at each start")
     story.wait("the end of node e", lambda: node.process.poll() is not None)
     failures = node.log.read_text().count(broken.MESSAGE)
-    story.display.tell("drained", f"node e is left out after {failures} failures", failures=failures)
+    story.display.tell(
+        "drained",
+        f"node e is left out after {failures} failures, and exits with {node.process.returncode}",
+        failures=failures,
+    )
     story.next_round(node.began)
 
 
 def preempt_a_node(story: Story) -> None:
     story.chapter = "a node is preempted"
+    story.await_standbys()
     signalled = time.monotonic()
     story.nodes.all["d"].preempt()
     story.display.tell("preempt", f"node d at step {story.step()}, with SIGTERM; all workers get notice")

@@ -16,9 +16,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-# ruff: noqa: E402
-STARTED = time.monotonic()  # before torch is imported, which takes longer than a rendezvous
-
 import torch
 import torch.distributed as dist
 from digits import SIDE, draw
@@ -101,7 +98,7 @@ def main() -> None:
 
     arguments.folder.mkdir(parents=True, exist_ok=True)
     diary = Diary(arguments.folder)
-    diary.write("begun", at=STARTED, pid=os.getpid())
+    diary.write("begun", pid=os.getpid())
     torch.set_num_threads(1)
     torch.manual_seed(0)
     images, labels = draw(4000, seed=1)
