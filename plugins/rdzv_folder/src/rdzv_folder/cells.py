@@ -166,10 +166,10 @@ class Cells:
         return value
 
     def _make_with_parents(self, folder: str) -> None:
+        self.files.make_root()
         for _ in range(ATTEMPTS):  # any node may delete an empty folder
             with ignoring(*GONE):
                 return self.files.make_folder(folder)
-            self.files.make_root()
             with ignoring(*GONE):
                 self.files.make_folder(self.path)
                 self.files.check_owner(self.path)

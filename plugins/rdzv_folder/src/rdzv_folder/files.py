@@ -103,11 +103,9 @@ class Files:
         for _ in range(ATTEMPTS):
             with ignoring(*GONE):
                 return self._list(path)
-            if path == self.root:
-                if self._has_seen_root:
-                    raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
-                return []
             if name not in self.names(parent):
+                if path == self.root and self._has_seen_root:
+                    raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
                 return []
             with suppress(OSError):
                 os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new time stamp
@@ -157,6 +155,7 @@ class Files:
         except FileNotFoundError:
             parent = os.path.dirname(self.root)
             raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
+        self.names(self.root)  # NFS may still remember that it is missing
         self._take_rights()
 
     def make_folder(self, path: str) -> None:
