@@ -3,7 +3,7 @@
     python -m benchmarks.first_node --runs 3 [--stores redis folder] [--json]
 
 Three real launchers with default options train over gloo, each in a network namespace, with ``--nnodes=2:3``. The first
-one leads, is rank 0, and hosts the store if a node does. Folder and file are on a local disk. The stores are measured at
+one leads, is rank 0, and hosts the store if a node does. Folder and file are local. The stores are measured at
 the same time, and each run loses the node at another moment between two keep-alives.
 """
 

@@ -14,6 +14,7 @@ import argparse
 import gc
 import json
 import multiprocessing
+import os
 import secrets
 import sys
 import tempfile
@@ -44,6 +45,8 @@ def make_counter(folder: Path, nfs: bool) -> Callable[[], int]:
             count += bool(arguments) and str(arguments[0]).startswith(str(folder))
 
     sys.addaudithook(note)
+    stat = os.stat  # it has no audit event
+    os.stat = lambda *arguments, **more: note("os.stat", arguments) or stat(*arguments, **more)
     return lambda: count
 
 

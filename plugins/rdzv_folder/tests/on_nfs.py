@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import subprocess
 from contextlib import suppress
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 from rdzv_folder.backend import FolderBackend
 from rdzv_testing.conformance import Power
-from rdzv_testing.suite import together
+from rdzv_testing.suite import eventually, together
 
 from plugins.rdzv_folder.tests.laws import BackDoor, FolderLaws
 from plugins.rdzv_folder.tests.nfs import CLIENTS, DISK, VERSIONS, count_requests, mount_point, set_power
@@ -92,12 +93,22 @@ class TestCaches(OnNfs):
     def test_a_reader_that_loses_power_stalls_no_write(self, clients):
         """The server waits 90 s for a delegation, and a call may take 20."""
         reader, writer, other = clients
-        token = writer.set_state(b"first")[1]
-        assert reader.get_state()
-        if reader.mount.kind == "nfs4":
+        token = None
+
+        def is_delegated():
+            nonlocal token
+            token = writer.set_state(b"first", token)[1]
+            writer._access.get().await_cleaning(60)
+            assert reader.get_state()
             (value,) = DISK.glob(f"{Path(reader.folder).parent.name}/**/value")
-            locks = Path("/proc/locks").read_text().splitlines()
-            assert any("DELEG" in line and f":{value.stat().st_ino} " in line for line in locks)
+            states = "".join(
+                (client / "states").read_text()
+                for client in Path("/proc/fs/nfsd/clients").iterdir()
+                if "client1" in (client / "info").read_text()
+            )
+            return reader.mount.kind == "nfs" or re.search(rf'deleg.*:{value.stat().st_ino}"', states)
+
+        eventually("the reader has a delegation", is_delegated, within=20)
         set_power(1, on=False)
         try:
             for seq in range(5):

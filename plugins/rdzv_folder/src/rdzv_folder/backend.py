@@ -72,13 +72,17 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             if version != (seen.head.version if seen else 0):
                 return None
         old = seen.head if seen else None
-        if seen and seen.content == value:
+        if seen and seen.content == value and access.call(partial(cells.has_value, key, seen.head.value)):
             new = access.call(partial(cells.swap, key, old, seen.head.value, value, ttl), writes=True)
         else:
             stored = access.call(partial(cells.store, key, version, self.run_id, value))
+            if stored is None:
+                return None
             new = access.call(partial(cells.swap, key, old, stored, value, ttl), writes=True)
-            if unused := (old.value if old else "") if new else stored:
-                access.clean(partial(cells.discard, key, unused))
+            if not new:
+                access.clean(partial(cells.discard, key, stored))
+            elif old:
+                access.clean(partial(cells.discard, key, old.value))
             self._pace.get().hurry()
         if new and key == LEASE and time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL

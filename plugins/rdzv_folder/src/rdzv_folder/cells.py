@@ -90,6 +90,10 @@ class Cells:
                 break  # not replaced, but deleted by hand: the next write repairs it
         return seen
 
+    def has_value(self, key: str, value: str) -> bool:
+        """Return whether a value is still there. Many sites delete files that were not used for some weeks."""
+        return os.path.exists(f"{self.path_of(key, value)}/value")
+
     def read_run_id(self, key: str) -> str | None:
         """Return the id of the run, if it has this key."""
         for _ in range(ATTEMPTS):
@@ -152,14 +156,16 @@ class Cells:
 
     # --- writing
 
-    def store(self, key: str, base: int, run_id: str, content: bytes) -> str:
-        """Store a value that is to replace the version ``base``. Return its name."""
+    def store(self, key: str, base: int, run_id: str, content: bytes) -> str | None:
+        """Store a value that is to replace the version ``base``. Return its name; None if a sweep deleted it."""
         value = f"{base}-{secrets.token_hex(4)}"
         folder = self.path_of(key, value)
         self._make_with_parents(folder)
         try:
             self.files.write(f"{folder}/value", json.dumps(run_id).encode() + b"\n" + content)
-        except OSError:
+        except OSError as error:
+            if error.errno in GONE:
+                return None
             with suppress(OSError):
                 self.discard(key, value)
             raise
@@ -208,6 +214,8 @@ class Cells:
         trail = head.trail if (head := self._read_head(key)) else ()
         if new.trail[0] in trail:
             return True
+        if head == old:
+            raise OSError(f"it has refused to rename {self.path_of(key)}, although no other node wrote there")
         if len(trail) < TRAIL or (old and old.trail[0] in trail):
             return False
         raise OSError(f"{TRAIL} other writes have overtaken a write of '{key}'")

@@ -6,7 +6,7 @@ import logging
 
 from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, open_handler
 from rdzv_core.api import Observers
-from rdzv_core.events import Event, RoundAwaited
+from rdzv_core.events import Event, JoinGivenUp, RoundAwaited, RoundCompleted
 from rdzv_core.options import OptionValues
 
 from .backend import FolderBackend
@@ -26,10 +26,33 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
         backend = FolderBackend(folder, params.run_id, values["read_timeout"])
         return backend, None
 
-    def warn_if_alone(event: Event) -> None:
-        if isinstance(event, RoundAwaited) and event.here == 1 and not event.others and params.max_nodes > 1:
-            logger.warning("This node is alone in run '%s'. %s", event.run_id, doubt_on_sharing(folder, backend.mount))
-
     handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS)
-    handler.observe(Observers(events=warn_if_alone))
+    if params.max_nodes > 1:
+        handler.observe(Observers(events=_AloneWarning(backend)))
     return handler
+
+
+class _AloneWarning:
+    """Warns once. On a network file system it waits for a minute, because some node is always the first."""
+
+    def __init__(self, backend: FolderBackend) -> None:
+        self._backend = backend
+        self._was_alone = False
+        self._is_settled = False
+
+    def __call__(self, event: Event) -> None:
+        match event:
+            case RoundAwaited(here=1, others=()):
+                if self._was_alone or self._backend.mount.is_local:
+                    self._warn()
+                self._was_alone = True
+            case RoundCompleted(world=1) | JoinGivenUp(error="RendezvousTimeoutError") if self._was_alone:
+                self._warn()
+            case RoundAwaited(here=nodes) | RoundCompleted(world=nodes) if nodes > 1:
+                self._is_settled = True
+
+    def _warn(self) -> None:
+        if not self._is_settled:
+            self._is_settled = True
+            doubt = doubt_on_sharing(self._backend.folder, self._backend.mount)
+            logger.warning("This node has seen no other in run '%s'. %s", self._backend.run_id, doubt)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from random import SystemRandom
@@ -19,7 +20,10 @@ ABANDONED = 60.0
 
 def find_runs(files: Files) -> list[Cells]:
     """Return all runs that have a folder."""
-    return [Cells(files, name) for name in files.names(files.root) if RUN.fullmatch(name)]
+    names = files.names(files.root)
+    if not names and not os.path.isdir(files.root):
+        raise FileNotFoundError("it does not exist. Check the endpoint")
+    return [Cells(files, name) for name in names if RUN.fullmatch(name)]
 
 
 def sweep_neighbours(own: Cells) -> None:

@@ -1,0 +1,338 @@
+"""What the laws do not cover: rights, errors, clocks, costs and clean-up."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from rdzv_folder import cells, mounts, watching
+from rdzv_folder.backend import FolderBackend
+from rdzv_folder.names import TRAIL, run_name
+from rdzv_folder.options import read_endpoint
+from rdzv_testing.suite import Waiting, eventually
+
+from rdzv_core import RendezvousConnectionError, RendezvousParameters, get_rendezvous_handler
+from rdzv_core.command import main
+
+LONG = 600.0
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "shared rdzv"
+
+
+@pytest.fixture
+def client(folder):
+    with ExitStack() as stack:
+        yield lambda run="job", timeout=60: stack.enter_context(closing(FolderBackend(str(folder), run, timeout)))
+
+
+@pytest.fixture
+def mount(folder, tmp_path, monkeypatch):
+    """Lets the table of mounts say something about the folder."""
+
+    def declare(kind, options="rw", source="server"):
+        point = str(folder).replace(" ", r"\040")
+        mounts.MOUNTS.write_text(f"{source} {point} {kind} {options} 0 0\n/dev/a / ext4 rw 0 0\n")
+
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    return declare
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The monotonic clock by which keys expire. It stands still."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time_ns=time.time_ns, sleep=time.sleep)
+    for module in (cells, watching):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+def settle(backend):
+    backend._access.get().await_cleaning(60)
+
+
+def make_older(folder, seconds):
+    for path in folder.rglob("*"):
+        os.utime(path, (time.time() - seconds,) * 2)
+
+
+def alive(backend):
+    return [entry.node_id for entry in backend.roster().records]
+
+
+def replace_once(monkeypatch, name, instead):
+    """The next call of ``os.NAME`` goes to ``instead``, which gets a function that makes the real call."""
+    real = getattr(os, name)
+
+    def once(*arguments):
+        monkeypatch.setattr(os, name, real)
+        return instead(lambda: real(*arguments))
+
+    monkeypatch.setattr(os, name, once)
+
+
+# --- paths and rights
+
+
+@pytest.mark.parametrize("typed", ["/tmp/a b", ' "/tmp/a b/"\r\n', "folder:///tmp/a b", "~/a b", "./tmp/a b"])
+def test_ways_to_name_the_folder(typed, monkeypatch):
+    monkeypatch.setenv("HOME", "/tmp")
+    monkeypatch.chdir("/")
+    assert read_endpoint(typed) == "/tmp/a b"
+
+
+@pytest.mark.parametrize("typed", ["", "node1:29400", "folder://host/a", "s3://bucket", "/a/$USER", "/a\0b"])
+def test_what_is_no_path_is_refused(typed):
+    with pytest.raises(ValueError, match="The endpoint"):
+        read_endpoint(typed)
+
+
+def test_the_name_of_a_run_is_part_of_the_format():
+    assert run_name("abc") == "abc.ba7816bf8f01cfea414140de"
+
+
+def test_no_run_id_leads_outside(client, folder):
+    runs = ("..", "../out", f"{folder.parent}/out", "x" * 4096, "日本\n")
+    for run in runs:
+        client(run).set_state(b"state")
+    assert [*folder.parent.iterdir()] == [folder]
+    assert client().runs() == runs
+
+
+def test_a_link_in_the_place_of_a_run_is_refused(client, folder):
+    folder.mkdir()
+    (folder / run_name("job")).symlink_to(folder.parent)
+    with pytest.raises(RendezvousConnectionError, match="symbolic link"):
+        client().set_state(b"state")
+
+
+def test_a_run_that_another_user_has_prepared_in_a_public_folder_is_refused(client, folder, monkeypatch):
+    (run := folder / run_name("job")).mkdir(parents=True)
+    folder.chmod(0o1777)
+    run.chmod(0o777)
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(RendezvousConnectionError, match="belongs to another user"):
+        client().get_state()
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"), [(0o1777, {0o700, 0o600}), (0o2775, {0o2770, 0o660}), (0o2750, {0o2750, 0o640})]
+)
+def test_files_are_private_unless_the_folder_belongs_to_a_group(client, folder, mode, expected):
+    folder.mkdir()
+    folder.chmod(mode)
+    client().set_state(b"state")
+    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.rglob("*")} == expected
+
+
+# --- errors
+
+
+@pytest.mark.parametrize(
+    ("entry", "cause"),
+    [
+        (("fuse.gcsfuse",), r"mounted bucket \(gcsfuse\)"),
+        (("fuse", "rw", "mountpoint-s3"), "mounted bucket"),
+        (("nfs4", "rw,nocto"), "nocto"),
+    ],
+)
+def test_unsound_mounts_are_refused(client, mount, entry, cause):
+    mount(*entry)
+    with pytest.raises(RendezvousConnectionError, match=cause) as raised:
+        client().get_state()
+    assert raised.value.permanent
+
+
+def test_a_full_disk_ends_a_join_but_not_a_running_job(client, monkeypatch):
+    running = client()
+    running.announce("n1", 1, b"", LONG)
+    running.keep_alive("n1", 1, LONG)
+
+    def fail(_):
+        raise OSError(errno.ENOSPC, "")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    assert running.keep_alive("n1", 1, LONG).leads
+    for backend, permanent in ((client(), True), (running, False)):
+        with pytest.raises(RendezvousConnectionError, match="the disk is full") as raised:
+            backend.announce("n2", 1, b"", LONG)
+        assert raised.value.permanent == permanent
+
+
+def test_a_mount_that_hangs_neither_piles_threads_up_nor_keeps_the_process(folder):
+    program = f"""
+import os, threading
+from rdzv_folder.backend import FolderBackend
+os.open = lambda *_: threading.Event().wait()
+backend = FolderBackend({str(folder)!r}, "job", 0.001)
+for _ in range(30):
+    try:
+        backend.get_state()
+    except Exception as error:
+        print(error)
+assert threading.active_count() <= 13
+"""
+    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    assert said.stdout.count("no answer within 0.001 s") == 30
+
+
+@pytest.mark.parametrize("later", [1, TRAIL - 1, TRAIL])
+def test_a_rename_that_worked_is_never_called_a_lost_race(client, monkeypatch, later):
+    writer, other = client(), client()
+    version = writer.write_value("key", b"old", LONG, 0)
+
+    def repeat(rename):
+        rename()
+        for _ in range(later):
+            other.write_value("key", b"new", LONG, other.read_value("key")[1])
+        rename()
+
+    replace_once(monkeypatch, "rename", repeat)
+    if later < TRAIL:
+        assert writer.write_value("key", b"new", LONG, version)
+    else:
+        with pytest.raises(RendezvousConnectionError, match="overtaken") as raised:
+            writer.write_value("key", b"new", LONG, version)
+        assert raised.value.maybe_applied
+
+
+def test_a_writer_that_pauses_blocks_nobody_and_is_seen_afterwards(client, monkeypatch):
+    writer, reader = client(), client()
+    writer.announce("n1", 1, b"old", LONG, lead=False)
+    paused, goes_on = threading.Event(), threading.Event()
+    replace_once(monkeypatch, "rename", lambda rename: (paused.set(), goes_on.wait(60), rename()))
+    writing = Waiting(lambda: writer.announce("n1", 2, b"new", LONG, lead=False))
+    assert paused.wait(60)
+    assert reader.announce("n2", 1, b"", LONG).leads
+    settle(reader)  # a new leader sweeps
+    assert reader.roster().records[0].record == b"old"
+    goes_on.set()
+    assert writing.result().known
+    assert reader.roster().records[0].record == b"new"
+
+
+def test_a_value_that_is_swept_while_it_is_written_has_lost_the_race(client, folder, monkeypatch):
+    backend = client()
+    version = backend.write_value("key", b"old", LONG, 0)
+    replace_once(monkeypatch, "mkdir", lambda mkdir: None)
+    assert backend.write_value("key", b"new", LONG, version) is None
+
+
+def test_a_value_that_somebody_deleted_is_stored_again(client, folder):
+    writer = client()
+    writer.announce("n1", 1, b"", LONG, lead=False)
+    writer.keep_alive("n1", 1, LONG, lead=False)
+    settle(writer)
+    next(folder.rglob("value")).unlink()
+    assert alive(client()) == []
+    assert writer.keep_alive("n1", 1, LONG).known
+    assert alive(client()) == ["n1"]
+
+
+@pytest.mark.needs_torch
+def test_a_node_that_waits_alone_names_the_local_disk(folder, mount, caplog):
+    mount("xfs")
+    handler = get_rendezvous_handler(RendezvousParameters("folder", str(folder), "job", 2, 2, "127.0.0.1"))
+    try:
+        Waiting(handler.next_rendezvous)
+        eventually("the warning", lambda: "(xfs). It is not shared" in caplog.text)
+    finally:
+        handler.shutdown()
+
+
+def test_the_doctor_names_the_cause_and_leaves_nothing(folder, mount, capsys):
+    mount("xfs")
+    doctor = ["doctor", "--local-addr=127.0.0.1", "--endpoint"]
+    assert main([*doctor, f"folder://{folder}/deeper"]) == 1
+    assert f"{folder} does not exist" in capsys.readouterr().out
+    assert main([*doctor, f"folder://{folder}"]) == 0
+    assert "It is not shared" in capsys.readouterr().out
+    assert not [*folder.iterdir()]
+
+
+def test_a_misspelt_folder_is_no_empty_list(client):
+    with pytest.raises(RendezvousConnectionError, match="does not exist"):
+        client().runs()
+
+
+# --- clocks
+
+
+@pytest.mark.parametrize(("kind", "age", "expected"), [("nfs", 70, []), ("lustre", 290, ["n1"]), ("lustre", 370, [])])
+def test_a_new_reader_trusts_time_stamps_as_far_as_the_file_system_has_one_clock(
+    client, folder, mount, kind, age, expected
+):
+    mount(kind)
+    client().announce("n1", 1, b"", 60, lead=False)
+    make_older(folder, age)
+    assert alive(client()) == expected
+
+
+def test_a_reader_with_a_wrong_clock_takes_no_node_for_dead(client, mount, monkeypatch):
+    mount("nfs")
+    client().announce("n1", 1, b"", LONG)
+    monkeypatch.setattr(time, "time", lambda: 1e11)
+    assert alive(client()) == ["n1"]
+
+
+def test_the_record_of_a_silent_leader_ends_with_its_lease(client, mount, clock):
+    mount("lustre")
+    leader, heir = client(), client()
+    leader.announce("leader", 1, b"", 15)
+    settle(leader)
+    heir.announce("heir", 1, b"", LONG)
+    clock.now = 15
+    assert heir.keep_alive("heir", 1, LONG).leads
+    assert alive(heir) == ["heir"]
+
+
+# --- costs
+
+
+def test_a_poll_is_one_listing_for_any_number_of_nodes(client, folder, clock, monkeypatch):
+    writer, reader = client(), client()
+    for number in range(20):
+        writer.announce(f"n{number}", 1, b"", LONG, lead=False)
+    token = writer.set_state(b"state")[1]
+    version = reader.roster().version
+    reader.wait_state(token, 0)
+    opened, real = [], os.open
+    monkeypatch.setattr(os, "open", lambda path, *rest, **more: opened.append(Path(path)) or real(path, *rest, **more))
+    assert (reader.roster(version), reader.wait_state(token, 0), reader.count()) == (None, None, 20)
+    assert [path.name for path in opened if folder in path.parents] == ["node", "run", "node"]
+
+
+def test_the_folder_does_not_grow(client, folder):
+    backend, token, sizes = client(), None, set()
+    for seq in range(5):
+        backend.announce("n1", seq, b"", LONG)
+        token = backend.set_state(b"state", token)[1]
+        backend.remember(b"entry", LONG)
+        settle(backend)
+        sizes.add(len([*folder.rglob("*")]))
+    assert len(sizes) == 1
+
+
+def test_a_leader_deletes_what_has_expired_and_nothing_else(client, folder):
+    client("ended").set_state(b"state")
+    client("remembered").remember(b"entry", 86400)
+    client().publish("old", [b"page"], LONG)
+    (folder / run_name("ended") / "node" / "node.x00@0-00000000" / "cell" / "head").mkdir(parents=True)
+    (folder / "checkpoints" / "run").mkdir(parents=True)
+    make_older(folder, 3600)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    settle(leader)
+    left = {(path.parent.name.partition(".")[0], path.name) for path in folder.glob("*/*")}
+    assert left == {("checkpoints", "run"), ("remembered", "history"), ("job", "run"), ("job", "node")}
+    assert len([*folder.iterdir()]) == 3
