@@ -65,6 +65,29 @@ def test_members_of_a_round_share_what_they_write(rank0: TCPBootstrap):
 
 
 @pytest.mark.needs_torch
+def test_the_store_of_one_node_answers_at_localhost_too_and_nowhere_else():
+    stores, alone = tcp(local_addr="127.0.0.2"), Seat(life="life", round=1, round_id="id", rank=0, world=1)
+    address = stores.host(alone)
+    stores.connect(alone, address).set("key", value := "x" * 1_000_000)
+    assert tcp().connect(alone, Bootstrap(addr="localhost", port=address.port)).get("key") == value.encode()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.3", address.port))
+    stores.close()
+    assert not accepts(address.port)
+
+
+@pytest.mark.needs_torch
+def test_the_port_after_master_port_stays_free_for_the_program(party: Party):
+    own, options = "127.0.26.4", {"bootstrap_ports": "9500-9599", "last_call_timeout": 0.01}
+    handler = DynamicRendezvousHandler.from_backend(
+        RUN, None, MemoryBackend(party.store, RUN), 1, 2, own, options=options
+    )
+    for _ in range(3):
+        socket.create_server((own, handler.next_rendezvous().bootstrap_store_info.master_port + 1)).close()
+    handler.shutdown()
+
+
+@pytest.mark.needs_torch
 def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more(party: Party, monkeypatch):
     """With stores of their own for workers, rank 0 tells where by the round's store; it may die before it does."""
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")

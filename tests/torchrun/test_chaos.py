@@ -6,9 +6,12 @@ import os
 import random
 import shutil
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -19,7 +22,7 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_core.kit.servers import ProgramServer, free_port
 from rdzv_core.runs import read_events
 from tests.simulator.journal import Journal
-from tests.torchrun.launcher import FEWER_AT_FIRST, TTL, Job, MakeJob, Node
+from tests.torchrun.launcher import FEWER_AT_FIRST, TTL, Job, MakeJob, Node, Progress
 from tests.torchrun.looking import work_in_one_round
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.chaos]
@@ -156,3 +159,49 @@ def test_a_job_survives_faults_that_are_drawn_by_lot(store: Store, make_job: Mak
     end.touch()
     job.expect_to_end_well(*(node.name for node in alive))
     check_journals(job)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_no_success_unless_the_work_is_done(store: Store, make_job: MakeJob, seed: int):
+    """I9: some nodes have finished when a fault strikes. The workers' own files say whether the job has."""
+    lot = random.Random(seed)
+    conf = {**FEWER_AT_FIRST, "join_timeout": 20, "store_outage_timeout": 15, "leave_notice": lot.choice([0, 3])}
+    where = {"backend": store.backend, "endpoint": store.endpoint}
+    job = make_job(lot.choice(["1:3", "3"]), worker="obedient", conf=conf, max_restarts=1, **where)
+    nodes = [job.start(f"n{number}") for number in range(3)]
+    job.wait(lambda: all(last_word(node) == (3, "ready") for node in nodes), "three workers")
+    for node in nodes[: lot.randint(1, 2)]:
+        (node.folder / "exit").write_text("0")
+    job.let_pass(lot.uniform(0.0, 1.5))
+    faults = (preempt, kill_node, stop_launcher, freeze, preempt, kill_launcher, *(ON_STORES if store.server else ()))
+    faults[seed % len(faults)](job, lot.choice([nodes[-1], lot.choice(nodes)]), store, lot)
+
+    def all_end() -> bool:
+        for order in (node.folder / "exit" for node in nodes):
+            if not order.exists():
+                order.write_text("0")
+        return all(node.process.poll() is not None for node in nodes)
+
+    job.wait(all_end, "the end of all launchers")
+    finished = Counter((said["master"], said["world"]) for node in nodes for said in finished_lives(node))
+    is_done = any(count == world for (_, world), count in finished.items())
+    says_success = 0 in job.statuses().values() or any("(success)" in node.log() for node in nodes)
+    assert is_done or not says_success, job.story()
+
+
+def preempt(job: Job, node: Node, store: Store, lot: random.Random) -> str:
+    """SIGTERM to all its processes; the workers exit with 0."""
+    for pid in (node.process.pid, *node.worker_pids()):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+    return "preempted"
+
+
+def last_word(node: Node) -> tuple[int, str] | None:
+    return (node.progress("begun")[-1]["world"], node.progress()[-1]["event"]) if node.lives() else None
+
+
+def finished_lives(node: Node) -> Iterator[Progress]:
+    """How each worker of this node began that has done its work."""
+    events = [said for said in node.progress() if said["event"] in ("begun", "exits")]
+    return (begun for begun, then in pairwise(events) if then["event"] == "exits")

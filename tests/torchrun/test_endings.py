@@ -108,3 +108,11 @@ def test_a_node_that_is_not_fit_has_an_exit_status_of_its_own(make):
     assert job.statuses() == {"a": 69}
     assert "GPU 3 is missing" in node.log()
     assert "Traceback" not in node.log()
+
+
+def test_workers_from_a_fork_server_see_the_variables_of_their_own_round(make):
+    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "forkserver", "PYTHONPATH": str(HERE / "workers")}
+    job = make("1", max_restarts=1, fork_server=None, environment=how)
+    node = job.start("a", "--fail-at=1", "--steps=1")
+    job.expect_to_end_well()
+    assert [begun["round"] for begun in node.progress("begun")] == [1, 2]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -17,6 +18,7 @@ from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.register import Bootstrap
 from rdzv_core.dynamic.runtime.localhost import check_own_address, own_address
 from rdzv_core.dynamic.runtime.reach import Probe
+from rdzv_core.dynamic.runtime.relay import LoopbackRelay
 from rdzv_core.endpoint import Address, Endpoint
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.interfaces import address_of_other_version
@@ -27,6 +29,9 @@ from rdzv_core.kit.tcp_store import PORT_TAKEN, listen_at, serve_tcp_store, torc
 STORE_FILES = 10
 """Open files of a TCPStore without clients."""
 
+PORT_DISTANCE = 10
+"""Between the ports of two stores, if ``bootstrap_ports`` has room: some programs use ``MASTER_PORT + 1``."""
+
 
 def shares_agent_store() -> bool:
     """Whether workers use the agents' store too; torch's ``TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`` says no."""
@@ -36,6 +41,12 @@ def shares_agent_store() -> bool:
 def ports_of_stores() -> int:
     """How many ports rank 0's stores need: those of two rounds, and perhaps one of the workers."""
     return 2 if shares_agent_store() else 3
+
+
+def _spread(ports: range) -> list[int]:
+    """Return the ports in the order in which stores try them."""
+    distance = min(PORT_DISTANCE, max(1, (len(ports) - 1) // ports_of_stores()))
+    return sorted(ports, key=lambda port: (port - ports.start) % distance)
 
 
 class TCPBootstrap:
@@ -76,6 +87,7 @@ class TCPBootstrap:
         self._ports = ports
         self._tls = tls or StoreTLS()
         self._servers: dict[str, Any] = {}
+        self._relay: LoopbackRelay | None = None
         self._hosted = ""  # the newest round that this node opened a store for
         self._connected, self._connected_round = "", 0  # the newest that it has reached the store of
 
@@ -114,12 +126,21 @@ class TCPBootstrap:
         check_own_address(self._published_addr)
         torch_distributed()  # before a port is taken
         self._keep_servers(self._connected)
+        self._close_relay()
         self._check_file_limit(seat.world)
         with self._listen() as listener:
             server = serve_tcp_store(self._published_addr, listener, timeout=self._timeout, tls=self._tls_of(seat))
         self._hosted = seat.round_id  # set first: connect() drops servers that it does not know
         self._servers[seat.round_id] = server
+        if seat.world == 1:
+            with suppress(OSError):
+                self._relay = LoopbackRelay(self._published_addr, server.port)
         return Bootstrap(addr=self._published_addr, port=server.port)
+
+    def _close_relay(self) -> None:
+        relay, self._relay = self._relay, None
+        if relay is not None:
+            relay.close()
 
     def _check_file_limit(self, world: int) -> None:
         limit = raise_file_limit()
@@ -133,7 +154,7 @@ class TCPBootstrap:
 
     def _listen(self) -> socket.socket:
         try:
-            return listen_at(self._published_addr, self._ports)
+            return listen_at(self._published_addr, self._ports and _spread(self._ports))
         except OSError as error:
             if error.errno not in PORT_TAKEN:
                 raise
@@ -228,4 +249,5 @@ class TCPBootstrap:
     def close(self) -> None:
         """Let go of all servers; workers that still use them lose their store."""
         self._servers.clear()
+        self._close_relay()
         self.export_key(None)

@@ -75,7 +75,7 @@ def build_runner(
         ports = values["bootstrap_ports"]
         enough = ports is None or len(ports) > ports_of_stores()  # a round must not lack one
         if values["peer_connections"] and max_nodes > 1 and enough:
-            peers = Peers(node_id, ports)
+            peers = Peers(node_id, ports and ports[::-1])  # far from MASTER_PORT
         stores = TCPBootstrap(
             run_id=run_id,
             local_addr=local_addr,
