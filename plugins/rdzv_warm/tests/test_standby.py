@@ -184,7 +184,8 @@ def test_it_declines_if_a_file_was_edited_or_added(start, file: str):
     ("modules", "later", "why"),
     [
         ({"train": ""}, {"NCCL_DEBUG": "INFO"}, "the variable NCCL_DEBUG has changed"),
-        ({"train": "import missing"}, {}, r"ended with status 1 \(ModuleNotFoundError"),
+        ({"train": "import missing"}, {}, "has failed: ModuleNotFoundError"),
+        ({"train": "try: import missing\nexcept KeyError: pass"}, {}, "has failed: ModuleNotFoundError"),
         ({"train": "(("}, {}, r"ended with status 1 \(SyntaxError"),
         ({"train": "import json", "json": ""}, {}, "json.py has the name of a module of Python"),
         ({"train": "import library"}, {}, "an import has started a process"),

@@ -123,7 +123,7 @@ class StandbyProcess:
     def _receive(self) -> tuple[str, str]:
         kind, text = channel.receive(self._channel)[0] or (channel.DECLINES, self._describe_exit())
         if kind in (channel.DECLINES, channel.HAS_CUDA):
-            raise Unusable(text, is_permanent=kind == channel.HAS_CUDA)
+            raise Unusable(mask_secrets(text), is_permanent=kind == channel.HAS_CUDA)
         self.is_ready |= kind == channel.WAITS
         return kind, text
 

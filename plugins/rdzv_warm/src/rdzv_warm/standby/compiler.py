@@ -9,8 +9,10 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-_SETTING = re.compile(rb"\b(TORCH_?(DYNAMO|INDUCTOR)|TORCH_COMPILE|INDUCTOR|TRITON|SYMPY)_\w*")
-"""The environment variables that it reads when it is imported."""
+_SETTING = re.compile(rb"\b(TORCH_?DYNAMO|(TORCH|AOT)?_?INDUCTOR|TORCH_COMPILER?|TRITON|SYMPY)_\w*")
+"""Most of the environment variables that it reads when it is imported."""
+
+_READ_AGAIN = {"TORCHINDUCTOR_CACHE_DIR", "TMPDIR", "TEMP", "TMP", "HOME"}
 
 
 def is_wanted() -> bool:
@@ -30,14 +32,17 @@ def find_setting(files: Iterable[str]) -> str | None:
 def preload() -> None:
     """Import the compiler, and leave the environment as it was."""
     had_cache = "TORCHINDUCTOR_CACHE_DIR" in os.environ
+    temporary_folder = getattr(sys.modules.get("tempfile"), "tempdir", None)
     __import__("torch._dynamo")
+    if "tempfile" in sys.modules:
+        vars(sys.modules["tempfile"])["tempdir"] = temporary_folder  # the program may still set TMPDIR
     if not had_cache:
         os.environ.pop("TORCHINDUCTOR_CACHE_DIR", None)  # torch sets it again when it needs it
 
 
 def warn_of_changes(variables: Collection[str]) -> None:
     """From now on, warn if the program sets one of the compiler's ``variables``, which it has read already."""
-    watched = {name for name in map(os.fsencode, variables) if _SETTING.match(name)} - {b"TORCHINDUCTOR_CACHE_DIR"}
+    watched = {os.fsencode(name) for name in variables if name not in _READ_AGAIN}
     put = os.putenv
 
     def put_and_warn(name: bytes, value: bytes) -> None:

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from opcode import opname
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -49,7 +50,7 @@ class Guards:
         self._is_judging = False
         """What the guards do themselves is not watched."""
         self._lines_that_wait: set[int] | None = None
-        self._script_raises = False
+        self._last_error = ""
         self._variables_read: set[str] = set()
 
     def install(self) -> None:
@@ -108,11 +109,13 @@ class Guards:
             self._standby.decline(f"{hidden} has the name of a module of Python")
         self._lines_that_wait = lines_that_wait(Path(file).read_bytes())
 
-    def _trace_script(self, frame: FrameType, event: str, _argument: object) -> Any:
-        has_ended = event == "return" and not self._script_raises
-        if has_ended or (event == "line" and frame.f_lineno in (self._lines_that_wait or ())):
+    def _trace_script(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if event == "exception":
+            self._last_error = repr(argument[1])[:200]
+        elif event == "return" and not opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN"):
+            self._guard(self._standby.decline, f"an import of its standby has failed: {self._last_error}")
+        elif event == "return" or frame.f_lineno in (self._lines_that_wait or ()):
             self._guard(_place, frame)
-        self._script_raises = event == "exception"
         if not self._standby.is_worker:
             return self._trace_script
         if sys.gettrace() == self._find_script:  # another thread has waited
