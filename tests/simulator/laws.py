@@ -271,8 +271,8 @@ class Laws:
             raise Broken("calm", f"{node} disturbs round {after.round}, which stands, for newcomers of a moment")
 
     def _closed(self, node: Node, after: Register, before: Register | None, asked: _Asked) -> None:
-        if asked.closes_own is None:
-            return
+        if asked.closes_own is None or after.is_closed_by_hand:
+            return  # not its shutdown(): it writes what the store has lost
         named = before.round_id if before is not None else after.round_id
         if named != asked.closes_own:
             raise Broken(

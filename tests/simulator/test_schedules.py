@@ -8,7 +8,18 @@ import pytest
 
 from tests.simulator.__main__ import crowd, story
 from tests.simulator.draw import KINDS, draw
-from tests.simulator.plan import Crash, FailWorkers, NodePlan, Partition, PauseDecider, Plan, SlowShutdown
+from tests.simulator.plan import (
+    Crash,
+    Deaf,
+    FailWorkers,
+    NodePlan,
+    Partition,
+    PauseDecider,
+    Plan,
+    Rollback,
+    SilentLink,
+    SlowShutdown,
+)
 from tests.simulator.world import play
 
 CHUNK = 25
@@ -57,3 +68,27 @@ def test_a_leader_that_was_stopped_does_not_trust_the_push_that_waited_for_it():
     )
     nodes = (NodePlan(), NodePlan(), NodePlan(), NodePlan(start=8.242))
     holds(Plan(seed=6769, nodes=nodes, min_nodes=1, max_nodes=6, collective="hang", max_restarts=0, faults=faults))
+
+
+@pytest.mark.parametrize("min_nodes", [1, 2])
+@pytest.mark.parametrize("away", [20.0, 30.0, 40.0])
+def test_a_node_of_the_old_primary_replaces_neither_the_round_nor_the_end_of_the_others(min_nodes: int, away: float):
+    """With a minimum of one, it has formed more rounds than they have."""
+    faults = (
+        Partition(at=20.0, seconds=17.0, nodes=(1, 2)),
+        *(SilentLink(at=20.0, seconds=17.0, node=node) for node in (1, 2)),
+        *(FailWorkers(at=at, node=0) for at in (21.0, 30.0, 33.0)),
+        Rollback(at=37.0, lost=17.0),
+        Partition(at=36.99, seconds=away, nodes=(0,)),
+    )
+    nodes = NodePlan(), NodePlan(start=0.3), NodePlan(start=0.5)
+    outcome = play(
+        Plan(seed=1, nodes=nodes, min_nodes=min_nodes, max_nodes=3, work=90.0, faults=faults), transcript=True
+    )
+    assert outcome.ok, story(outcome)
+    assert not [line for line in outcome.transcript if "n0.0 restored" in line]
+
+
+def test_a_launcher_that_is_stuck_twice_stays_stuck_for_the_longer_time():
+    faults = Deaf(at=9.0, seconds=90.0, node=0), Crash(at=11.0, node=1), Deaf(at=17.0, seconds=10.0, node=0)
+    holds(Plan(seed=58, nodes=(NodePlan(),) * 3, min_nodes=2, max_nodes=3, leave_timeout=12.0, faults=faults))

@@ -13,6 +13,8 @@ from rdzv_core.dynamic.wire import decode_register, encode_register
 GRACE = 0.2
 """Seconds that a pushed register may lag behind the token that a keep-alive reported before it is read."""
 
+REMEMBERED_ROUNDS = 100
+
 
 class Replica:
     """Reads and writes the register, and knows when to read it again."""
@@ -34,6 +36,8 @@ class Replica:
         """When ``stored`` came."""
         self.lost_at = -math.inf
         """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
+        self._round_ids: dict[tuple[str, int], str] = {}
+        """The last rounds that this node has seen, by life and number."""
 
     def read_soon(self, delay: float = 0.0) -> None:
         """Read within ``delay`` seconds."""
@@ -77,9 +81,20 @@ class Replica:
     def _take(self, register: Register, token: object) -> None:
         if _replaced(self.stored, register) or (self.known is not self.stored and _replaced(self.known, register)):
             self.lost_at = self._clock.monotonic()
+        self._yield_to_other_history(register)
         self.stored, self.token, self.is_read, self.read_at = register, token, True, None
         self.changed_at = self._clock.monotonic()
         self.changes += 1
+
+    def _yield_to_other_history(self, register: Register) -> None:
+        """Forget the known rounds if the store has formed others in their place: they were on an old primary."""
+        known, key = self.known, (register.life, register.round)
+        has_diverged = self._round_ids.get(key, register.round_id) != register.round_id
+        if has_diverged and known is not None and known.life == register.life and not known.is_closed_by_hand:
+            self.known, self.lost_at, self._round_ids = register, self._clock.monotonic(), {}
+        self._round_ids[key] = register.round_id
+        if len(self._round_ids) > REMEMBERED_ROUNDS:
+            del self._round_ids[next(iter(self._round_ids))]
 
     def saw(self, seen: StateSeen) -> None:
         """A watcher saw the register."""
