@@ -311,6 +311,8 @@ class Laws:
                 raise Broken("I5", f"{member} is in round {after.round} of a life after its own, which has ended")
         self._is_unfinished(node, after, before)
         unreadable = before is None or before.rollcall or before.closed is not None
+        if before is not None and self.latest is not None and before.round_id != self.latest.register.round_id:
+            unreadable = True  # the store has lost the last round, so nobody learns of a seat in it any more
         self._no_overlap(node, after, asked, unreadable=unreadable)
         self._rounds_since_quiet += 1
         most = 4 + 2 * len(self.plan.nodes)
@@ -445,7 +447,8 @@ class Laws:
             raise Broken("I1", f"{node} returned {joined}, {first_id} {first}")
         formed.returned[node.node_id] = joined
         self._life_of[node.node_id] = seat.life
-        if node.node_id in formed.left_alive and self.latest is not formed:
+        is_restored = self.world.register is not None and self.world.register.round_id == seat.round_id
+        if node.node_id in formed.left_alive and self.latest is not formed and not is_restored:
             raise Broken("I4", f"{node} returned from round {seat.round} after the next was formed with it alive")
         stored = node.session.replica.stored
         if stored is not None and stored.closed is not None and stored.life == seat.life:
