@@ -118,7 +118,7 @@ def test_a_slow_login_outlives_the_calls_that_wait_for_it(front, connect):
 
 
 def test_a_refused_password_waits_but_a_renewed_one_does_not(front, connect, tmp_path, monkeypatch):
-    monkeypatch.setattr("rdzv_etcd.gateway.login.SystemRandom.uniform", lambda *_: 9999)
+    monkeypatch.setattr("rdzv_core.kit.backoff.Backoff.next", lambda *_: 9999)
     front.answers["authenticate"] = lambda: refusal(3, "etcdserver: authentication failed")
     file = tmp_path / "password"
     file.write_text("old")
