@@ -89,6 +89,7 @@ nav:
           - plugins/rdzv_etcd/README.md
           - plugins/rdzv_k8s/README.md
           - plugins/rdzv_c10d/README.md
+          - plugins/rdzv_warm/README.md
           - plugins/rdzv_health/README.md
           - plugins/rdzv_dashboard/README.md
           - plugins/rdzv_otel/README.md
