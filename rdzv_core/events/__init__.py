@@ -37,6 +37,7 @@ __all__ = [
     "NoticeGiven",
     "NoticeReceived",
     "PlacementFailed",
+    "ProgressResumed",
     "RankAssigned",
     "RecordIgnored",
     "RegisterRepublished",

@@ -19,6 +19,18 @@ class RoundDisturbed(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ProgressResumed(Event):
+    """A worker of this node has called ``progress()`` for the first time after a restart."""
+
+    template = "Round {round} of run '{run_id}' progresses: the restart cost {outage:.1f} s"
+
+    round: int
+    rank: int
+    outage: float
+    """Seconds since the last ``progress()`` on this node before the restart."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NoticeReceived(Event):
     """A node leaves soon, so the workers of this one should save their work."""
 

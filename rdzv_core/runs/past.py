@@ -22,6 +22,7 @@ from rdzv_core.events import (
     JoinVetoed,
     MembersLost,
     NodeFailed,
+    ProgressResumed,
     RoundDecided,
     RoundStalled,
     RunClosed,
@@ -37,6 +38,18 @@ def read_history(backend: CoordinationBackend) -> Iterator[Event]:
 
 def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
     """Read events from JSON; leave out other things, and events that are not in a history."""
+    resumed = None
+    for event in _decode(entries):
+        if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
+            resumed = None
+        elif isinstance(event, ProgressResumed):  # two nodes write it
+            if event.round == resumed:
+                continue
+            resumed = event.round
+        yield event
+
+
+def _decode(entries: Iterable[bytes]) -> Iterator[Event]:
     for entry in entries:
         with suppress(ValueError, LookupError, TypeError, RecursionError):
             event = msgspec.json.decode(entry)

@@ -86,6 +86,8 @@ class TestEveryEvent:
         }
         if kind in (events.RoundStalled, events.NodeFailed):
             elsewhere.add("host")  # its reason names it
+        if kind is events.ProgressResumed:
+            elsewhere.add("rank")  # it says which nodes write the history
         if kind is events.RoundDecided:
             elsewhere |= {"round", "world", "joined", "joined_ids", "keep", "addr"}  # its reason names the first two
         for field in dataclasses.fields(kind):

@@ -19,6 +19,7 @@ from rdzv_core.events import (
     NodeSlow,
     NodesWaiting,
     NoticeGiven,
+    ProgressResumed,
     RoundAwaited,
     RoundCompleted,
     RoundDecided,
@@ -35,6 +36,7 @@ KINDS: tuple[type[Event], ...] = (
     NodeSlow,
     NodesWaiting,
     NoticeGiven,
+    ProgressResumed,
     RoundCompleted,
     RoundDecided,
     RoundStalled,
@@ -47,7 +49,7 @@ CLOSE_SECONDS = 2.0
 
 
 class History:
-    """Takes the events of one node, and stores those that concern the run: each comes from one node only.
+    """Takes the events of one node, and stores those that concern the run.
 
     A thread of its own makes the calls, so no round waits for them. An error loses an entry, and nothing else.
 
@@ -96,6 +98,8 @@ def _is_author(event: Event, *, has_led: bool) -> bool:
     match event:
         case RoundCompleted():
             return event.rank == 0
+        case ProgressResumed():  # a node that has replaced a lost one does not know it; readers drop the second
+            return event.rank <= 1
         case RunClosed(by=by):
             return by == event.node_id
         case JoinGivenUp(error=error):  # the join of a closed run fails too, but RunClosed says why
