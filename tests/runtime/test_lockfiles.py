@@ -36,6 +36,14 @@ def hold(node_id: str, folder: Path) -> subprocess.Popen[str]:
     return process
 
 
+def leave_behind(run: str, node_id: str, folder: Path) -> Path:
+    path = LockFiles(run, node_id, folder)._path
+    folder.mkdir(mode=0o700, exist_ok=True)
+    path.parent.mkdir(exist_ok=True)
+    path.touch()
+    return path
+
+
 def test_a_killed_process_is_found_once_and_a_living_one_is_not(folder: Path):
     with hold("dies", folder) as dies, hold("lives", folder) as lives:
         mine = LockFiles("run", "me", folder)
@@ -54,12 +62,11 @@ def test_who_leaves_takes_its_file_along(folder: Path):
     files.find_dead()
     files.close()
     files.close()
-    assert list(folder.iterdir()) == []
+    assert os.listdir(folder) == ["swept"]
 
 
 def test_a_folder_that_others_can_write_is_not_trusted(folder: Path):
-    folder.mkdir()
-    (folder / (LockFiles("run", "dead", folder)._path.name)).touch()
+    leave_behind("run", "dead", folder)
     folder.chmod(0o777)
     assert LockFiles("run", "me", folder).find_dead() == frozenset()
     folder.chmod(0o700)
@@ -67,23 +74,31 @@ def test_a_folder_that_others_can_write_is_not_trusted(folder: Path):
 
 
 def test_files_that_nobody_came_for_are_cleared_away(folder: Path):
-    folder.mkdir(mode=0o700)
-    old, new = folder / "0123-old", folder / "0123-new"
-    for path in (old, new):
+    old, new = leave_behind("old", "x", folder), leave_behind("new", "x", folder)
+    of_an_earlier_version = folder / "0123-x"
+    for path in (old, of_an_earlier_version):
         path.touch()
-    os.utime(old, (time.time() - 100_000,) * 2)
+        os.utime(path, (time.time() - 100_000,) * 2)
     files = LockFiles("run", "me", folder)
     assert files.find_dead() == frozenset()
-    assert (old.exists(), new.exists()) == (False, True)
+    assert (old.parent.exists(), of_an_earlier_version.exists(), new.exists()) == (False, False, True)
+    files.close()
+
+
+def test_the_next_launcher_does_not_look_at_other_runs(folder: Path):
+    files = LockFiles("run", "me", folder)
+    files.find_dead()
+    old = leave_behind("old", "x", folder)
+    os.utime(old, (0, 0))
+    files.find_dead()
+    assert old.exists()
     files.close()
 
 
 def test_a_file_that_goes_away_meanwhile_hides_no_other(folder: Path, monkeypatch: pytest.MonkeyPatch):
     mine = LockFiles("run", "me", folder)
-    folder.mkdir(mode=0o700)
-    (folder / LockFiles("run", "dead", folder)._path.name).touch()
-    leaves = folder / "0000-leaves"
-    leaves.touch()
+    leave_behind("run", "dead", folder)
+    leaves = leave_behind("run", "0-leaves", folder)
     look = Path.glob
 
     def look_and_lose(self: Path, pattern: str) -> list[Path]:
@@ -116,8 +131,8 @@ def test_without_a_writable_folder_nobody_is_found(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_crowd_on_one_host_shares_its_checks(folder: Path, monkeypatch: pytest.MonkeyPatch):
-    checked, is_dead = [], LockFiles._is_dead
-    monkeypatch.setattr(LockFiles, "_is_dead", lambda self, path: checked.append(path) or is_dead(self, path))
+    checked, is_dead = [], LockFiles._delete_if_dead
+    monkeypatch.setattr(LockFiles, "_delete_if_dead", lambda self, path: checked.append(path) or is_dead(self, path))
     monkeypatch.setattr(lockfiles, "SHARED_SECONDS", 1000)
     crowd = [LockFiles("run", f"node{number}", folder) for number in range(200)]
     assert not any(files.find_dead() for files in crowd)

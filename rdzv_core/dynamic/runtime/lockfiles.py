@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import socket
 import stat
@@ -14,7 +15,10 @@ from pathlib import Path
 
 from rdzv_core.dynamic.runtime.forks import keep_from_children, may_be_inherited
 
-_DAY = 86400.0
+KEEP_SECONDS = 86400.0
+"""Files that no launcher has come for are deleted after this time."""
+SWEEP_SECONDS = 3600.0
+"""How often one launcher of this host looks for them."""
 
 CROWD = 16
 """If a run has more launchers than this on one host, they share their checks."""
@@ -23,20 +27,20 @@ SHARED_SECONDS = 1.0
 
 
 class LockFiles:
-    """The files of the nodes of one run on this host.
+    """The files of the nodes of one run on this host. Each run has a folder of its own.
 
     Args:
         run: Names the run and its store.
         node_id: This node.
-        folder: Where the files are; by default a folder of this user under ``XDG_RUNTIME_DIR`` or the temporary folder.
+        folder: Where the runs are; by default a folder of this user under ``XDG_RUNTIME_DIR`` or the temporary folder.
     """
 
     def __init__(self, run: str, node_id: str, folder: Path | None = None) -> None:
         self._folder = folder or _temporary_folder() / f"rdzv-{os.getuid()}"
         # Hosts may share the folder, and not its locks.
-        self._prefix = sha256(f"{_boot_id()} {run}".encode("utf-8", "replace")).hexdigest()[:16] + "-"
-        self._path = self._folder / f"{self._prefix}{node_id}"
-        self._checked = self._folder / f"checked-{self._prefix}crowd"
+        name = sha256(f"{_boot_id()} {run}".encode("utf-8", "replace")).hexdigest()[:16]
+        self._path = self._folder / name / f"node-{node_id}"
+        self._checked = self._folder / f"checked-{name}"
         self._held: int | None = None
 
     def find_dead(self) -> frozenset[str]:
@@ -50,48 +54,52 @@ class LockFiles:
             if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
                 return frozenset()  # others could write there
             self._hold()
-            if self._was_just_checked():
+            if _age(self._checked) < SHARED_SECONDS:
                 return frozenset()
-            files = [path for path in self._folder.glob("*") if path != self._path]
-            if sum(path.name.startswith(self._prefix) for path in files) >= CROWD:
+            files = [path for path in self._path.parent.glob("node-*") if path != self._path]
+            if len(files) >= CROWD:
                 self._checked.touch()
         except OSError:
             return frozenset()
-        dead = []
-        for path in files:
-            with suppress(OSError):  # it has left meanwhile
-                if self._is_ours_or_old(path) and self._is_dead(path):
-                    dead.append(path.name)
-        return frozenset(name.removeprefix(self._prefix) for name in dead if name.startswith(self._prefix))
-
-    def _was_just_checked(self) -> bool:
-        try:
-            return abs(time.time() - self._checked.stat().st_mtime) < SHARED_SECONDS
-        except FileNotFoundError:
-            return False
+        dead = frozenset(path.name.removeprefix("node-") for path in files if self._delete_if_dead(path))
+        with suppress(OSError):
+            self._sweep()
+        return dead
 
     def _hold(self) -> None:
         if self._held is not None:
             return
-        new = self._path.with_name(f".{self._path.name}")  # nobody may see the file before it is locked
+        new = self._folder / f".{self._path.parent.name}-{self._path.name}"  # nobody may see it before it is locked
         self._held = os.open(new, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
         fcntl.flock(self._held, fcntl.LOCK_EX | fcntl.LOCK_NB)
         keep_from_children(self._held)
-        new.rename(self._path)
+        while new.exists():
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+            with suppress(FileNotFoundError):  # the last node has just left, and removed the folder
+                new.rename(self._path)
 
-    def _is_ours_or_old(self, path: Path) -> bool:
-        """Files of other runs are deleted after a day."""
-        return path.name.startswith(self._prefix) or path.stat().st_mtime < time.time() - _DAY
+    def _sweep(self) -> None:
+        swept = self._folder / "swept"
+        if _age(swept) < SWEEP_SECONDS:
+            return
+        swept.touch()
+        for folder, _, names in os.walk(self._folder):
+            for name in names:
+                if _age(path := Path(folder, name)) > KEEP_SECONDS:
+                    self._delete_if_dead(path)
+            with suppress(OSError):  # it is not empty
+                os.rmdir(folder)
 
-    def _is_dead(self, path: Path) -> bool:
+    def _delete_if_dead(self, path: Path) -> bool:
+        """Delete the file if no process has its lock. Return whether this call did."""
         try:
             file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
-        except FileNotFoundError:
+        except OSError:
             return False  # it has left, or another launcher was faster
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             path.unlink()
-        except (BlockingIOError, FileNotFoundError):
+        except OSError:
             return False
         finally:
             os.close(file)
@@ -106,6 +114,14 @@ class LockFiles:
                 if left:
                     self._path.unlink()
                 os.close(held)
+                self._path.parent.rmdir()  # fails unless this node was the last
+
+
+def _age(path: Path) -> float:
+    try:
+        return abs(time.time() - path.stat().st_mtime)
+    except FileNotFoundError:
+        return math.inf
 
 
 def _temporary_folder() -> Path:
