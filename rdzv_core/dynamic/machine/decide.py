@@ -240,7 +240,7 @@ def _complete(
         return Decision(timers=timers, why=why)
     full = count + (policy.segment or 1) > rules.max_nodes
     regroup = policy.regroup if policy.regroup is not None else BURST if standing.lost > 1 else 0.0
-    patience = min(regroup, policy.last_call) if standing.returned else policy.last_call
+    patience = min(regroup, policy.last_call) if standing.returned or _has_survivors(view) else policy.last_call
     assert timers.min_since is not None
     due = timers.min_since + patience
     if not full and now < due:
@@ -250,6 +250,13 @@ def _complete(
     if now < retry_at and not standing.lost:
         return Decision(wake_at=retry_at, timers=timers, why=unreachable(standing.returned))
     return _form(view, standing, candidates, rules, policy, timers, fresh)
+
+
+def _has_survivors(view: View) -> bool:
+    """Whether the list of members is lost, and a node says that it has left that round."""
+    if view.members is not None or view.register is None:
+        return False
+    return any(0 < view.register.round <= r.last_round for r in view.records)
 
 
 def _form(
