@@ -7,6 +7,7 @@ import logging
 import os
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -24,6 +25,7 @@ __all__ = [
     "listen",
     "listen_at",
     "listen_everywhere",
+    "never_destroy",
     "poll",
     "serve_tcp_store",
     "torch_distributed",
@@ -87,7 +89,7 @@ def listen_everywhere(port: int) -> socket.socket:
     return socket.create_server(("", port), backlog=BACKLOG)
 
 
-def listen_at(address: str, ports: range | None) -> socket.socket:
+def listen_at(address: str, ports: Sequence[int] | None) -> socket.socket:
     """Call :func:`listen` with the first free port of ``ports``; None means any free port.
 
     Args:
@@ -140,7 +142,7 @@ def serve_tcp_store(
     use_libuv: bool | None = None,
     tls: Mapping[str, str] | None = None,
 ) -> Any:
-    """Start a TCPStore on a socket that already listens. The store then owns the socket.
+    """Start a TCPStore on a socket that already listens. The store then owns the socket. No forked child stops it.
 
     Args:
         host: The address for the store's own client.
@@ -158,7 +160,7 @@ def serve_tcp_store(
     with listener.dup() as spare:
         descriptor = listener.detach()
         try:
-            return tcp_store(host, port, master_listen_fd=descriptor, **options)
+            store = tcp_store(host, port, master_listen_fd=descriptor, **options)
         except RuntimeError as error:
             _close_unless_closed(descriptor, spare)
             if "libuv" not in str(error) or use_libuv is False:
@@ -166,7 +168,35 @@ def serve_tcp_store(
             _libuv_refused.set()
             logger.warning("torch cannot use libuv for the store, so it runs without: %s", error)
             options["use_libuv"] = False
-            return tcp_store(host, port, master_listen_fd=spare.detach(), **options)
+            store = tcp_store(host, port, master_listen_fd=spare.detach(), **options)
+    _served.add(weakref.ref(store, _served.discard))
+    return store
+
+
+def never_destroy(store: Any) -> None:
+    """Keep the destructor of a store from running in this process, even when the interpreter exits."""
+    import ctypes
+
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(store))
+
+
+# The destructor of a server joins its thread. A child of fork() has no such thread, and would crash or hang.
+_served: set[weakref.ref[Any]] = set()
+_forking = threading.local()
+
+
+def _before_fork() -> None:
+    _forking.stores = [ref() for ref in _served.copy()]  # the child drops what other threads hold before it calls us
+
+
+def _after_fork_in_child() -> None:
+    for store in _forking.stores:
+        never_destroy(store)
+
+
+os.register_at_fork(
+    before=_before_fork, after_in_parent=lambda: _forking.stores.clear(), after_in_child=_after_fork_in_child
+)
 
 
 def _close_unless_closed(descriptor: int, same: socket.socket) -> None:
