@@ -15,7 +15,7 @@ from typing import Any
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.text import read_secret_file
 
-__all__ = ["StoreTLS", "check_store", "describe_refusal", "run_key", "wants_tls"]
+__all__ = ["StoreTLS", "check_store", "describe_refusal", "greet_store", "run_key", "wants_tls"]
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +106,16 @@ def hkdf(secret: bytes, label: bytes) -> bytes:
     return hmac.digest(hmac.digest(bytes(32), secret, "sha256"), label + b"\x01", "sha256")
 
 
+def greet_store(connection: socket.socket) -> bytes:
+    """Send a request that each TCPStore answers, with TLS or without. Return the answer; empty if it closes.
+
+    Raises:
+        OSError: The connection broke, or timed out.
+    """
+    connection.sendall(_COUNT_KEYS)
+    return connection.recv(64)
+
+
 def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None:
     """Ask the store at a new connection whether it uses TLS. Without an answer, leave it to torch's client.
 
@@ -116,8 +126,7 @@ def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None
     """
     uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_of_user())
     try:
-        connection.sendall(_COUNT_KEYS)
-        answer = connection.recv(64)
+        answer = greet_store(connection)
     except OSError:
         return
     if answer == _REFUSAL and not uses_tls:

@@ -13,6 +13,7 @@ from functools import partial
 import pytest
 from rdzv_c10d import C10dServer
 
+from rdzv_core.command import main
 from rdzv_core.kit.servers import free_port
 from tests.torchrun.launcher import CONF, FEWER_AT_FIRST, MakeJob
 from tests.torchrun.looking import host, others, three_at_work, wait_for_world, work_in_one_round
@@ -98,6 +99,67 @@ def test_a_spare_ends_well_though_the_host_of_the_store_ends_first(c10d_job, end
     job.start("spare")
     job.wait(lambda: "is a spare" in job.nodes["spare"].log(), "a spare")
 
+    end.touch()
+    job.expect_to_end_well()
+
+
+STAYS = "stays until the other nodes have left"
+
+
+def host_and_guest(job, *arguments: str, **environment: str):
+    """Only the first can host the store."""
+    first = job.start("host", *arguments, **environment)
+    job.local_addr = "127.0.0.2"
+    return first, job.start("guest", RDZV_IS_HOST="false")
+
+
+@pytest.mark.parametrize("ending", ["the job", "a signal"])
+def test_a_drained_host_keeps_the_store_for_the_others(c10d_job, end, ending):
+    job = c10d_job("1:2", worker="alone", arguments=[f"--until={end}"])
+    first, guest = host_and_guest(job)
+    wait_for_world(job, 2, "host", "guest")
+    assert main(["drain", "--yes", job.run_id, "127.0.0.1", "--backend", job.backend, "--endpoint", job.endpoint]) == 0
+    wait_for_world(job, 1, "guest")
+    job.wait(lambda: STAYS in first.log(), "the host to say why it stays")
+    if ending == "a signal":
+        first.signal(signal.SIGTERM)
+        job.expect_to_end_well("host")
+        guest.kill()
+        job.nodes.clear()  # torch logs the broken connection
+    else:
+        end.touch()
+        job.expect_to_end_well()
+    assert "Traceback" not in first.log()
+
+
+def test_a_host_that_leaves_at_finish_timeout_keeps_the_store_for_the_others(c10d_job, end, tmp_path):
+    job = c10d_job("2", worker="alone", arguments=[f"--until={end}"])
+    job.local_addr = "127.0.0.3"  # rank 0 would not leave
+    first, _ = host_and_guest(job, f"--until={tmp_path}", RDZV_FINISH_TIMEOUT="0.5")
+    job.wait(lambda: STAYS in first.log(), "the host to say why it stays")
+    end.touch()
+    assert job.statuses() == {"host": 75, "guest": 0}, job.story()
+
+
+def test_a_host_that_is_not_fit_hosts_the_store_all_the_same(c10d_job):
+    job = c10d_job("1:2", worker="alone", arguments=["--steps=3"])
+    first = job.start("host", RDZV_HEALTH_COMMAND="false")
+    job.wait(lambda: STAYS in first.log(), "the host to say why it stays")
+    job.conf = FEWER_AT_FIRST
+    job.start("guest", RDZV_IS_HOST="false")
+    assert job.statuses() == {"host": 69, "guest": 0}, job.story()
+
+
+def test_a_host_that_hangs_is_replaced_and_joins_again_when_it_goes_on(c10d_job, end):
+    endpoint = f"127.0.0.1:{free_port()},127.0.0.2:{free_port()}"
+    conf = {**FEWER_AT_FIRST, "failover_timeout": 1}
+    job = three_at_work(c10d_job, worker="alone", endpoint=endpoint, conf=conf, arguments=[f"--until={end}"])
+    victim = host(job)
+    victim.signal(signal.SIGSTOP)
+    job.wait(lambda: work_in_one_round([job.nodes[name] for name in others(job, victim)]), "a round of the others")
+    victim.signal(signal.SIGCONT)
+    job.wait(lambda: work_in_one_round([*job.nodes.values()]), "a round of all three")
+    assert "stops hosting the one at" in victim.log()
     end.touch()
     job.expect_to_end_well()
 

@@ -1,13 +1,26 @@
-"""Which files are taken as a FileStore."""
+"""Which files are taken as a FileStore, and what happens when one stays locked or is cut short."""
 
 from __future__ import annotations
 
+import fcntl
+import gc
 import os
 
 import pytest
-from rdzv_c10d.files import open_file_store
+from rdzv_c10d import create_backend, create_handler
+from rdzv_testing.suite import Waiting, eventually
 
+from rdzv_core import RendezvousParameters
 from rdzv_core.errors import RendezvousConnectionError
+
+
+def parameters(path, **options) -> RendezvousParameters:
+    options = {"store_type": "file", "call_timeout": 20, **options}
+    return RendezvousParameters("c10d", str(path), "run", 2, 2, "127.0.0.1", **options)
+
+
+def open_file_store(path: str):
+    return create_backend(parameters(path))[1]
 
 
 @pytest.mark.parametrize(
@@ -41,3 +54,33 @@ def test_a_store_in_use_opens_however_its_path_was_typed(tmp_path, typed: str):
 def test_one_node_needs_no_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     assert open_file_store("").add("key", 2) == 2
+
+
+def test_calls_end_while_another_node_keeps_the_lock_and_work_again_afterwards(tmp_path):
+    backend, _ = create_backend(parameters(tmp_path / "meet", call_timeout=0.1))
+    with open(tmp_path / "meet") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        with pytest.raises(RendezvousConnectionError, match=r"meet.*has the lock.*backend=folder") as told:
+            backend.set_state(b"too late")
+        with pytest.raises(RendezvousConnectionError, match="has the lock"):
+            create_handler(parameters(tmp_path / "meet", join_timeout=0.1))
+    assert not told.value.permanent
+    backend._store._timeout = 20
+    assert backend.get_state() is None
+
+
+def test_an_entry_that_is_cut_short_later_ends_the_calls_and_hangs_no_destructor(tmp_path):
+    backend, store = create_backend(parameters(tmp_path / "meet"))
+    with open(tmp_path / "meet", "ab") as file:
+        file.write(b"\2\0\0\0/k")
+    with pytest.raises(RendezvousConnectionError, match=r"meet.*cut short.*backend=folder"):
+        backend.get_state()
+    del backend, store
+    gc.collect()
+
+
+def test_a_node_that_waits_alone_asks_whether_the_file_is_shared(tmp_path, caplog):
+    handler = create_handler(parameters(tmp_path / "meet"))
+    Waiting(handler.next_rendezvous)
+    eventually("it asks", lambda: "Is it on a file system that all nodes share?" in caplog.text)
+    handler.shutdown()

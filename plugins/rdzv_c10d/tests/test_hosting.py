@@ -11,21 +11,22 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from contextlib import ExitStack, closing, suppress
-from types import SimpleNamespace
 
 import pytest
 from rdzv_c10d import C10dServer, create_backend, create_handler, hosted, hosting, server
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.detection import Machine
 from rdzv_c10d.hosting import EndpointSource, connect
+from rdzv_c10d.merging import Census
 from rdzv_c10d.target import Target
 from rdzv_testing.proxy import FaultProxy
-from rdzv_testing.suite import eventually, together
+from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousParameters
 from rdzv_core.endpoint import Address, parse_endpoint
-from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.kit.servers import free_port
 
 from .stores import open_server
@@ -237,20 +238,40 @@ def test_a_forked_child_does_not_wait_for_the_store(open_source, here, monkeypat
     assert not source._hosted._exiting.is_set()
 
 
-def test_the_exit_survives_that_the_hosting_thread_drops_the_store(open_source, here, monkeypatch):
-    """The last node left between two looks of the exiting process."""
-    source, looks = open_source(here, is_host=True), []
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_that_drops_a_hosted_store_does_not_run_its_destructor():
+    store = hosted.host_store(Address(host="127.0.0.1", port=0))[0]
+    kept = weakref.ref(store)
+    if not (child := os.fork()):
+        del store
+        os._exit(kept() is None)
+    assert os.waitpid(child, 0)[1] == 0
+    del store
+    assert kept() is None, "the parent still stops it"
 
-    def read(_, server):
-        looks.append(server.get("key"))
-        source._hosted.server = None
-        return SimpleNamespace(records={"n1": b""} if len(looks) == 1 else {})
 
-    source.open()[0].set("key", b"value")
-    source.keep_hosting(60.0)
-    monkeypatch.setattr(hosted.MembershipReader, "read", read)
-    source._hosted._at_exit()
-    assert looks == [b"value"] * 2
+def test_the_exit_ends_when_another_thread_stops_the_store(open_source, here):
+    source = open_source(here, is_host=True)
+    source.open()
+    source.stay.left_early, source.stay.for_first_node = True, 1000
+    exiting = Waiting(source._hosted._at_exit)
+    assert exiting.blocks()
+    source._hosted.stop()
+    exiting.result()
+
+
+def test_a_host_that_left_early_outlasts_the_silence_of_its_nodes(open_source, here, caplog):
+    source = open_source(here, is_host=True)
+    source.stay.left_early, source.stay.for_silent_nodes = True, 1000
+    with closing(C10dCoordinationBackend(source, "run", call_timeout=PATIENT)) as node:
+        node.announce("member", 1, b"", 300)
+        exiting = Waiting(source._hosted._at_exit)
+        eventually("the host says why it stays", lambda: "hosts their store" in caplog.text)
+        node.keep_alive("member", 1, 0.01)
+        eventually("the member counts as dead", lambda: not node.roster().records)
+        assert exiting.blocks(0.3)
+        node.withdraw("member", 2, 300)
+        exiting.result()
 
 
 def test_libuv_can_be_switched_off(open_source, here):
@@ -334,6 +355,56 @@ def test_if_the_host_dies_the_next_one_hosts_and_nodes_announce_themselves_again
             assert backend.announce(name, 2, b"", 300.0).known
         assert [entry.node_id for entry in third.roster().records] == ["second", "third"]
         assert second._source.hosts
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "winner"),
+    [
+        pytest.param((b"1", {"a": 1}), (b"2", {"b": 1}), 0, id="halves"),
+        pytest.param((b"1", {"a": 1}), (b"2", {"b": 1, "c": 1}), 1, id="more nodes"),
+        pytest.param((b"1", {"a": 1, "b": 1, "c": 1}), (b"2", {"b": 2, "c": 2}), 1, id="nodes have moved"),
+        pytest.param((b"1", {"a": 1, "b": 1}), (None, {"c": 1}), 1, id="a host that never gives way"),
+        pytest.param((b"1", {"a": 1}), (None, {}), None, id="the store of another run"),
+        pytest.param((b"1", {"a": 1}), (b"1", {"a": 2}), None, id="one store at two addresses"),
+    ],
+)
+def test_which_of_two_stores_wins(first, second, winner):
+    one, other = (Census(place=place, host=host, seqs=seqs) for place, (host, seqs) in enumerate((first, second)))
+    assert (one.beats(other), other.beats(one)) == (winner == 0, winner == 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("second_is_a_server", [False, True])
+def test_a_store_that_hangs_is_replaced_and_the_two_become_one_when_it_goes_on(open_source, second_is_a_server):
+    first, second = open_server(), open_server()
+
+    def announce() -> bool:
+        with suppress(RendezvousConnectionError):
+            return node.announce("moves", 1, b"", 300).known
+
+    with (
+        FaultProxy("127.0.0.1", first.port) as way,
+        closing(C10dCoordinationBackend(first, "run", call_timeout=PATIENT)) as stays,
+    ):
+        way.half_open()
+        own = f"127.0.0.1:{second.port}" if second_is_a_server else two_addresses()[1]
+        source = open_source(f"{way.endpoint},{own}", SECOND, failover_timeout=0.2)
+        with closing(C10dCoordinationBackend(source, "run", call_timeout=PATIENT)) as node:
+            stays.announce("stays", 1, b"", 300)
+            eventually("there is a second store", announce)
+            assert source.hosts != second_is_a_server
+            way.mend()
+            eventually("both nodes are in the first", lambda: announce() and len(stays.roster().records) == 2)
+            assert not source.hosts
+
+
+@pytest.mark.parametrize(("fewest", "warns"), [(2, True), (3, False)])
+def test_a_list_warns_if_two_halves_could_train(caplog, fewest, warns):
+    handler = create_handler(RendezvousParameters("c10d", ",".join(two_addresses()), "run", fewest, 4, "127.0.0.1"))
+    with suppress(RendezvousError):
+        handler.next_rendezvous(0.05)
+    handler.shutdown()
+    assert ("allows two halves" in caplog.text) == warns
 
 
 # --- creators

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from copy import copy
+from functools import partial
 from typing import Any
 
-from rdzv_core import open_handler
-from rdzv_core.api import RendezvousHandler, RendezvousParameters
+from rdzv_core import DynamicRendezvousHandler, open_handler
+from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
 from rdzv_core.backend import RendezvousBackend
 from rdzv_core.endpoint import Endpoint
+from rdzv_core.events import Event, EventSink, NodeJoining, RoundAwaited
 from rdzv_core.kit.interfaces import outer_address
 from rdzv_core.kit.store_tls import StoreTLS, run_key
-from rdzv_core.options import HANDLER_OPTIONS, OptionValues, read_options
+from rdzv_core.options import HANDLER_OPTIONS, OptionValues, join_timeout_of, read_options
+from rdzv_core.text import show
 
 from .backend import C10dRendezvousBackend
 from .coordination import C10dCoordinationBackend
-from .files import open_file_store
+from .files import GuardedStore
+from .hosted import Stay
 from .hosting import EndpointSource, connect
 from .options import C10D_OPTIONS
 from .target import target_of
+
+logger = logging.getLogger("rdzv_core.c10d")
 
 
 def create_backend(params: RendezvousParameters) -> tuple[RendezvousBackend, Any]:
@@ -32,9 +39,9 @@ def create_backend(params: RendezvousParameters) -> tuple[RendezvousBackend, Any
         ValueError: The endpoint or an option is wrong.
         RendezvousConnectionError: The store could not be reached within ``read_timeout``, or not be hosted here.
     """
-    options = read_options(HANDLER_OPTIONS, C10D_OPTIONS, config=params.config, environ=os.environ)
+    options = _read_options(params)
     if options["store_type"] == "file":
-        return _file_backend(params)
+        return _file_backend(params, options)
     source = _source(params, options)
     store = connect(source, options["read_timeout"])
     return _coordination(source, params, options), store
@@ -48,33 +55,69 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
         RendezvousConnectionError: The file of a FileStore cannot be used.
     """
     params = copy(params)
+    sinks: list[EventSink] = []
 
-    def open_backend(options: OptionValues) -> tuple[RendezvousBackend, Endpoint | None]:
+    def open_backend(_: OptionValues) -> tuple[RendezvousBackend, Endpoint | None]:
+        options = _read_options(params)
         if options["store_type"] == "file":
-            return _file_backend(params)[0], None
+            sinks.append(partial(_ask_whether_shared, params.endpoint))
+            return _file_backend(params, options)[0], None
         source = _source(params, options)
+        sinks.append(source.stay.note)
+        if len(source.target.addresses) > 1:
+            sinks.append(partial(_warn_of_halves, params))
         if source.target.opens_localhost:
             params.local_addr = params.local_addr or outer_address()
         return _coordination(source, params, options), source.target.endpoint
 
-    return open_handler(params, open_backend, options=C10D_OPTIONS)
+    handler: DynamicRendezvousHandler = open_handler(params, open_backend, options=C10D_OPTIONS)
+    for sink in sinks:
+        handler.observe(Observers(events=sink))
+    return handler
 
 
-def _file_backend(params: RendezvousParameters) -> tuple[C10dRendezvousBackend, Any]:
-    store = open_file_store(params.endpoint)
-    return C10dRendezvousBackend(store, params.run_id), store
+def _read_options(params: RendezvousParameters) -> OptionValues:
+    return read_options(HANDLER_OPTIONS, C10D_OPTIONS, config=params.config, environ=os.environ)
+
+
+def _call_timeout(options: OptionValues) -> float:
+    return float(min(options["call_timeout"], options["read_timeout"]))
+
+
+def _file_backend(params: RendezvousParameters, options: OptionValues) -> tuple[C10dRendezvousBackend, Any]:
+    open_timeout = min(options["read_timeout"], join_timeout_of(options))
+    guarded = GuardedStore(params.endpoint, open_timeout=open_timeout, call_timeout=_call_timeout(options))
+    return C10dRendezvousBackend(guarded, params.run_id), guarded.store
+
+
+def _ask_whether_shared(path: str, event: Event) -> None:
+    if isinstance(event, RoundAwaited) and event.here == 1 and not event.others:
+        text = "run '%s': no other node uses the file %s. Is it on a file system that all nodes share?"
+        logger.warning(text, event.run_id, show(path))
 
 
 def _source(params: RendezvousParameters, options: OptionValues) -> EndpointSource:
     import torch.distributed  # noqa: F401 - takes seconds, which would count against the timeout of the first call
 
-    common = read_options(HANDLER_OPTIONS, C10D_OPTIONS, config=params.config, environ=os.environ)
-    tls = StoreTLS(run_key(common), common["store_tls"])
-    return EndpointSource(
-        target_of(params.endpoint, params.max_nodes, options, params.local_addr), params.run_id, tls=tls
+    target = target_of(params.endpoint, params.max_nodes, options, params.local_addr)
+    stay = Stay(
+        for_first_node=options["last_call_timeout"] if params.max_nodes > 1 else 0.0,
+        for_silent_nodes=options["store_outage_timeout"],
     )
+    return EndpointSource(target, params.run_id, tls=StoreTLS(run_key(options), options["store_tls"]), stay=stay)
+
+
+def _warn_of_halves(params: RendezvousParameters, event: Event) -> None:
+    if isinstance(event, NodeJoining) and not event.last_round and 2 * params.min_nodes <= params.max_nodes:
+        logger.warning(
+            "run '%s': the endpoint lists several hosts, and --nnodes=%d:%d allows two halves. If the network splits, "
+            "each half trains as a job of its own. Set the minimum to %d, or use --rdzv-backend=folder.",
+            params.run_id,
+            params.min_nodes,
+            params.max_nodes,
+            params.max_nodes // 2 + 1,
+        )
 
 
 def _coordination(source: EndpointSource, params: RendezvousParameters, options: OptionValues) -> RendezvousBackend:
-    call_timeout = min(options["call_timeout"], options["read_timeout"])
-    return C10dCoordinationBackend(source, params.run_id, call_timeout=call_timeout)
+    return C10dCoordinationBackend(source, params.run_id, call_timeout=_call_timeout(options))

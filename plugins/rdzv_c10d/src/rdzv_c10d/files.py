@@ -1,4 +1,8 @@
-"""Opens a FileStore, for nodes that share a file system with working locks."""
+"""Opens a FileStore, for nodes that share a file system with working locks.
+
+Each call of a FileStore locks the file and reads its new entries; so do its constructor and destructor. It waits for
+ever for the lock, and for the rest of an entry that was cut short. So we check the file first, in a separate thread.
+"""
 
 from __future__ import annotations
 
@@ -7,56 +11,146 @@ import os
 import stat
 import sys
 import tempfile
-from typing import Any
+import weakref
+from collections.abc import Callable
+from concurrent import futures
+from functools import partial
+from time import monotonic
+from typing import Any, BinaryIO, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.forks import PerProcess
+from rdzv_core.kit.tcp_store import never_destroy
 from rdzv_core.text import show
 
+from .client_thread import ClientThread
 from .target import without_scheme
 
+T = TypeVar("T")
 
-def open_file_store(path: str) -> Any:
-    """Open a FileStore. Without a path it gets a new temporary file, which is enough for one node.
+_USE_FOLDER = "--rdzv-backend=folder needs no lock, and survives the loss of any node."
+
+
+class GuardedStore:
+    """A FileStore whose ``compare_set`` ends in time.
+
+    Args:
+        path: The file. If empty, a new temporary one, which is enough for one node.
+        open_timeout: Seconds to open the file; a new node reads all of it.
+        call_timeout: Seconds that a later call may take.
+
+    Attributes:
+        store: torch's store.
 
     Raises:
-        RendezvousConnectionError: The file cannot be created, read or written, or it holds something else.
+        RendezvousConnectionError: The file cannot be created, locked, read or written, or it holds something else.
     """
-    from torch.distributed import FileStore, HashStore
 
-    path = without_scheme(path)
-    if not path:
+    def __init__(self, path: str, *, open_timeout: float, call_timeout: float) -> None:
+        from torch.distributed import FileStore, HashStore
+
+        self._timeout = call_timeout
+        path = without_scheme(path) or _temporary_file()
+        self._file = _File(path) if path else None
+        if self._file is None:  # no folder is writable, and nobody else would open the file
+            self.store = HashStore()
+            return
+
+        def open_store() -> Any:
+            store = FileStore(path)
+            never_destroy(store)  # it keeps no file open, and its destructor could hang the whole process
+            return store
+
         try:
-            handle, path = tempfile.mkstemp(prefix="rdzv-")
-        except OSError:  # no folder is writable, and nobody else would open the file
-            return HashStore()
-        os.close(handle)
+            self.store = self._file.call(open_store, open_timeout)
+        except RendezvousConnectionError as error:
+            error.permanent = True
+            raise
+
+    def compare_set(self, key: str, expected: bytes, new: bytes) -> Any:
+        """As in torch.
+
+        Raises:
+            RendezvousConnectionError: The file stays locked, or cannot be used any more.
+        """
+        call = partial(self.store.compare_set, key, expected, new)
+        return call() if self._file is None else self._file.call(call, self._timeout, writes=expected != new)
+
+
+class _File:
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._checked = 0  # bytes
+        self._thread = PerProcess(lambda: ClientThread(lambda: (None, None)))
+        weakref.finalize(self, self._thread.get().stop).atexit = False
+
+    def call(self, function: Callable[[], T], timeout: float, *, writes: bool = False) -> T:
+        """Check the file, and then call torch."""
+        deadline = monotonic() + timeout
+
+        def job(_: None) -> T:
+            self._check()
+            if monotonic() > deadline:
+                raise futures.TimeoutError
+            return function()
+
+        try:
+            return self._thread.get().submit(job).result(timeout)
+        except futures.TimeoutError:
+            raise RendezvousConnectionError(
+                f"The file {show(self._path)} did not answer within {timeout:g} s. A node hangs while it has the lock "
+                f"or was killed in a write, or the file system hangs. {_USE_FOLDER}",
+                maybe_applied=writes,
+                backend="c10d",
+            ) from None
+        except EOFError:
+            raise RendezvousConnectionError(
+                f"The file {show(self._path)} holds something else, or a store that was cut short because a node was "
+                f"killed in a write. It was not changed. Start all nodes with a new file. {_USE_FOLDER}",
+                permanent=True,
+                backend="c10d",
+            ) from None
+        except (OSError, RuntimeError, ValueError) as error:
+            reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
+            raise RendezvousConnectionError(
+                f"Cannot use the file {show(self._path)} as a store: {reason}. With store_type=file the endpoint is "
+                "the path of a new or empty file that every node can lock, read and write.",
+                maybe_applied=writes,
+                backend="c10d",
+            ) from error
+
+    def _check(self) -> None:
+        """Create the file, or check its new entries: keys and values in turn, each after its length in four bytes.
+
+        Raises:
+            EOFError: An entry is not whole.
+        """
+        with open(self._path, "a+b") as file:  # fails with the reason, which FileStore does not give
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                raise ValueError("it is not a regular file")
+            fcntl.flock(file, fcntl.LOCK_EX)  # as torch does
+            try:
+                self._checked = _skip_entries(file, self._checked)
+            finally:
+                fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may keep the file open
+
+
+def _skip_entries(file: BinaryIO, position: int) -> int:
+    size = file.seek(0, os.SEEK_END)
+    while position != size:
+        for shortest in (1, 0):  # a key, and its value
+            file.seek(position)
+            length = int.from_bytes(file.read(4), sys.byteorder)
+            position += 4 + length
+            if length < shortest or position > size:
+                raise EOFError
+    return size
+
+
+def _temporary_file() -> str:
     try:
-        _check_file(path)
-        return FileStore(path)
-    except (OSError, RuntimeError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
-        raise RendezvousConnectionError(
-            f"Cannot use the file {show(path)} as a store: {reason}. With store_type=file the endpoint is the path "
-            "of a new or empty file that every node can read and write.",
-            permanent=True,
-            backend="c10d",
-        ) from error
-
-
-def _check_file(path: str) -> None:
-    """Create the file, or check that it is a FileStore: keys and values in turn, each after its length in four bytes.
-
-    torch would take any four bytes as a length, reserve that much memory, and wait for the rest for ever.
-    """
-    with open(path, "a+b") as file:  # fails with the reason, which FileStore does not give
-        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-            raise ValueError("it is not a regular file")
-        fcntl.flock(file, fcntl.LOCK_SH)  # torch writes under this lock
-        size, position = file.seek(0, os.SEEK_END), 0
-        while position < size:
-            for shortest in (1, 0):  # a key, and its value
-                file.seek(position)
-                length = int.from_bytes(file.read(4), sys.byteorder)
-                position += 4 + length
-                if length < shortest or position > size:
-                    raise ValueError("it holds something else, or a store that was cut short. It was not changed")
+        handle, path = tempfile.mkstemp(prefix="rdzv-")
+    except OSError:
+        return ""
+    os.close(handle)
+    return path

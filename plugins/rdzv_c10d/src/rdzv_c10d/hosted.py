@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import math
 import os
 import socket
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from ipaddress import ip_address
 from time import monotonic
 from typing import Any
 
+from rdzv_core.backend import Roster
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousError
+from rdzv_core.events import Event, JoinVetoed, NodeDrained, NodeJoining, NodeLeft
 from rdzv_core.kit.limits import files_of_rank_0, raise_file_limit
 from rdzv_core.kit.store_tls import StoreTLS
 from rdzv_core.kit.tcp_store import PORT_TAKEN, listen, listen_everywhere, serve_tcp_store
@@ -23,12 +28,41 @@ from .keys import RunKeys
 from .reader import MembershipReader
 from .target import is_localhost
 
+logger = logging.getLogger("rdzv_core.c10d")
+
 STORE_TIMEOUT = timedelta(seconds=10)
 """torch's timeout for our clients; they never wait in ``get``."""
 DEPARTURE_INTERVAL = 0.1
 """Seconds between two checks whether other nodes still use the store."""
 LONGEST_EXIT_DELAY = 10.0
-"""Seconds by which a process delays its exit for other nodes."""
+"""Seconds by which a process delays its exit, so that the other nodes learn that the run has ended."""
+
+_own_nodes: set[str] = set()
+"""The nodes of this process. They leave only when it exits, so it must not wait for them."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Stay:
+    """What a process that exits owes the nodes that use its store. Times are seconds."""
+
+    after_end: float = 0.0
+    """Above 0 if the run has ended."""
+    left_early: bool = False
+    """Its node has left a run that goes on, and no signal has told the process to end."""
+    for_first_node: float = 0.0
+    """How long it then waits for other nodes, if its own has never joined."""
+    for_silent_nodes: float = 0.0
+    """How long it then waits if the last nodes fall silent: the network may be down."""
+
+    def note(self, event: Event) -> None:
+        """Follow the events of the node."""
+        if isinstance(event, NodeJoining):
+            _own_nodes.add(event.node_id)
+            self.left_early, self.for_first_node = False, 0.0
+        elif isinstance(event, NodeDrained | JoinVetoed):
+            self.left_early = True
+        elif isinstance(event, NodeLeft):
+            self.left_early |= "finish_timeout" in event.reason
 
 
 class HostedStore:
@@ -37,13 +71,12 @@ class HostedStore:
     Attributes:
         server: The TCPStore; None when it has stopped.
         own_host: Where this process reaches it.
-        exit_delay: Seconds that this process waits at its exit for the other nodes to leave.
     """
 
-    def __init__(self, server: Any, own_host: str, run_id: str) -> None:
+    def __init__(self, server: Any, own_host: str, run_id: str, stay: Stay) -> None:
         self.server = server
         self.own_host = own_host
-        self.exit_delay = 0.0
+        self._stay = stay
         self._run_id = run_id
         self._pid = os.getpid()
         self._thread: threading.Thread | None = None
@@ -62,28 +95,54 @@ class HostedStore:
             self._thread.start()
 
     def _host_until_unused(self) -> None:
+        if self._stay.left_early:
+            self._await_others()
         self._await_departures(math.inf)
         if not self._exiting.is_set():
             self.stop()
 
     def _at_exit(self) -> None:
-        """Give the other nodes time to learn that the run has ended, and end the thread."""
+        """Stay while the other nodes need the store, and end the thread."""
         if os.getpid() != self._pid:
             return  # after fork(): the store belongs to the parent
-        if self.exit_delay > 0:
-            self._await_departures(min(self.exit_delay, LONGEST_EXIT_DELAY))
+        with suppress(BaseException):  # a signal handler raises, and ends the wait
+            if self._stay.after_end > 0:
+                self._await_departures(min(self._stay.after_end, LONGEST_EXIT_DELAY))
+            elif self._stay.left_early:
+                self._await_others(explain=True)
         self._exiting.set()
         if self._thread is not None:
             self._thread.join()
 
     def _await_departures(self, timeout: float) -> None:
         """Wait until no node of the run is alive."""
-        server = self.server  # another thread may drop it meanwhile
-        if server is None:
-            return
-        reader, deadline = MembershipReader(RunKeys(self._run_id)), monotonic() + timeout
+        deadline = monotonic() + timeout
+        for roster in self._rosters():
+            if not roster.records or monotonic() >= deadline:
+                return
+
+    def _await_others(self, *, explain: bool = False) -> None:
+        """Wait until the nodes of other processes have left."""
+        deadline, last = monotonic() + self._stay.for_first_node, set[str]()
+        for roster in self._rosters():
+            if others := {entry.node_id for entry in roster.records} - _own_nodes:
+                deadline, last = monotonic() + self._stay.for_silent_nodes, others
+            elif last & roster.withdrawn or monotonic() >= deadline:
+                return
+            if explain:
+                explain = False
+                logger.warning(
+                    "run '%s': this process stays until the other nodes have left, because it hosts their store. "
+                    "Ctrl-C or SIGTERM ends it, and the store with it.",
+                    self._run_id,
+                )
+
+    def _rosters(self) -> Iterator[Roster]:
+        """The roster, again and again, until the store stops."""
+        reader = MembershipReader(RunKeys(self._run_id))
         with suppress(RuntimeError, RendezvousError):
-            while reader.read(server).records and monotonic() < deadline:
+            while (server := self.server) is not None:  # another thread may drop it
+                yield reader.read(server)
                 if self._exiting.wait(DEPARTURE_INTERVAL):
                     return
 

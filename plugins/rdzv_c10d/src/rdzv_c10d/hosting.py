@@ -6,11 +6,12 @@ connect to it.
 With several addresses, a node connects to the first that answers. If none answers, the node of the first address hosts
 the store at once, that of the second after one ``failover_timeout``, and so on. Two nodes may do so at the same moment.
 Then each sees the other's store before it marks its own as *established*, and the earlier address wins. A store that is
-established always wins.
+established always wins. If there are two of those, :mod:`.merging` makes one of them.
 """
 
 from __future__ import annotations
 
+import atexit
 import errno
 import logging
 import math
@@ -22,30 +23,32 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 from typing import Any
+from weakref import WeakSet
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.interfaces import outer_address
 from rdzv_core.kit.limits import MORE_FILES, raise_file_limit
 from rdzv_core.kit.store_tls import StoreTLS, check_store, describe_refusal, wants_tls
 
 from .client_socket import ClientSocket, create_with_socket
 from .detection import HostCheck, Machine, check_host
-from .hosted import STORE_TIMEOUT, HostedStore, files_of_host, host_store
+from .hosted import STORE_TIMEOUT, HostedStore, Stay, files_of_host, host_store
+from .keys import RunKeys
+from .merging import Rivals
+from .probe import PROBE_TIMEOUT, explain, probe_port, probe_store
 from .source import Source
 from .stores import peek
 from .target import Target
+from .values import random_word
 
 logger = logging.getLogger("rdzv_core.c10d")  # torchrun shows what is logged below rdzv_core
 
-PROBE_TIMEOUT = 1.0
-"""Seconds to connect to one address."""
 ESTABLISHED = "rdzv/established"
 """The key that marks a store as established."""
 TLS_PURPOSE = "endpoint"
 """Without the run id: runs with one key may share a store, and ``rdzv doctor`` has a run of its own."""
-RESET_TIMEOUT = 0.05
-"""Seconds to see whether a new connection is closed at once; looked for after a failure."""
 PROBE_INTERVAL = 1.0
 """Seconds for which an address that answered is not probed again."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 1.0
@@ -60,10 +63,17 @@ class EndpointSource(Source):
         run_id: The run.
         machine: This machine.
         tls: The key of the store; None for no key.
+        stay: How long this process keeps its store for the other nodes when it exits.
     """
 
     def __init__(
-        self, target: Target, run_id: str, *, machine: Machine | None = None, tls: StoreTLS | None = None
+        self,
+        target: Target,
+        run_id: str,
+        *,
+        machine: Machine | None = None,
+        tls: StoreTLS | None = None,
+        stay: Stay | None = None,
     ) -> None:
         self._tls = tls or StoreTLS()
         self.target = target
@@ -79,6 +89,12 @@ class EndpointSource(Source):
         self._has_checked_tls = False
         self._hosted: HostedStore | None = None
         self._closed = False
+        self._keys = RunKeys(run_id)
+        self._sockets: WeakSet[ClientSocket] = WeakSet()
+        self._store_is_fixed = False
+        self._lookout: threading.Thread | None = None
+        self._exiting = threading.Event()
+        self.stay = stay or Stay()
 
     @property
     def where(self) -> str:
@@ -107,7 +123,10 @@ class EndpointSource(Source):
             address, hosted = self._address, self._hosted
         host = hosted.own_host if hosted else address.host
         try:
-            return create_with_socket(lambda: self._client(host, address.port))
+            client, client_socket = create_with_socket(lambda: self._client(host, address.port))
+            if len(self.target.addresses) > 1:
+                self._note_client(address, client, client_socket)
+            return client, client_socket
         except RuntimeError as error:
             self.report_failure()
             if difference := describe_refusal(error):
@@ -135,7 +154,7 @@ class EndpointSource(Source):
         self._address = address
         if check.may_host and self._host(address):
             return
-        error = _probe(address, detect_reset=self._had_failure)
+        error = probe_port(address, detect_reset=self._had_failure)
         if error is not None:
             raise self._unreachable({address: error})
         self._found(address)
@@ -144,30 +163,34 @@ class EndpointSource(Source):
 
     def _find_in_list(self) -> None:
         """Take a store that answers, or host one if none has answered for long enough."""
+        self._start_lookout()
+        began = monotonic()
         errors: dict[Address, OSError] = {}
         answering = []
         for address in self.target.addresses:
             self._check(address)
-            error = _probe(address, detect_reset=self._had_failure)
-            if error is None:
+            if (error := probe_store(address)) is None:
                 answering.append(address)
             else:
                 errors[address] = error
+        if self._had_store and self._address in answering:
+            answering = [self._address]
         if answering:
             self._found(min(answering, key=self._is_new) if len(answering) > 1 else answering[0])
             return
-        now = monotonic()
-        self._lost_since = self._lost_since if self._lost_since is not None else now
-        own = self._next_to_host(now - self._lost_since)
-        if own is None or not self._host(own) or not self._establish(own):
+        self._lost_since = self._lost_since if self._lost_since is not None else began
+        own = next(filter(self._host, self._due_to_host(monotonic() - self._lost_since)), None)
+        if own is None or not self._establish(own):
             raise self._unreachable(errors)
 
-    def _next_to_host(self, lost_for: float) -> Address | None:
-        for place, address in enumerate(self.target.addresses):
-            delay = self.target.failover_timeout * (place + (1 if self._had_store else 0))
-            if self._checks[address].may_host and lost_for >= delay:
-                return address
-        return None
+    def _due_to_host(self, lost_for: float) -> list[Address]:
+        """The addresses of this machine whose turn has come. That of a store that was lost comes last."""
+        in_turn = sorted(self.target.addresses, key=lambda address: self._had_store and address == self._address)
+        return [
+            address
+            for place, address in enumerate(in_turn, 1 if self._had_store else 0)
+            if self._checks[address].may_host and lost_for >= place * self.target.failover_timeout
+        ]
 
     def _is_new(self, address: Address) -> bool:
         """Whether the store there is not established; also True if another program listens there."""
@@ -183,19 +206,70 @@ class EndpointSource(Source):
         for address in self.target.addresses:
             if address == own:
                 before_own = False
-            elif _probe(address, detect_reset=True) is None and (before_own or not self._is_new(address)):
+            elif probe_store(address) is None and (before_own or not self._is_new(address)):
                 logger.info("run '%s': stops hosting, since there is a store at %s", self._run_id, address)
                 self._hosted.stop()
                 self._hosted = None
                 return False
         self._hosted.server.set(ESTABLISHED, b"yes")
+        self._hosted.server.set(self._keys.host, random_word())
+        self._disconnect_clients()
         return True
+
+    def _note_client(self, address: Address, client: Any, client_socket: ClientSocket | None) -> None:
+        is_fixed = peek(client, self._keys.host) is None
+        with self._lock:
+            if address != self._address:
+                raise RuntimeError("this node has moved to another store")
+            self._store_is_fixed = is_fixed
+            if client_socket is not None:
+                self._sockets.add(client_socket)
+
+    def _disconnect_clients(self) -> None:
+        """A client of the last store could wait there for ever, or write there when its host goes on."""
+        for client_socket in self._sockets:
+            client_socket.shut_down()
+
+    # --- two stores
+
+    def _start_lookout(self) -> None:
+        if self._lookout is None:
+            self._lookout = threading.Thread(target=self._look_for_rivals, name="rdzv-c10d-lookout", daemon=True)
+            self._lookout.start()
+            atexit.register(self._stop_lookout)  # before that of a hosted store, so it runs after its stay
+
+    def _stop_lookout(self) -> None:
+        """A thread in a torch call aborts the process when the interpreter exits."""
+        if self._lookout is not None and self._lookout.is_alive():
+            self._exiting.set()
+            self._lookout.join()
+
+    def _look_for_rivals(self) -> None:
+        rivals = Rivals(self.target.addresses, self._keys, self._client)
+        while not self._exiting.wait(self.target.failover_timeout) and (self.hosts or not self._closed):
+            for rival in self.target.addresses:
+                own = self._address
+                if (self.hosts or self._store_is_fixed) and not self._exiting.is_set() and rivals.wins(rival, own):
+                    self._move(own, rival)
+        atexit.unregister(self._stop_lookout)
+
+    def _move(self, own: Address, rival: Address) -> None:
+        with self._lock:
+            if own != self._address:
+                return
+            what = "stops hosting" if self.hosts else "leaves"
+            logger.warning("run '%s' has a second store at %s: %s the one at %s", self._run_id, rival, what, own)
+            self._found(rival)
+            if self._hosted is not None:
+                self._hosted.stop()
+                self._hosted = None
 
     # --- connecting and hosting
 
     def _found(self, address: Address) -> None:
         if not self._had_store or address != self._address:
             logger.info("run '%s': uses the store at %s", self._run_id, address)
+            self._disconnect_clients()
         self._address, self._had_store, self._lost_since = address, True, None
         self._answered_at, self._had_failure = monotonic(), False
 
@@ -213,7 +287,7 @@ class EndpointSource(Source):
                 return False
             raise self._cannot_host(address, error) from error
         self._had_store, self._lost_since = True, None
-        self._hosted = HostedStore(server, own_host, self._run_id)
+        self._hosted = HostedStore(server, own_host, self._run_id, self.stay)
         reason = self._checks[address].reason
         logger.info("run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
         if self.target.max_nodes > 1:
@@ -285,7 +359,7 @@ class EndpointSource(Source):
     # --- errors
 
     def _unreachable(self, errors: dict[Address, OSError]) -> RendezvousConnectionError:
-        tried = "; ".join(f"{address}: {_why(address, error)}" for address, error in errors.items())
+        tried = "; ".join(f"{address}: {explain(address, error)}" for address, error in errors.items())
         reasons = dict.fromkeys(check.reason for check in self._checks.values() if check.may_host is False)
         here = f" This node does not host it: {'; '.join(reasons)}." if reasons else ""
         advice = (
@@ -319,8 +393,7 @@ class EndpointSource(Source):
 
     def keep_hosting(self, seconds: float) -> None:
         """The run has ended: if this process exits, it first waits up to ``seconds`` for the other nodes to leave."""
-        if self._hosted is not None:
-            self._hosted.exit_delay = seconds
+        self.stay.after_end = seconds
 
     def close(self) -> None:
         """Open no more clients. A store that is hosted here stays until all nodes have left, or the process exits."""
@@ -336,7 +409,7 @@ def connect(source: EndpointSource, timeout: float) -> Any:
         RendezvousConnectionError: The last error.
     """
     deadline = monotonic() + timeout
-    pause = FIRST_PAUSE
+    backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
     while True:
         try:
             store, _ = source.open()
@@ -353,31 +426,4 @@ def connect(source: EndpointSource, timeout: float) -> Any:
                 raise RendezvousConnectionError(
                     f"{first_line} Gave up after {timeout:g} s (read_timeout).", backend="c10d"
                 ) from error
-        time.sleep(min(pause, left))
-        pause = min(2 * pause, LONGEST_PAUSE)
-
-
-def _probe(address: Address, *, detect_reset: bool) -> OSError | None:
-    """Connect to ``address``; returns the error if that fails.
-
-    With ``detect_reset`` a connection that is closed at once is an error too: a TCPStore client would hang.
-    """
-    try:
-        with socket.create_connection((address.host, address.port), timeout=PROBE_TIMEOUT) as connection:
-            connection.settimeout(RESET_TIMEOUT)
-            with suppress(TimeoutError):
-                if detect_reset and not connection.recv(1):
-                    raise ConnectionResetError(errno.ECONNRESET, "the program there closes connections at once")
-            return None
-    except OSError as error:
-        return error
-
-
-def _why(address: Address, error: OSError) -> str:
-    if isinstance(error, socket.gaierror):
-        return f"DNS does not know '{address.host}' ({error.strerror})"
-    if isinstance(error, TimeoutError):
-        return "no answer, because the machine is down, a firewall drops the packets, or the address is wrong"
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused, since nobody hosts a store there"
-    return error.strerror or str(error)
+        time.sleep(min(backoff.next(), left))

@@ -14,6 +14,7 @@ class RunKeys:
     Attributes:
         register: The register alone, in a store that is not a TCPStore.
         state: The :class:`RunState`.
+        host: A random word, if a node of the run hosts this store and would give way to another store.
         log: A counter: the number of entries in the membership log.
         log_snapshot: Replaces the first entries of the log.
         first_log_entry: A number; the entries below it are deleted.
@@ -30,6 +31,7 @@ class RunKeys:
         self.prefix = f"rdzv/{quote(run_id, safe='')}"
         self.register = f"{self.prefix}/register"
         self.state = f"{self.prefix}/state"
+        self.host = f"{self.prefix}/host"
         self.log = f"{self.prefix}/log"
         self.log_snapshot = f"{self.prefix}/log-snapshot"
         self.first_log_entry = f"{self.prefix}/log-first"

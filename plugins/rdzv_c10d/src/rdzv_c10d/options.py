@@ -27,8 +27,8 @@ C10D_OPTIONS: tuple[Option, ...] = (
         default=60.0,
         unit="s",
         above=0,
-        sentence="Only for programs that call `create_backend`: how long it tries to connect. Also the timeout of "
-        "`get` and `wait` on its store.",
+        sentence="Timeout of connecting in `create_backend`, of `get` and `wait` on its store, "
+        "and of opening a FileStore.",
     ),
     Option(
         name="call_timeout",

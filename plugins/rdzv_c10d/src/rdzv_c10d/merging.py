@@ -1,0 +1,91 @@
+"""Makes one store of two. A list of addresses can lead to two, after an outage or when a host that hung goes on.
+
+A host looks at the other addresses now and then. If another store has more nodes of the run, it stops its own, and its
+nodes find the other. This is no consensus: if both hosts give way, the next one in the list hosts a new store.
+
+A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.3. It
+wins against any other. Its nodes look by themselves, since they may have to move to a second fixed store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from rdzv_core.endpoint import Address
+from rdzv_core.errors import RendezvousError
+
+from .client_socket import create_with_socket
+from .client_thread import ClientThread
+from .connection import DISCONNECT_TIMEOUT
+from .keys import RunKeys
+from .probe import probe_store
+from .reader import MembershipReader
+from .stores import peek
+
+CENSUS_TIMEOUT = 8.0
+"""Seconds to connect to a store and read its nodes. Slow reverse DNS takes five."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Census:
+    """The nodes of a run in one store."""
+
+    place: int
+    """Of its address in the list."""
+    host: bytes | None
+    """A random word of a host that gives way; None if the store is fixed."""
+    seqs: Mapping[str, int]
+    """The live nodes. One that has moved is in both stores for a TTL, with the higher ``seq`` in its new one."""
+
+    def beats(self, other: Census) -> bool:
+        """Whether the nodes of the other store must move to this one."""
+        mine, theirs = self._count_own(other), other._count_own(self)
+        if not mine or (self.host and self.host == other.host):  # one store may have two addresses
+            return False
+        return (not self.host, mine, -self.place) > (not other.host, theirs, -other.place)
+
+    def _count_own(self, other: Census) -> int:
+        return sum(seq > other.seqs.get(node_id, -1) for node_id, seq in self.seqs.items())
+
+
+class Rivals:
+    """Compares the stores at the addresses of a list.
+
+    Args:
+        addresses: The list.
+        keys: The keys of the run.
+        connect: Opens a client at a host and port.
+    """
+
+    def __init__(self, addresses: Sequence[Address], keys: RunKeys, connect: Callable[[str, int], Any]) -> None:
+        self._addresses = addresses
+        self._keys = keys
+        self._connect = connect
+
+    def wins(self, rival: Address, own: Address) -> bool:
+        """Whether there is a store at ``rival`` that beats the one at ``own``. In doubt there is none."""
+        if rival != own and probe_store(rival) is None:
+            with suppress(RendezvousError, RuntimeError, ValueError, futures.TimeoutError):
+                theirs = self._take_census(rival)
+                return bool(theirs.seqs) and theirs.beats(self._take_census(own))
+        return False
+
+    def _take_census(self, address: Address) -> Census:
+        def read(client: Any) -> Census:
+            reader = MembershipReader(self._keys)
+            reader.read(client)
+            seqs = {node_id: node.seq for node_id, node in reader.membership.live.items()}
+            return Census(place=self._addresses.index(address), host=peek(client, self._keys.host), seqs=seqs)
+
+        thread = ClientThread(partial(create_with_socket, partial(self._connect, address.host, address.port)))
+        try:
+            return thread.submit(read).result(CENSUS_TIMEOUT)
+        finally:
+            thread.stop()
+            thread.disconnect()
+            thread.join(DISCONNECT_TIMEOUT)
