@@ -377,6 +377,8 @@ class JoinedRound:
     """The workers of this node failed or stalled in the round before."""
     is_current: Callable[[], bool] = field(repr=False)
     """Returns False once the round must restart."""
+    was_spare: bool = False
+    """This node has waited as a spare since it came to the barrier."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -199,6 +199,8 @@ def _objection(plugin: str, check: Callable[..., list[Any]], arguments: Mapping[
     try:
         answers = check(**arguments)
     except Exception as error:
+        if type(error).__name__ == "SignalException":  # torch's signal handler raises it in any line
+            raise
         return f"The check of hook plugin '{plugin}' failed: {type(error).__name__}: {error}"
     if not answers:
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from functools import partial
 
@@ -40,6 +41,21 @@ def test_a_node_that_is_not_fit_exits_and_is_listed_and_the_others_train(make, e
     assert "command: ib0 is down" in capsys.readouterr().out
     end.touch()
     job.expect_to_end_well("a", "b")
+
+
+def test_a_spare_is_checked_when_it_gets_a_rank_and_a_signal_ends_the_check(make, end, tmp_path):
+    check = {"RDZV_HEALTH_COMMAND": f"! test -e {tmp_path}/broken", "RDZV_HEALTH_TIMEOUT": "60"}
+    job = make("1", worker="alone", arguments=[f"--until={end}"], environment=check)
+    member = job.start("member", RDZV_HEALTH_RETRY_TIMEOUT="1h")
+    wait_for_world(job, 1, "member")
+    spare = job.start("spare", RDZV_HEALTH_RETRY_TIMEOUT="0")
+    job.wait(lambda: "is a spare" in spare.log(), "a spare")
+    (tmp_path / "broken").touch()
+    assert main(["restart", job.run_id, "--yes", "--backend", job.backend, "--endpoint", job.endpoint]) == 0
+    job.wait(lambda: "Retrying for" in member.log(), "a failed check")
+    member.signal(signal.SIGTERM)
+    assert job.statuses() == {"member": 1, "spare": NOT_FIT}, job.story()
+    assert not spare.lives()
 
 
 def test_pairs_single_out_the_node_whose_network_is_broken(make, end):

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+import subprocess
+import threading
 from pathlib import Path
 
 import pytest
+from rdzv_health.gpus import _is_foreign
 from rdzv_health.hooks import rdzv_before_join, rdzv_node_attributes
 from rdzv_health.options import size_of
 
@@ -18,8 +22,10 @@ WELL = {"ecc": [0], "rows": [3, 1, 0, 0], "links": [1, 1], "pids": [os.getpid()]
 
 @pytest.fixture
 def check(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rdzv_health.hooks._was_fit", threading.Event())
+
     def run(**options: object) -> str | None:
-        for name, value in {"timeout": 100, **options}.items():
+        for name, value in {"timeout": 100, "retry_timeout": 0, **options}.items():
             monkeypatch.setenv(f"RDZV_HEALTH_{name.upper()}", str(value))
         return rdzv_before_join()
 
@@ -53,6 +59,19 @@ def test_all_faults_are_named(check, tmp_path: Path):
         assert part in reason
 
 
+def test_a_folder_that_comes_back_keeps_no_node_out(check, tmp_path: Path, monkeypatch):
+    monkeypatch.setattr("rdzv_health.checks.Backoff.next", lambda _: (tmp_path / "data").mkdir() or 0)
+    assert check(folders=tmp_path / "data", command=f"mkdir {tmp_path}/runs-once", retry_timeout=100) is None
+    assert "No such file" in check(folders=tmp_path / "never", command="true", retry_timeout=0.001)
+
+
+@pytest.mark.parametrize(("status", "was_fit", "joins"), [(1, False, False), (75, False, True), (1, True, True)])
+def test_which_failures_of_a_command_may_pass(check, tmp_path: Path, status: int, was_fit: bool, joins: bool):
+    if was_fit:
+        check(command="true")
+    assert (check(command=f"if mkdir {tmp_path}/once; then exit {status}; fi", retry_timeout=100) is None) == joins
+
+
 @pytest.mark.parametrize("command", ["sleep 999", "yes", "trap '' TERM; sleep 999 | cat"])
 def test_a_command_without_an_end_has_failed(check, command: str):
     assert check(command=command, timeout=0.2) == "it is not fit (command: no answer within 0.2 s)"
@@ -79,7 +98,11 @@ def test_a_size_needs_a_unit(check):
         ([WELL, {**WELL, "rows": [0, 1, 1, 0]}], "GPU 1 needs a reset to remap a row of its memory"),
         ([WELL, {**WELL, "rows": [0, 1, 0, 1]}], "GPU 1 has failed to remap a row of its memory"),
         ([{**WELL, "links": [0, 1]}, WELL], "GPU 0 has 1 of 2 NVLinks"),
-        ([WELL, {**WELL, "pids": [2**30]}], "GPU 1 is used by process 1073741824 of somebody else"),
+        ([WELL, {**WELL, "pids": [2**30]}], None),
+        ([WELL, WELL, {}, {"links": [0, 0]}, {"links": [1]}], None),
+        ([{**WELL, "switch": True}, {"links": [0, 0]}, {}], "GPU 1 has 0 of 2 NVLinks"),
+        ([{}, {"fabric": ["00" * 16, 0, 2, 0]}], "GPU 1 waits for its fabric: is nvidia-fabricmanager running?"),
+        ([{}, {"fabric": ["00" * 16, 0, 3, 10]}], "GPU 1 could not join its fabric (NVML error 10)"),
         (None, "NVIDIA's driver does not answer (Driver Not Loaded)"),
     ],
 )
@@ -89,8 +112,24 @@ def test_gpus(check, install, gpus: list | None, fault: str | None):
 
 
 def test_links_that_all_gpus_lack(check, install):
-    install([WELL])
-    assert "GPU 0 has 2 of 18 NVLinks" in check(gpus=1, nvlinks=18)
+    install([WELL, {}])
+    assert check(gpus=1, nvlinks=18) == "it is not fit (GPUs: GPU 0 has 2 of 18 NVLinks)"
+
+
+@pytest.mark.parametrize(
+    ("name", "in_container", "is_foreign"),
+    [("python", False, True), ("python", True, False), ("nvidia-cuda-mps-server", False, False)],
+)
+def test_a_process_of_another_user(monkeypatch, tmp_path: Path, name: str, in_container: bool, is_foreign: bool):
+    (tmp_path / name).symlink_to(shutil.which("sh"))
+    monkeypatch.setattr("rdzv_health.gpus._PID_NAMESPACE_OF_HOST", os.stat("/proc/self/ns/pid").st_ino + in_container)
+    with subprocess.Popen(
+        [tmp_path / name, "-c", "echo; read x"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as one:
+        one.stdout.readline()
+        assert not _is_foreign(one.pid)
+        monkeypatch.setattr(os, "getuid", lambda: -1)
+        assert _is_foreign(one.pid) == is_foreign
 
 
 def test_a_driver_that_hangs_does_not_hang_the_check(check, install):
@@ -100,7 +139,7 @@ def test_a_driver_that_hangs_does_not_hang_the_check(check, install):
 
 @pytest.mark.parametrize("visible", ["1", "GPU-b"])
 def test_gpus_of_other_jobs_are_not_checked(check, install, monkeypatch: pytest.MonkeyPatch, visible: str):
-    install([{"ecc": [2], "uuid": "GPU-aa"}, {"uuid": "GPU-bb"}])
+    install([{"ecc": [2], "uuid": "GPU-aa"}, {"uuid": "GPU-bb"}, {"lost": True}])
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert check(gpus=1) is None
 
@@ -108,9 +147,9 @@ def test_gpus_of_other_jobs_are_not_checked(check, install, monkeypatch: pytest.
 @pytest.mark.parametrize(
     ("gpu", "domain"),
     [
-        ({"fabric": ["00ab" * 8, 7, 3]}, "00ab" * 8 + ".7"),
-        ({"fabric": ["ab" * 16, 7, 2]}, None),
-        ({"fabric": ["00" * 16, 0, 3]}, None),
+        ({"fabric": ["00ab" * 8, 7, 3, 0]}, "00ab" * 8 + ".7"),
+        ({"fabric": ["ab" * 16, 7, 3, 0], "old driver": True}, "ab" * 16 + ".7"),
+        ({"fabric": ["00" * 16, 0, 3, 0]}, None),
         ({}, None),
     ],
 )

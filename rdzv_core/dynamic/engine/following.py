@@ -449,7 +449,7 @@ class Follower:
         self._reporter.tell(
             RoundCompleted, round=seat.round, round_id=seat.round_id, rank=seat.rank, world=seat.world, waited=waited
         )
-        resolve(joining.promise, Joined(seat, message.address or address, message.store))
+        resolve(joining.promise, Joined(seat, message.address or address, message.store, joining.was_spare))
 
     def _report_and_fail(self, error: RendezvousError) -> Steps[None]:
         """Write the cause into the register: this node's record may be gone before the leader has read it."""

@@ -116,6 +116,7 @@ class Joined(Struct, frozen=True):
     seat: Seat
     address: Bootstrap
     store: object
+    was_spare: bool = False
 
 
 class Join(Struct, frozen=True):

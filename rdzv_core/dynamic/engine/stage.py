@@ -21,6 +21,7 @@ class Joining(Struct, frozen=True, kw_only=True):
     deadline: float
     spare_since: float | None = None
     """Since when this node is a spare; the join timeout pauses meanwhile."""
+    was_spare: bool = False
 
     def due(self, now: float) -> float:
         """The deadline, extended by the time as a spare."""
@@ -88,7 +89,7 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def becomes_spare(self, now: float) -> Stage:
         """The round runs without this node: the join timeout pauses."""
-        return replace(self, join=self.join and replace(self.join, spare_since=now))
+        return replace(self, join=self.join and replace(self.join, spare_since=now, was_spare=True))
 
     def becomes_needed(self, now: float) -> Stage:
         """This node is not a spare: the join timeout runs."""

@@ -496,6 +496,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
             addr=self.local_addr,
             follows_failure=bool(report.failure or report.stall),
             is_current=lambda: self.round_is_current,
+            was_spare=joined.was_spare,
         )
         for check in self._after_join:
             self._obey_veto(check(self._settings.run_id, self.node_id, shown))

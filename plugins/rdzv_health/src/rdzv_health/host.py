@@ -5,17 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from contextlib import suppress
-from pathlib import Path
 
-
-def available_memory() -> int:
-    """Bytes that programs can get without swapping; in a container, at most its limit."""
-    fields = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
-    available = 1024 * int(fields["MemAvailable"].split()[0])
-    with suppress(OSError, ValueError):  # no limit
-        return min(available, int(Path("/sys/fs/cgroup/memory.max").read_text()))
-    return available
+from rdzv_core.kit.limits import available_memory
 
 
 def check(arguments: list[str]) -> tuple[bool, str]:
@@ -45,4 +36,4 @@ if __name__ == "__main__":
     except OSError as error:
         is_well, text = False, f"cannot read {error.filename} ({error.strerror})"
     sys.stdout.write(text)
-    sys.exit(not is_well)
+    sys.exit(0 if is_well else os.EX_TEMPFAIL)

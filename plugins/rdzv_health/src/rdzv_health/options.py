@@ -31,7 +31,7 @@ OPTIONS: tuple[Option, ...] = (
         name="health_nvlinks",
         kind="integer",
         minimum=0,
-        sentence="How many active NVLinks each GPU must have. If it is not set: as many as the best GPU of the node.",
+        sentence="How many active NVLinks each GPU must have. If it is not set: as many as the best GPU of its kind.",
     ),
     Option(
         name="health_pairs",
@@ -54,6 +54,14 @@ OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         sentence="A check that takes longer has failed.",
+    ),
+    Option(
+        name="health_retry_timeout",
+        kind="duration",
+        default=30.0,
+        unit="s",
+        minimum=0,
+        sentence="How long a fault that may pass is checked again before the node leaves.",
     ),
 )
 

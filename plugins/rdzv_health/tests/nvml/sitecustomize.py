@@ -62,9 +62,13 @@ def uuid(handle, buffer, size):
 def fabric_info(handle, info):
     if "fabric" not in facts(handle):
         return NOT_SUPPORTED
-    cluster, info._obj.cliqueId, info._obj.state = facts(handle)["fabric"]
-    ctypes.memmove(info, bytes.fromhex(cluster), 16)
+    cluster, info._obj.cliqueId, info._obj.state, info._obj.status = facts(handle)["fabric"]
+    info._obj.clusterUuid[:] = bytes.fromhex(cluster)
     return SUCCESS
+
+
+def remote_type(handle, link, kind):
+    return answer([2 if facts(handle).get("switch") else 0], kind)
 
 
 pynvml.nvmlLib = SimpleNamespace(
@@ -76,5 +80,10 @@ pynvml.nvmlLib = SimpleNamespace(
     nvmlDeviceGetRemappedRows=lambda handle, *counts: answer(facts(handle).get("rows"), *counts),
     nvmlDeviceGetNvLinkState=link_state,
     nvmlDeviceGetComputeRunningProcesses_v3=processes,
-    nvmlDeviceGetGpuFabricInfo=fabric_info,
+    nvmlDeviceGetNvLinkRemoteDeviceType=remote_type,
 )
+if GPUS and GPUS[0].get("old driver"):
+    pynvml.nvmlLib.nvmlDeviceGetGpuFabricInfo = fabric_info
+else:
+    pynvml.nvmlLib.nvmlDeviceGetGpuFabricInfoV = fabric_info
+    del pynvml.nvmlDeviceGetGpuFabricInfo  # as announced for CUDA 14
