@@ -9,12 +9,12 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
-from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, TypeVar
 
-__all__ = ["LARGEST_ANSWER", "ask_dns", "dial", "keep_alive", "send", "time_left"]
+__all__ = ["LARGEST_ANSWER", "ask_dns", "dial", "in_thread", "keep_alive", "resolve", "send", "time_left"]
 
 LARGEST_ANSWER = 32 * 1024 * 1024
 """The largest answer that a client takes from a server, in bytes. The records of 10,000 nodes, each with the largest
@@ -100,22 +100,34 @@ def ask_dns(question: Callable[[], T], seconds: float) -> T:
     Raises:
         OSError: It failed; ``TimeoutError`` if it took longer than ``seconds``.
     """
-    answers: SimpleQueue[T | OSError] = SimpleQueue()
+    answer = in_thread(question)
+    if not wait([answer], seconds).done:
+        raise TimeoutError("DNS does not answer")
+    return answer.result()
 
-    def ask() -> None:
+
+def in_thread(call: Callable[..., T], *arguments: Any) -> Future[T]:
+    """Start a call that may hang. Unlike the threads of an executor, it does not keep the process from ending."""
+    future: Future[T] = Future()
+
+    def run() -> None:
         try:
-            answers.put(question())
-        except OSError as error:
-            answers.put(error)
+            future.set_result(call(*arguments))
+        except Exception as error:
+            future.set_exception(error)
 
-    threading.Thread(target=ask, name="rdzv-resolver", daemon=True).start()
-    try:
-        answer = answers.get(timeout=seconds)
-    except Empty:
-        raise TimeoutError("DNS does not answer") from None
-    if isinstance(answer, OSError):
-        raise answer
-    return answer
+    threading.Thread(target=run, name="rdzv-resolver", daemon=True).start()
+    return future
+
+
+def resolve(host: str, port: int, seconds: float) -> list[str]:
+    """Return the IP addresses of a host, each once, and with its zone if it has one.
+
+    Raises:
+        OSError: The name was not resolved, or not within ``seconds``.
+    """
+    found = (address for *_, address in _addresses(host, port, max(seconds, 0)))
+    return [*dict.fromkeys(f"{one[0]}%{one[3]}" if any(one[3:]) else one[0] for one in found)]
 
 
 def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:
@@ -123,5 +135,5 @@ def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     try:
         return ask_dns(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), seconds)
-    except TimeoutError:
-        raise OSError(f"The name '{host}' was not resolved within {seconds:.2g} s: is DNS slow or down?") from None
+    except TimeoutError as late:
+        raise OSError(f"The name '{host}' was not resolved within {seconds:.2g} s: is DNS slow or down?") from late

@@ -7,6 +7,7 @@ alive. It passes values as bytes, and wants bytes back.
 from __future__ import annotations
 
 import operator
+import secrets
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
@@ -43,12 +44,37 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     _network_errors: ClassVar[tuple[type[Exception], ...]] = (RendezvousConnectionError,)
 
-    def __init__(self, timeout: timedelta) -> None:
+    def __init__(self, timeout: timedelta | float) -> None:
         super().__init__()
         self.set_timeout(timeout)
         _ALIVE.append(self)
 
     __reduce__ = Unpicklable.__reduce__
+
+    def set_timeout(self, timeout: timedelta | float) -> None:
+        """Set the timeout of calls that wait. A number is seconds."""
+        super().set_timeout(timedelta(seconds=self._seconds(timeout)))
+
+    def fresh(self, rank: int, world_size: int) -> Any:
+        """Return an empty ``PrefixStore`` for ``init_process_group``. All ranks call it, and wait for each other.
+
+        The keys of a store outlive a job. Without a new prefix, the next start would read the addresses of dead ranks.
+        """
+        if not 0 <= rank < world_size:
+            raise ValueError(f"Rank {rank} is not in a world of size {world_size}.")
+        own = f"fresh/{secrets.token_hex(8)}"
+        if rank:
+            self.queue_push("fresh", f"?{own}")
+            prefix = self.get(own).decode()
+            self.queue_push("fresh", prefix)
+            self.get(prefix)
+            return dist.PrefixStore(prefix, self)
+        for _ in range(world_size - 1):  # a question may be of a dead rank, so only confirmations count
+            while (said := self.queue_pop("fresh").decode()) != own:
+                if said.startswith("?"):
+                    self.set(said[1:], own)
+        self.set(own, "complete")
+        return dist.PrefixStore(own, self)
 
     def clone(self) -> Any:
         """Return another store with the same keys and connections."""
@@ -97,6 +123,11 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         """Return True: append, multi_get and multi_set work."""
         return True
 
+    def _seconds(self, timeout: timedelta | float | None) -> float:
+        """Return a timeout in seconds; for None, that of the store."""
+        given = self.timeout if timeout is None else timeout
+        return (given if isinstance(given, timedelta) else timedelta(seconds=given)).total_seconds()
+
     def _asked(self, call: Callable[[], _T]) -> _T:
         """Make a call of the server, and raise its errors as torch's."""
         try:
@@ -136,12 +167,12 @@ def addend(amount: SupportsIndex) -> int:
     return number
 
 
-def key_list(keys: Iterable[str]) -> list[str]:
-    """Return the keys as a list.
+def key_list(keys: Iterable[str | bytes]) -> list[str]:
+    """Return the keys as a list of texts.
 
     Raises:
-        TypeError: They are one text, whose letters would pass for keys.
+        TypeError: They are one text, whose letters would pass for keys. Or a key is neither text nor bytes.
     """
     if isinstance(keys, (str, bytes)):
         raise TypeError(f"Expected a list of keys, not {keys!r}; for one key write [{keys!r}].")
-    return list(keys)
+    return [key if isinstance(key, str) else str(key, "utf-8") for key in keys]
