@@ -1,9 +1,9 @@
-"""The client of rdzv-redis beside redis-py: CPU time to load it, for one call, and to read 10,000 records.
+"""rdzv-redis beside a plain redis.Redis: CPU time to load it, for one call, and to read 10,000 records.
 
     python benchmarks/redis_client.py [--json]
 
 Each figure is the least of five. redis-py uses hiredis if that is installed. Unset PYTHONDONTWRITEBYTECODE, or
-loading includes compiling.
+loading includes compiling. To measure another release, put its plugins/rdzv_redis/src on PYTHONPATH.
 """
 
 from __future__ import annotations

@@ -23,13 +23,16 @@ from unittest import mock
 import redis
 from handlers import NoStores
 from rdzv_redis import RedisRendezvousBackend, RedisServer
-from rdzv_redis.resp import encode
-from rdzv_redis.stream import Stream
 from rdzv_testing.suite import eventually
+from redis.asyncio import Connection
 
 from rdzv_core import DynamicRendezvousHandler
 
 DEADLINE = 120.0
+
+
+def encode(command: tuple[str | int, ...]) -> bytes:
+    return b"".join(Connection().pack_command(*command))
 
 
 def handler(server: RedisServer, nodes: int, addr: str) -> DynamicRendezvousHandler:
@@ -43,9 +46,14 @@ def record(server: RedisServer, admin: redis.Redis, nodes: int) -> tuple[bytes, 
     """Return the id of a real node, and all that it sends until it waits for the round."""
     other, node, sent = RedisRendezvousBackend.connect(server.endpoint, "crowd"), handler(server, nodes, "node1"), []
     other.announce("leader", 1, b"", DEADLINE)
-    send = Stream._send
+    send = Connection.send_packed_command
+
+    async def note(connection: Connection, data: bytes | list[bytes], **how: bool) -> None:
+        sent.append(data if isinstance(data, bytes) else b"".join(data))
+        await send(connection, data, **how)
+
     with ThreadPoolExecutor() as threads:
-        with mock.patch.object(Stream, "_send", lambda *given: (sent.append(bytes(given[1])), send(*given))):
+        with mock.patch.object(Connection, "send_packed_command", note):
             threads.submit(node.next_rendezvous)
             eventually("it waits", lambda: node.story)
         node.leave("it is recorded")

@@ -113,3 +113,28 @@ def test_the_password_changes_and_its_file_is_renewed_later(make, end, tmp_path)
         job.wait(lambda: all("password is wrong" in node.log() for node in job.nodes.values()), "both refused")
         (tmp_path / "password").write_text("new\n")
         trains_on(job, servers, end)
+
+
+PROVIDER = """
+import redis, secrets
+
+class Tokens(redis.CredentialProvider):
+    def get_credentials(self):
+        token = "t0ken-" + secrets.token_hex(8)
+        with redis.Redis.from_url({url!r}) as issuer:
+            issuer.execute_command("ACL", "SETUSER", "trainer", ">" + token)
+        return "trainer", token
+"""
+
+
+def test_the_tokens_of_a_credential_provider_expire(make_job, end, tmp_path):
+    with Single() as servers:
+        (tmp_path / "identity.py").write_text(PROVIDER.format(url=servers.url("root:root")))
+        job = make_job("2", backend="redis", endpoint=servers.where, arguments=[f"--until={end}", "--pace=0.1"])
+        for name in "ab":
+            job.start(name, RDZV_CREDENTIAL_PROVIDER="identity:Tokens", PYTHONPATH=str(tmp_path))
+        wait_for_world(job, 2, "a", "b")
+        servers.ask(servers.servers[0], "ACL", "SETUSER", "trainer", "resetpass")
+        assert servers.ask(servers.servers[0], "CLIENT", "KILL", "USER", "trainer") == 2
+        trains_on(job, servers, end)
+        assert not any("t0ken" in node.log() for node in job.nodes.values())

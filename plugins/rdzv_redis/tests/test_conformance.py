@@ -12,8 +12,6 @@ from rdzv_redis import RedisRendezvousBackend
 from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
-from rdzv_core.kit.dialling import dial
-
 from .deployments import VERSIONS, Single
 
 PATIENT, HASTY = 20.0, 0.1
@@ -71,6 +69,7 @@ class RedisLaws(CoordinationConformance):
     late_notice = 0.1
     reconnect = 2.0
     connections = 1
+    forks = True
 
     @pytest.fixture
     def server(self):
@@ -197,7 +196,8 @@ class TestBehindSentinels(RedisLaws):
             proxies = {one.port: stack.enter_context(FaultProxy(one.host, one.port)) for one in servers.servers[:3]}
             ports = {port: proxy.port for port, proxy in proxies.items()}
             monkeypatch.setattr(
-                "rdzv_redis.login.dial", lambda host, port, time: dial(host, ports.get(port, port), time)
+                "rdzv_redis.login.Connection",
+                lambda port, **more: redis.asyncio.Connection(port=ports.get(port, port), **more),
             )
             yield Proxies(proxies.values())
 

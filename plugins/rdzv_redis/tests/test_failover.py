@@ -8,9 +8,7 @@ from dataclasses import replace
 
 import pytest
 import rdzv_redis
-from rdzv_redis.topology import slot_of
 from rdzv_testing.conformance import Waiting
-from redis.crc import key_slot
 
 from rdzv_core.command import main
 from rdzv_core.errors import RendezvousConnectionError
@@ -142,11 +140,6 @@ def test_the_doctor_behind_sentinels(sentinels, doctor):
 # --- Cluster
 
 
-@pytest.mark.parametrize("key", ["", "plain", "a{b}c", "a{}c", "{a", "{{a}}", "ä:{ö}"])
-def test_the_slot_of_a_key(key):
-    assert slot_of(key) == key_slot(key.encode())
-
-
 def test_the_only_node_in_the_endpoint_is_killed(connect, run_id):
     with Cluster() as servers:
         servers.where = servers.address(servers.primary(run_id))
@@ -173,8 +166,8 @@ def test_a_store_follows_its_slot(cluster, run_id):
     assert one.add("count", 1) == 1
     waiting = Waiting(lambda: other.get("key"))
     until("it uses a sharded channel", lambda: any(cluster.tell_all("PUBSUB", "SHARDCHANNELS", f"*{run_id}*")))
-    cluster.move(run_id)
-    assert one.add("count", 1) == 2
+    cluster.move(run_id, halfway=lambda: one.add("count", 1))  # the old server answers ASK
+    assert one.add("count", 1) == 3
     one.set("key", "value")
     assert waiting.result() == b"value"
     one.close()

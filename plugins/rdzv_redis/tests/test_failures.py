@@ -5,15 +5,16 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-import select
 import socket
+import threading
 import time
 
 import pytest
 import redis
 from rdzv_redis import RedisServer, create_handler
 from rdzv_redis.link import Link
-from rdzv_redis.resp import Refusal
+from rdzv_redis.loop import LOOP
+from rdzv_redis.refusals import Refusal
 from rdzv_redis.stream import Stream
 from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy
@@ -48,7 +49,7 @@ def hasty(backend):
 @pytest.fixture
 def one_try(monkeypatch):
     """Calls fail without a retry, because the pause before it would be too long."""
-    monkeypatch.setattr("rdzv_redis.link._FIRST_PAUSE", math.inf)
+    monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: math.inf)
 
 
 def said(call):
@@ -147,8 +148,8 @@ def test_a_connection_that_went_stale_is_not_used(connect, proxy):
     backend = connect(proxy.endpoint)
     backend.get_state()
     proxy.cut()
-    eventually("the cut has arrived", lambda: not backend._link._stream.is_usable())
-    _, attempt = backend._link.run("try", "forget", backend._keys.every, (), writes=True)
+    eventually("the cut has arrived", lambda: not backend._link._connections.get().stream.is_usable())
+    _, attempt = backend._link.run("try", "forget", backend._keys.every, (), read=list)
     assert not attempt.unsure
 
 
@@ -207,20 +208,23 @@ def test_the_keep_alive_shows_what_a_wait_on_a_dead_connection_missed(connect, p
     assert backend.get_state()[1] == new
 
 
-def test_an_answer_in_time_counts_although_the_thread_that_reads_is_late(monkeypatch):
-    monkeypatch.setattr("rdzv_redis.stream._HANDOVER_SECONDS", LONG)
-    ours, servers = socket.socketpair()
-    with servers, contextlib.closing(Stream(ours)) as stream:
-        stream._polled.add(select.POLLIN)  # as a thread that waits for the socket, and then for the processor
-        servers.sendall(b"+PONG\r\n")
-        call = Waiting(lambda: stream.ask(time.monotonic(), "PING"))
-        assert b"PING" in servers.recv(100)
-        assert call.blocks()
-        with stream._changed:
-            stream._polled.clear()
-            stream._receive()
-            stream._changed.notify_all()
-        assert call.result() == b"PONG"
+def test_an_answer_in_time_counts_although_the_thread_that_reads_is_late(connect, own_server, monkeypatch):
+    monkeypatch.setattr("rdzv_redis.loop._LONGEST_CATCH_UP", LONG)
+    backend, busy, free = connect(own_server.endpoint), threading.Event(), threading.Event()
+    backend.get_state()
+    stream = backend._link._connections.get().stream
+    request = stream._queue(["BLPOP", "list", 0])
+    LOOP.get().call_soon_threadsafe(stream._has_work.set)
+    eventually("it is sent", lambda: admin(own_server, "INFO")["blocked_clients"])
+    LOOP.get().call_soon_threadsafe(lambda: busy.set() or free.wait(LONG))
+    assert busy.wait(LONG)
+    admin(own_server, "RPUSH", "list", "answer")
+    call = Waiting(lambda: stream._outcome(request, time.monotonic()))
+    admin(own_server, "PING")
+    has_waited = call.blocks()
+    free.set()
+    assert has_waited
+    assert call.result() == [b"list", b"answer"]
 
 
 # --- the server
@@ -368,7 +372,7 @@ def test_calls_wait_while_a_script_blocks_the_server(connect, own_server, monkey
     with redis.Redis(host=own_server.host, port=own_server.port, socket_timeout=LONG) as client:
         hold = Waiting(lambda: client.eval("while true do end", 0))
         with monkeypatch.context() as one_try:
-            one_try.setattr("rdzv_redis.link._FIRST_PAUSE", math.inf)
+            one_try.setattr("rdzv_redis.link.Backoff.next", lambda _: math.inf)
             eventually(
                 "the error names the script", lambda: "a long script blocks the server" in said(backend.get_state)
             )
@@ -415,7 +419,7 @@ def test_another_kind_of_server_fails_at_once(connect):
         error = fails(backend.get_state)
         answering.result()
     assert "not a Redis server" in str(error)
-    assert "It said: b'HTTP/1.1 400" in str(error)
+    assert ('got "H"' if redis.utils.HIREDIS_AVAILABLE else "It said: b'HTTP/1.1 400") in str(error)
     assert error.permanent
 
 
@@ -467,6 +471,6 @@ def test_without_a_certificate_access_is_denied(connect, guarded_redis, certific
 def test_a_server_that_we_do_not_trust(connect, guarded_redis, trainer):
     backend = connect(f"rediss://{trainer}@{guarded_redis.host}:{guarded_redis.port}")
     error = fails(backend.get_state)
-    assert "certificate verify failed" in str(error)
-    assert "see the options ssl_ca_certs" in str(error)
+    assert "its certificate is not accepted" in str(error)
+    assert "check the options ssl_ca_certs" in str(error)
     assert error.permanent

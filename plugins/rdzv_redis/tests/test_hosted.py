@@ -200,8 +200,12 @@ def test_each_mistake_with_tls_is_named_and_final(secured, certificates, connect
     for scheme, options, words in (
         ("redis", {}, "this port speaks TLS"),
         ("rediss", {}, "requires a client certificate"),
-        ("rediss", {"ssl_certfile": str(tmp_path / "both.pem")}, "refuses the client certificate"),
-        ("rediss", certificates.options | {"ssl_ca_certs": str(tmp_path / "ca.pem")}, "does not trust"),
+        (
+            "rediss",
+            {"ssl_certfile": str(tmp_path / "both.pem")},
+            "a client certificate that is valid and that it trusts",
+        ),
+        ("rediss", certificates.options | {"ssl_ca_certs": str(tmp_path / "ca.pem")}, "certificate is not accepted"),
     ):
         backend = connect(f"{scheme}://trainer:PASSWORD@{secured.where}", **options)
         error = refusal(lambda backend=backend: backend.set_state(b"state"))
@@ -210,7 +214,7 @@ def test_each_mistake_with_tls_is_named_and_final(secured, certificates, connect
 
 
 def test_maxclients_under_tls_is_named(secured, connect, monkeypatch):
-    monkeypatch.setattr("rdzv_redis.link._FIRST_PAUSE", float("inf"))  # one try
+    monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: float("inf"))  # one try
     secured.ask(secured.servers[0], "CONFIG", "SET", "maxclients", 1)
     error = refusal(connect(secured.url()).get_state)
     assert "maxclients" in str(error)
@@ -240,4 +244,4 @@ def test_a_server_that_is_named_by_address_may_show_the_name_of_the_endpoint(con
         admin.execute_command("SENTINEL", "MONITOR", "jobs", server.host, server.port, 2)
         assert connect(f"rediss+sentinel://localhost:{sentinel.port}/jobs", **options).get_state() is None
         for endpoint in (f"rediss+sentinel://{sentinel.endpoint}/jobs", server.endpoint):
-            assert "does not trust" in str(refusal(connect(endpoint, **options).get_state))
+            assert "certificate is not accepted" in str(refusal(connect(endpoint, **options).get_state))

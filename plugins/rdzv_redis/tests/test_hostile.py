@@ -105,7 +105,7 @@ def test_a_scan_without_an_end_is_given_up(connect, liar, monkeypatch):
 @pytest.mark.parametrize("begin", [b"$99999999999\r\n", b"*9\r\n$3000000\r\n", b"*9999999\r\n", b"+", b""], ids=repr)
 def test_an_answer_without_an_end_is_given_up(connect, liar, begin, monkeypatch):
     largest = 2**22
-    monkeypatch.setattr("rdzv_redis.resp.LARGEST_ANSWER", largest)
+    monkeypatch.setattr("rdzv_redis.loop.LARGEST_ANSWER", largest)
     liar.answer = (begin, *repeat(b"x" * 65536, 1000))
     said = refused(connect(liar.endpoint).get_state)
     assert "its answer is too large" in said or "not a Redis server" in said
@@ -179,10 +179,14 @@ def test_a_connection_whose_answers_are_out_of_step_is_closed(connect, proxy, ca
     """A proxy has dropped a command. If threads took turns on the connection, each would get the other's answers."""
     backend = connect(proxy.endpoint)
     backend.roster()
-    stream = backend._link._stream
-    stream._send = lambda *_: delattr(stream, "_send")
+    stream = backend._link._connections.get().stream
+
+    async def drop(_):
+        del stream.connection.send_packed_command
+
+    stream.connection.send_packed_command = drop
     dropped = Waiting(lambda: refused(lambda: call(backend)))
-    eventually("its command is dropped", lambda: "_send" not in vars(stream))
+    eventually("its command is dropped", lambda: "send_packed_command" not in vars(stream.connection))
     next_call = Waiting(backend.roster)
     assert "has the wrong form" in dropped.result()
     assert not stream.is_usable()
@@ -206,7 +210,7 @@ def test_a_write_of_a_store_must_be_answered_with_a_number(liar, run_id, call):
     with closing(rdzv_redis.RedisStore(liar.endpoint, run_id, options={"read_timeout": LONG})) as store:
         liar.answer = (b":1\r\n",)
         call(store)
-        stream = store._link._stream
+        stream = store._link._connections.get().stream
         liar.answer = (encode([b"value"]),)
         with pytest.raises(DistNetworkError, match="has the wrong form"):
             call(store)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from rdzv_redis.stream import Stream
 from rdzv_testing.conformance import Waiting, eventually
+from redis.asyncio import Connection
 
 from rdzv_core.backend import Audience
 
@@ -93,8 +93,8 @@ def test_a_leader_takes_no_messages_in_a_storm_and_takes_them_again_after_it(bac
 
 
 def test_a_node_subscribes_and_announces_in_one_packet(backend, monkeypatch):
-    send, packets = Stream._send, []
-    monkeypatch.setattr(Stream, "_send", lambda *given: packets.append(bytes(given[1])) or send(*given))
+    send, packets = Connection.send_packed_command, []
+    monkeypatch.setattr(Connection, "send_packed_command", lambda *given, **_: packets.append(given[1]) or send(*given))
     backend.announce("n1", 1, b"", LONG)
     backend.wait_state(None, 0.0)
     assert [b"EVALSHA" in packet for packet in packets if backend._keys.channel_of("n1").encode() in packet] == [True]

@@ -1,9 +1,8 @@
 """The error replies of old and new servers."""
 
 import pytest
-from rdzv_redis.attempt import Attempt, next_step
-from rdzv_redis.refusals import MEANINGS, Then, forbids_scripts, may_have_written, meaning_of
-from rdzv_redis.resp import Refusal
+from rdzv_redis.attempt import Attempt
+from rdzv_redis.refusals import MEANINGS, Refusal, Then, forbids_scripts, may_have_written, meaning_of, next_step
 
 from rdzv_core.errors import RendezvousStateError
 

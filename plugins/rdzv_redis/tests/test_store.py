@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import gc
 import math
+import os
 import pickle
 import random
+import subprocess
+import sys
 import time
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import torch.distributed as dist
-from rdzv_redis import RedisStore
+from rdzv_redis import RedisStore, link
 from rdzv_redis.subscription import Subscription
 from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy
@@ -265,7 +269,7 @@ def test_many_threads_wait_on_one_store(store):
     assert all(each.blocks() for each in waiting[:2])
     store.multi_set([f"k{n}" for n in range(4)], [str(n) for n in range(4)])
     assert [each.result() for each in waiting] == [str(n % 4).encode() for n in range(40)]
-    assert len(store._link._dialler._streams) <= 2
+    assert len(store._link._connections.get().dialler._streams) <= 2
 
 
 def test_a_thousand_keys_are_waited_for_at_once(store, make_store):
@@ -327,7 +331,7 @@ def test_any_number_of_threads_may_wait(make_store):
     assert all(each.blocks() for each in waiting)
     store.set("k", "v")
     assert [each.result() for each in waiting] == [b"v"] * 8
-    assert len(store._link._dialler._streams) <= 2
+    assert len(store._link._connections.get().dialler._streams) <= 2
 
 
 def test_queues_hand_each_value_to_one(store, make_store):
@@ -360,6 +364,90 @@ def test_closing_wakes_waiting_threads(store):
 # --- trouble
 
 
+def test_calls_outlast_a_server_that_restarts(make_store, own_server, monkeypatch, caplog):
+    monkeypatch.setattr("rdzv_redis.link._FIRST_PAUSE", 1000)  # each call of the link has one try
+    monkeypatch.setattr("rdzv_redis.link._LONGEST_PAUSE", 1000)
+    store = make_store(own_server.endpoint)
+    calls = [Waiting(lambda: store.get("k")), Waiting(lambda: store.queue_pop("q"))]
+    assert calls[0].blocks()
+    own_server.kill()
+    calls.append(Waiting(lambda: make_store(own_server.endpoint).add("k", 1)))
+    eventually("each says so", lambda: caplog.text.count("The store retries") == 3)
+    own_server.start()
+    store.queue_push("q", "v")
+    assert [call.result() for call in calls] == [b"1", b"v", 1]
+
+
+def test_a_wrong_password_is_not_waited_out(make_store, valkey):
+    with pytest.raises(dist.DistNetworkError, match="password is wrong"):
+        Waiting(lambda: make_store(f"redis://ann:wrong@{valkey.endpoint}").get("k")).result()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        ("set", "v"),
+        ("add", 1),
+        ("append", "1"),
+        ("compare_set", "", "v"),
+        ("delete_key",),
+        ("queue_push", "v"),
+        ("queue_pop",),
+    ],
+    ids=lambda call: call[0],
+)
+def test_no_write_is_confirmed_without_its_replicas(make_store, store, call, monkeypatch):
+    plain = link._wait_for_replicas
+    monkeypatch.setattr(link, "_wait_for_replicas", lambda stream, end, n: plain(Hasty(stream), end, n))
+    store.queue_push("k", "v")
+    careful = make_store(options={"wait_replicas": 1})
+    assert careful.check(["k"])
+    with pytest.raises(dist.DistNetworkError, match="0 replicas confirmed"):
+        getattr(careful, call[0])("k", *call[1:])
+
+
+class Hasty:
+    """Lets WAIT give up after a millisecond."""
+
+    def __init__(self, stream):
+        self.ask = lambda *words: stream.ask(*words[:-1], 1)
+
+
+def test_keys_may_be_bytes_and_timeouts_numbers(make_store, raw, run_id, monkeypatch):
+    monkeypatch.setattr("rdzv_redis.store._LONGEST_SILENCE", 600)
+    store = make_store(raw, timeout=600)
+    calls = [Waiting(lambda: store.get("ä".encode())), Waiting(lambda: store.queue_pop(b"q"))]
+    eventually("both listen", lambda: len(raw.pubsub_channels(f"*{run_id}*")) == 2)
+    store.set("ä", "v")
+    store.queue_push(b"q", "w")
+    assert [call.result() for call in calls] == [b"v", b"w"]
+    with pytest.raises(dist.DistStoreError, match="Timed out"):
+        store.wait([b"never"], 0.01)
+
+
+def test_each_start_gets_an_empty_store_also_after_one_that_failed(make_store):
+    def start(rank):
+        group = make_store().fresh(rank, 3)
+        return group.add("ranks", 1)
+
+    for rank in (0, 1, 2):
+        with pytest.raises(dist.DistStoreError):
+            make_store(timeout=0.01).fresh(rank, 3)
+        assert sorted(together([lambda rank=rank: start(rank) for rank in range(3)])) == [1, 2, 3]
+
+
+@pytest.mark.slow
+def test_the_process_group_of_the_readme_starts_twice(own_server):
+    example = (Path(__file__).parents[1] / "README.md").read_text().split("```python\n")[2].partition("```")[0]
+    code = f"{example}dist.barrier()\ndist.destroy_process_group()\n" * 2
+    given = os.environ | {"RDZV_REDIS_URL": own_server.endpoint, "WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
+
+    def run(rank):
+        return subprocess.run([sys.executable, "-c", code], env=given | {"RANK": rank}, timeout=100, check=True)
+
+    together([lambda: run("0"), lambda: run("1")])
+
+
 def test_an_add_is_not_made_twice(make_store, valkey):
     """With redis-py's default there would be two or three."""
     with FaultProxy(valkey.host, valkey.port) as proxy:
@@ -372,9 +460,9 @@ def test_an_add_is_not_made_twice(make_store, valkey):
 
 
 def test_a_missing_server_raises_torchs_error(make_store, own_server, monkeypatch):
-    monkeypatch.setattr("rdzv_redis.link._FIRST_PAUSE", math.inf)  # one try
+    monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: math.inf)  # one try
     own_server.kill()
-    store = make_store(own_server.endpoint)
+    store = make_store(own_server.endpoint, timeout=SHORT)
     with pytest.raises(dist.DistNetworkError, match="was not reached"):
         store.get("k")
 

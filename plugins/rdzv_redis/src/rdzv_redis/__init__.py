@@ -74,13 +74,11 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     Raises:
         ValueError: As :func:`create_backend`.
     """
-    from functools import partial
-
     from rdzv_core import open_handler
 
     from .options import REDIS_OPTIONS
 
-    return open_handler(params, partial(_connect, params), options=REDIS_OPTIONS)
+    return open_handler(params, lambda values: _connect(params, values), options=REDIS_OPTIONS)
 
 
 def _connect(params: RendezvousParameters, values: OptionValues) -> tuple[RedisRendezvousBackend, Endpoint]:
@@ -91,6 +89,6 @@ def _connect(params: RendezvousParameters, values: OptionValues) -> tuple[RedisR
 
     target = target_with(values, params.endpoint)
     logins = (target, target.sentinel_login()) if target.mode == "sentinel" else (target,)
-    if any((login.password or login.password_file) and not login.has_tls for login in logins):
+    if any((one.password or one.password_file or one.credential_provider) and not one.has_tls for one in logins):
         warn_of_plain_password(target.endpoint, "rediss")
     return RedisRendezvousBackend(target, params.run_id), target.endpoint

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["data_in", "data_or_none", "fields_in", "names_in"]
+from rdzv_core.endpoint import Address
+
+__all__ = ["address_in", "data_in", "data_or_none", "fields_in", "names_in"]
 
 
 def data_in(value: Any) -> bytes:
@@ -25,5 +27,12 @@ def names_in(value: Any) -> list[str]:
 
 
 def fields_in(value: Any) -> dict[bytes, Any]:
-    """Return a list of names and values as a dictionary."""
-    return dict(zip(map(data_in, value[::2]), value[1::2], strict=True))
+    """Return a map of RESP3, or a list of names and values, as a dictionary."""
+    return value if isinstance(value, dict) else dict(zip(map(data_in, value[::2]), value[1::2], strict=True))
+
+
+def address_in(host: Any, port: Any) -> Address:
+    """Return the address of a server that another one names."""
+    if not 0 < int(port) < 2**16:
+        raise ValueError(f"{port!r} is not a port")
+    return Address(host=data_in(host).decode().encode("idna").decode(), port=int(port))

@@ -9,37 +9,12 @@ from typing import Any, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 
-from .refusals import Then, meaning_of
-from .resp import NotRedis, Refusal, TooLarge
+from .refusals import NotRedis, Obstacle, Refusal, Then, TooLarge, meaning_of
 from .stream import Stream
 
-__all__ = ["FAILURES", "Attempt", "Obstacle", "next_step"]
+__all__ = ["Attempt"]
 
 T = TypeVar("T")
-
-
-class Obstacle(Exception):
-    """A failure with a known cause that is not an error reply. Its text says what to do."""
-
-    def __init__(self, advice: str, then: Then) -> None:
-        super().__init__(advice)
-        self.then = then
-
-
-FAILURES = (OSError, Refusal, Obstacle, NotRedis, TooLarge)
-"""What network and server can cause. Programming errors, such as arguments of a wrong type, pass unchanged."""
-
-
-def next_step(failure: Exception) -> Then:
-    """What a client does after one of :data:`FAILURES`."""
-    match failure:
-        case Refusal():
-            return meaning_of(failure).then
-        case Obstacle():
-            return failure.then
-        case OSError():
-            return Then.RECONNECT
-    return Then.REPORT_AND_RECONNECT
 
 
 @dataclass(slots=True, kw_only=True)
@@ -71,7 +46,7 @@ class Attempt:
             raise RendezvousConnectionError(text, maybe_applied=self.writes, backend="redis") from error
 
     def error(self, failure: Exception, then: Then) -> RendezvousError:
-        """The error for one of :data:`FAILURES`."""
+        """The error for one of :data:`rdzv_redis.refusals.FAILURES`."""
         text = self._describe(failure)
         if then is Then.BLAME_DATA:
             return RendezvousStateError(text, backend="redis")

@@ -26,13 +26,14 @@ from rdzv_core.backend import (
 from rdzv_core.errors import RendezvousConnectionError
 
 from .answers import data_in, data_or_none, names_in
-from .connection import Target, target_of
+from .connection import Server, Target, target_of
 from .keys import RunKeys, escape
 from .link import Link
 from .options import REDIS_OPTIONS
+from .refusals import Refusal
 from .register import RegisterReader, is_token
-from .resp import Refusal, Word
 from .roster import RosterReader
+from .stream import Word
 from .subscription import Channels
 from .tools import find_runs
 
@@ -65,13 +66,13 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     @classmethod
     def connect(
         cls,
-        endpoint: str,
+        endpoint: Server,
         run_id: str,
         options: Mapping[str, Any] | None = None,
         *,
         environ: Mapping[str, str] | None = None,
     ) -> RedisRendezvousBackend:
-        """Create a backend from an endpoint and options.
+        """Create a backend from an endpoint and options. A client of redis-py may stand for the endpoint.
 
         Raises:
             ValueError: Endpoint, options or run id are invalid.
@@ -108,17 +109,10 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         return self._write("set_state_for", state, token, escape(audience.first), audience.group, readers)
 
     def _write(self, script: str, state: bytes, token: Token | None, *more: str) -> tuple[bytes, Token, bool] | None:
-        if token is None:
-            expected = ""
-        elif is_token(token):
-            expected = token
-        else:
-            expected = _NO_TOKEN
+        expected = "" if token is None else token if is_token(token) else _NO_TOKEN
         arguments: tuple[Word, ...] = (bytes(state), expected, secrets.token_urlsafe(9), *more)
         keys = (self._keys.register, self._keys.pages)
-        write = partial(self._link.run, "write the register", script, keys, writes=True)
         replicas = self._link.target.wait_replicas
-        reply, attempt = write((*arguments, "quiet"), replicas=replicas) if replicas else write(arguments)
 
         def read(reply: Any) -> tuple[bytes, Token, bool] | None:
             if reply[0]:
@@ -127,7 +121,8 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
                 return None
             return data_in(reply[2]), data_in(reply[1]).decode("ascii", "replace"), False
 
-        answer = attempt.understand(read, reply)
+        write = partial(self._link.run, "write the register", script, keys, read=read)
+        answer, attempt = write((*arguments, "quiet"), replicas=replicas) if replicas else write(arguments)
         if attempt.unsure and not (answer and answer[2]):
             raise RendezvousConnectionError(
                 f"Redis at {self._link.target} did not answer a write to the register of run {self._run_id!r}, and now "
@@ -153,8 +148,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. One command; the first call also subscribes to the register."""
-        k = self._keys
-        keys = (k.live, k.nodes, k.tombstones, k.log, k.register)
+        keys = (*self._keys.roster, self._keys.register)
         arguments = (node_id, seq, bytes(record), _ms(ttl), int(lead))
 
         def announce(with_state: bool) -> tuple[KeepAliveAnswer, bytes | None]:
@@ -177,23 +171,15 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def _keep_alive(
         self, what: str, name: str, keys: Sequence[str], arguments: Sequence[Any]
     ) -> tuple[KeepAliveAnswer, bytes | None]:
-        reply, attempt = self._link.run(what, name, keys, arguments, writes=True)
-        answer, unsent, state = attempt.understand(_keep_alive_answer, reply)
+        (answer, unsent, state), _ = self._link.run(what, name, keys, arguments, read=_keep_alive_answer)
         if unsent:
             self._channels.note_unsent(Refusal(unsent))
         return answer, state
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Remove the node's record and leave a tombstone. One command."""
-        k = self._keys
-        reply, attempt = self._link.run(
-            "withdraw a node",
-            "withdraw",
-            (k.live, k.nodes, k.tombstones, k.log, k.register, k.pages, k.groups),
-            (node_id, seq, _ms(ttl), "" if keep is None else _ms(keep)),
-            writes=True,
-        )
-        attempt.understand(int, reply)
+        keys = (*self._keys.roster, self._keys.register, self._keys.pages, self._keys.groups)
+        self._link.run("withdraw a node", "withdraw", keys, (node_id, seq, _ms(ttl), "" if keep is None else _ms(keep)))
 
     # -- level 2: the roster
 
@@ -203,7 +189,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def count(self) -> int:
         """How many nodes are alive, or have died since a leader last looked. One command."""
-        return int(self._link.command("count the nodes", "ZCARD", self._keys.live, read=int))
+        return self._link.command("count the nodes", "ZCARD", self._keys.live, read=int)
 
     # -- level 2: pages, and the end
 
@@ -211,10 +197,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         """Store the pages of ``group``. One command; two with ``wait_replicas``."""
         keys = (self._keys.pages, self._keys.groups)
         arguments: tuple[Any, ...] = (group, _ms(keep), *(bytes(page) for page in pages))
-        reply, attempt = self._link.run(
-            "publish pages", "publish", keys, arguments, writes=True, replicas=self._link.target.wait_replicas
-        )
-        attempt.understand(int, reply)
+        self._link.run("publish pages", "publish", keys, arguments, replicas=self._link.target.wait_replicas)
 
     def page(self, group: str, index: int) -> bytes | None:
         """Read one page. One command, unless it came with the register."""
@@ -227,19 +210,15 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the history. One command."""
         arguments = (bytes(entry), HISTORY_LENGTH, _ms(keep))
-        reply, attempt = self._link.run(
-            "write the history", "remember", (self._keys.history,), arguments, writes=True, repeatable=False
-        )
-        attempt.understand(int, reply)
+        self._link.run("write the history", "remember", (self._keys.history,), arguments, repeatable=False)
 
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first. One command."""
-        entries: tuple[bytes, ...] = self._link.command(
+        return self._link.command(
             "read the history",
             *("ZRANGE", self._keys.history, 0, -1),
             read=lambda reply: tuple(data_in(entry).partition(b" ")[2] for entry in reply),
         )
-        return entries
 
     def runs(self) -> tuple[str, ...]:
         """The runs in this database. Scans its keys, without blocking other clients; a user needs ``+scan``."""
@@ -262,8 +241,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def forget(self) -> None:
         """Delete all keys of the run, unless nodes are alive. One command."""
-        reply, attempt = self._link.run("forget the run", "forget", self._keys.every, (), writes=True)
-        alive = attempt.understand(names_in, reply)
+        alive, _ = self._link.run("forget the run", "forget", self._keys.every, (), read=names_in)
         if alive:
             raise live_run_error(alive, run_id=self._run_id, backend=self.name)
 

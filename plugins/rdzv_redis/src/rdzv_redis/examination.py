@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
 from dataclasses import replace
 from time import monotonic
 from typing import Any
@@ -12,14 +13,13 @@ from typing import Any
 from rdzv_core.backend import Finding
 from rdzv_core.errors import RendezvousConnectionError
 
-from .attempt import FAILURES, Attempt
+from .attempt import Attempt
 from .connection import Target
-from .failover_check import examine_failover
+from .failover_check import examine_failover, warning
 from .link import Link
 from .lua import library
-from .refusals import meaning_of
-from .resp import Refusal, Word
-from .stream import Inbox, Stream
+from .refusals import FAILURES, Refusal
+from .stream import Inbox, Stream, Word
 
 __all__ = ["examine"]
 
@@ -52,34 +52,24 @@ def _examine_protection(link: Link) -> Iterator[Finding]:
         yield Finding(level="ok", check="TLS", text="The connection is encrypted.")
     else:
         text = "There is no TLS: others on the network can read and change what is sent, also passwords."
-        yield Finding(level="warning", check="TLS", text=text, advice="Enable TLS on the server, and use rediss://.")
+        yield warning("TLS", text, "Enable TLS on the server, and use rediss://.")
+    anonymous = {name: value for name, value in target.passed_on.items() if not name.endswith("file")}
+    target = replace(target, credential_provider=None, passed_on=anonymous)
     stranger = replace(target, username=None, password=None, password_file=None, ssl_certfile=None, ssl_keyfile=None)
     if _is_open(stranger, link.key):
-        yield Finding(
-            level="warning",
-            check="password",
-            text="The server lets everybody in without a password: all who reach it can stop jobs.",
-            advice="Create users as the README of rdzv-redis shows. Then run 'ACL SETUSER default off'.",
-        )
+        text = "The server lets everybody in without a password: all who reach it can stop jobs."
+        advice = "Create users as the README of rdzv-redis shows. Then run 'ACL SETUSER default off'."
+        yield warning("password", text, advice)
     elif target.username and _is_open(replace(target, password=secrets.token_hex(8)), link.key):
-        yield Finding(
-            level="warning",
-            check="password",
-            text=f"The server lets the user '{target.username}' in with any password.",
-            advice=f"Run 'ACL SETUSER {target.username} resetpass >PASSWORD'.",
-        )
+        text = f"The server lets the user '{target.username}' in with any password."
+        yield warning("password", text, f"Run 'ACL SETUSER {target.username} resetpass >PASSWORD'.")
 
 
 def _is_open(target: Target, key: str) -> bool:
     """Whether this login, which should not work, gives access to runs."""
-    link = Link(target, key)
-    try:
-        link.command("enter without a password", "EXISTS", key)
-    except RendezvousConnectionError:
-        return False
-    finally:
-        link.close()
-    return True
+    with closing(Link(target, key)) as link, suppress(RendezvousConnectionError):
+        return link.command("enter without a password", "EXISTS", key, read=lambda _: True)
+    return False
 
 
 def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
@@ -89,62 +79,42 @@ def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
     tries = {"keys": ("EXISTS", other), "channels": ("PUBLISH", other, "")}
     too_many = [what for what, command in tries.items() if _works(link, *command)]
     if too_many:
-        yield Finding(
-            level="warning",
-            check="rights",
-            text=f"This user may also use {' and '.join(too_many)} of other teams, which do not begin with "
-            f"'{prefix}:{{'.",
-            advice=_change_user(link.target, f"resetkeys resetchannels ~{prefix}:{{* &{prefix}:{{*"),
-        )
+        text = f"This user may also use {' and '.join(too_many)} of other teams, which do not begin with '{prefix}:{{'."
+        yield warning("rights", text, _change_user(link.target, f"resetkeys resetchannels ~{prefix}:{{* &{prefix}:{{*"))
     else:
         text = f"This user may use only keys and channels that begin with '{prefix}:{{'."
         yield Finding(level="ok", check="rights", text=text)
     refusal = _ask(link, "CONFIG", "SET", _NO_SETTING, "")
-    if isinstance(refusal, Refusal) and meaning_of(refusal).code == "unknown" and _NO_SETTING in str(refusal):
-        yield Finding(
-            level="warning",
-            check="rights",
-            text="This user may run CONFIG SET, and so can change the server for everybody.",
-            advice="Create the user as the README of rdzv-redis shows. If it exists, this takes all other rights away.",
-        )
+    if isinstance(refusal, Refusal) and refusal.code == "unknown" and _NO_SETTING in str(refusal):
+        text = "This user may run CONFIG SET, and so can change the server for everybody."
+        advice = "Create the user as the README of rdzv-redis shows. If it exists, this takes all other rights away."
+        yield warning("rights", text, advice)
     if runs_scripts:
-        yield Finding(
-            level="warning",
-            check="rights",
-            text="This user may run EVAL, and so can stop the server with an endless script.",
-            advice="From Redis 7 on, first install the functions: 'python -m rdzv_redis.functions ENDPOINT'. "
-            + _change_user(link.target, "-eval -evalsha +fcall"),
-        )
+        text = "This user may run EVAL, and so can stop the server with an endless script."
+        advice = "From Redis 7 on, first install the functions: 'python -m rdzv_redis.functions ENDPOINT'. "
+        yield warning("rights", text, advice + _change_user(link.target, "-eval -evalsha +fcall"))
     elif not _works(link, "FCALL", library().function("is_installed"), 1, link.key):
-        yield Finding(
-            level="warning",
-            check="functions",
-            text="This user may not run scripts, and cannot call the functions of this version of rdzv-redis.",
-            advice="Let an administrator run 'python -m rdzv_redis.functions ENDPOINT'.",
-        )
+        text = "This user may not run scripts, and cannot call the functions of this version of rdzv-redis."
+        yield warning("functions", text, "Let an administrator run 'python -m rdzv_redis.functions ENDPOINT'.")
 
 
 def _examine_channels(link: Link, publish: str) -> Iterator[Finding]:
     inbox = Inbox([f"{link.key}:doctor"])
     listener = link.call(Attempt(where=link, what="connect"), lambda stream, _: stream, listens=True)
     try:
-        listener.subscribe(inbox, monotonic() + link.target.read_timeout)
+        listener.subscribe(inbox)(monotonic() + link.target.read_timeout)
         sent = _ask(link, publish, *inbox.channels, "trial")
         if isinstance(sent, Exception):
             lack = f"cannot publish ({sent})"
-        elif listener.next_message(inbox, monotonic() + link.target.read_timeout) is None:
+        elif not listener.take(inbox, monotonic() + link.target.read_timeout):
             lack = "can subscribe, but get no messages"
         else:
             return
     except FAILURES as failure:
         lack = f"cannot subscribe ({failure})"
-    yield Finding(
-        level="warning",
-        check="messages",
-        text=f"Nodes {lack}. They must poll, so rounds take longer.",
-        advice=f"Allow the channels '{link.target.prefix}:{{*' and their commands, as the README of rdzv-redis shows. "
-        "If there is a proxy, it must pass them on.",
-    )
+    text = f"Nodes {lack}. They must poll, so rounds take longer."
+    advice = f"Allow the channels '{link.target.prefix}:{{*' and their commands, as the README of rdzv-redis shows."
+    yield warning("messages", text, f"{advice} If there is a proxy, it must pass them on.")
 
 
 def _change_user(target: Target, rule: str) -> str:
@@ -156,28 +126,19 @@ def _change_user(target: Target, rule: str) -> str:
 
 def _examine_server(link: Link, info: Mapping[str, str], nodes: int, connections: int) -> Iterator[Finding]:
     if "redis_version" not in info:
-        yield Finding(
-            level="warning",
-            check="server",
-            text="The server's settings and replicas are unknown, because this user may not run INFO.",
-            advice=f"{_change_user(link.target, '+info')} Or ask the administrator: maxmemory-policy must be "
-            f"noeviction, maxclients at least {connections}.",
-        )
+        text = "The server's settings and replicas are unknown, because this user may not run INFO."
+        advice = f"Or ask the administrator: maxmemory-policy must be noeviction, maxclients at least {connections}."
+        yield warning("server", text, f"{_change_user(link.target, '+info')} {advice}")
         return
     name, version = ("Valkey", info["valkey_version"]) if "valkey_version" in info else ("Redis", info["redis_version"])
     if tuple(int(part) for part in re.findall(r"\d+", info["redis_version"])) < OLDEST:
-        advice = f"Install {OLDEST[0]}.{OLDEST[1]} or newer."
-        yield Finding(level="warning", check="server", text=f"{name} {version} is too old.", advice=advice)
+        yield warning("server", f"{name} {version} is too old.", f"Install {OLDEST[0]}.{OLDEST[1]} or newer.")
     else:
         yield Finding(level="ok", check="server", text=f"This is {name} {version}.")
     policy = info.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and info.get("maxmemory") != "0":
-        yield Finding(
-            level="warning",
-            check="server",
-            text=f"The server deletes keys when its memory is full (maxmemory-policy {policy}). Jobs then lose nodes.",
-            advice="Set maxmemory-policy to noeviction, in redis.conf and with CONFIG SET.",
-        )
+        text = f"The server deletes keys when its memory is full (maxmemory-policy {policy}). Jobs then lose nodes."
+        yield warning("server", text, "Set maxmemory-policy to noeviction, in redis.conf and with CONFIG SET.")
     limit, used = info.get("maxclients", ""), info.get("connected_clients", "")
     if limit.isdecimal() and used.isdecimal() and int(limit) < connections + int(used):
         yield Finding(
@@ -190,15 +151,11 @@ def _examine_server(link: Link, info: Mapping[str, str], nodes: int, connections
 
 def _examine_backlog(link: Link, nodes: int, connections: int) -> Iterator[Finding]:
     match _ask(link, "CONFIG", "GET", "tcp-backlog"):
-        case [_, bytes(limit)] if re.fullmatch(rb"\d{1,10}", limit) and int(limit) < connections:
+        case [_, bytes(n)] | {b"tcp-backlog": bytes(n)} if re.fullmatch(rb"\d{1,10}", n) and int(n) < connections:
             each = "" if connections == nodes else ", each twice"
-            yield Finding(
-                level="warning",
-                check="server",
-                text=f"{nodes} nodes may connect at once{each}; the server's tcp-backlog is {int(limit)}.",
-                advice="Above the limit, each retry costs seconds. Set tcp-backlog in redis.conf, and "
-                f"net.core.somaxconn on its host, to {connections} or more. Then restart the server.",
-            )
+            text = f"{nodes} nodes may connect at once{each}; the server's tcp-backlog is {int(n)}."
+            advice = f"Set tcp-backlog in redis.conf, and net.core.somaxconn on its host, to {connections} or more."
+            yield warning("server", text, f"Above the limit, each retry costs seconds. {advice} Then restart Redis.")
 
 
 def _ask(link: Link, *command: Word) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import closing
@@ -11,13 +12,21 @@ from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
 
 from .attempt import Attempt
+from .connection import Target
 from .link import Link
+from .login import Dialler
 from .lua import library
-from .refusals import meaning_of
-from .resp import Refusal
+from .refusals import Refusal
+from .sentinels import Sentinels, View
 from .stream import Stream
+from .witnesses import summary
 
-__all__ = ["examine_failover"]
+__all__ = ["examine_failover", "warning"]
+
+
+def warning(check: str, text: str, advice: str) -> Finding:
+    """A finding that does not keep nodes from meeting."""
+    return Finding(level="warning", check=check, text=text, advice=advice)
 
 
 def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bool) -> Iterator[Finding]:
@@ -29,6 +38,8 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
         needs_functions: Whether this user may not run scripts.
     """
     target = link.target
+    if target.mode == "sentinel":
+        yield _compare_sentinels(target)
     if target.mode == "single":
         found = (re.match(r"ip=([^,]+),port=(\d+)", text) for name, text in info.items() if name.startswith("slave"))
         primaries, groups = [], [tuple(Address(host=one[1], port=int(one[2])) for one in found if one)]
@@ -53,19 +64,25 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
     if info or primaries:
         yield from _examine_number(link, min(map(len, groups), default=0))
     if target.mode == "sentinel" and info and replicas and "min_slaves_good_slaves" not in info:
-        yield Finding(
-            level="warning",
-            check="failover",
-            text="A primary that is cut off from the Sentinels goes on taking writes, and its nodes stay with it.",
-            advice="Set min-replicas-to-write to 1 on each server, and run at least two replicas.",
-        )
+        text = "A primary that is cut off from the Sentinels goes on taking writes, and its nodes stay with it."
+        yield warning("failover", text, "Set min-replicas-to-write to 1 on each server, and run at least two replicas.")
     if target.mode == "single" and info.get("cluster_enabled") == "1":
-        yield Finding(
-            level="warning",
-            check="failover",
-            text="This server is part of a Redis Cluster. If that has several primaries, some runs are on others.",
-            advice="Begin the endpoint with redis+cluster://, or with rediss+cluster:// for TLS.",
-        )
+        text = "This server is part of a Redis Cluster. If that has several primaries, some runs are on others."
+        yield warning("failover", text, "Begin the endpoint with redis+cluster://, or with rediss+cluster:// for TLS.")
+
+
+def _compare_sentinels(target: Target) -> Finding:
+    with closing(Dialler()) as dialler:
+        answers = Sentinels(dialler).ask(target, math.inf, everybody=True)
+    views = [one for one in answers.values() if isinstance(one, View)]
+    if len({view.primary for view in views}) > 1:
+        advice = "Unless a failover is under way, let all monitor the same primary (SENTINEL REMOVE, SENTINEL MONITOR)."
+        text = f"The Sentinels disagree ({summary(answers)})."
+        return Finding(level="failure", check="sentinels", text=text, advice=advice)
+    if len(views) < max(len(answers), 3) or any(view.epoch is None for view in views):
+        advice = "List all Sentinels, three or more. Give their user the rights that the README of rdzv-redis shows."
+        return warning("sentinels", f"Too few name a primary and its epoch ({summary(answers)}).", advice)
+    return Finding(level="ok", check="sentinels", text=f"All {len(views)} Sentinels say that {views[0]}.")
 
 
 def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_functions: bool) -> Iterator[Finding]:
@@ -73,7 +90,7 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
         try:
             stream.ask(deadline, "EXISTS", link.key)
         except Refusal as refusal:
-            if meaning_of(refusal).code != "MOVED":  # a server checks the rights first
+            if refusal.code != "MOVED":  # a server checks the rights first
                 raise
         if needs_functions:
             stream.ask(deadline, "FCALL", library().function("is_installed"), 0)
@@ -88,10 +105,10 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
         elif error.permanent and isinstance(error.__cause__, Refusal):
             text = f"{server} would lock all nodes out after a failover. {error}"
             advice = "Create the user on each server: Redis does not replicate users."
-            yield Finding(level="warning", check="failover", text=text, advice=advice)
+            yield warning("failover", text, advice)
         else:
             advice = "Make sure that it runs and has this user. A managed service hides its replicas, and does that."
-            yield Finding(level="warning", check="failover", text=f"{server} was not checked. {error}", advice=advice)
+            yield warning("failover", f"{server} was not checked. {error}", advice)
 
 
 def _examine_number(link: Link, fewest: int) -> Iterator[Finding]:
@@ -106,4 +123,4 @@ def _examine_number(link: Link, fewest: int) -> Iterator[Finding]:
         )
     elif not fewest and link.target.mode != "single":
         text = "A primary has no replica that could take over."
-        yield Finding(level="warning", check="failover", text=text, advice="Add a replica to each primary.")
+        yield warning("failover", text, "Add a replica to each primary.")

@@ -8,7 +8,6 @@ node or a record has changed). Each node also has the channel ``register:ID``, f
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
 __all__ = ["RunKeys", "escape"]
@@ -21,7 +20,6 @@ def escape(name: str) -> str:
     return name if name.isascii() and name.isalnum() else quote(name, safe="")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunKeys:
     """The names of all keys that a run may own.
 
@@ -29,90 +27,29 @@ class RunKeys:
         ValueError: The run id is empty, or the prefix contains an invalid character.
     """
 
-    run_id: str
-    prefix: str = "rdzv"
-    _stem: str = field(init=False, repr=False)
-
-    def __post_init__(self) -> None:
-        if not self.run_id:
+    def __init__(self, *, run_id: str, prefix: str = "rdzv") -> None:
+        if not run_id:
             raise ValueError("The run id must not be empty.")
-        if not _PREFIX.fullmatch(self.prefix):
+        if not _PREFIX.fullmatch(prefix):
             raise ValueError(
-                f"The key prefix {self.prefix!r} is invalid: use only letters, digits and _ . : / - (braces and "
+                f"The key prefix {prefix!r} is invalid: use only letters, digits and _ . : / - (braces and "
                 "wildcards have a meaning in Redis Cluster and in access rules)."
             )
-        object.__setattr__(self, "_stem", f"{self.prefix}:{{{escape(self.run_id)}}}:")
-
-    def __getitem__(self, part: str) -> str:
-        return self._stem + part
-
-    @property
-    def live(self) -> str:
-        """Sorted set: the live nodes, by the time at which they expire. Also a channel."""
-        return self["live"]
-
-    @property
-    def nodes(self) -> str:
-        """Hash: the records, the roster's version, and the leader lease."""
-        return self["nodes"]
-
-    @property
-    def tombstones(self) -> str:
-        """Hash: tombstones of nodes that withdrew."""
-        return self["gone"]
-
-    left = tombstones  # its name in the first release
-
-    @property
-    def log(self) -> str:
-        """Sorted set: the nodes that changed, by version."""
-        return self["log"]
-
-    @property
-    def register(self) -> str:
-        """Hash: the compare-and-set register. Also a channel."""
-        return self["register"]
-
-    @property
-    def pages(self) -> str:
-        """Hash: the pages of all groups."""
-        return self["pages"]
-
-    @property
-    def groups(self) -> str:
-        """Sorted set: the groups of pages, by the time at which they expire."""
-        return self["groups"]
-
-    @property
-    def store(self) -> str:
-        """Hash: the keys and values of the run's :class:`rdzv_redis.RedisStore`."""
-        return self["store"]
-
-    @property
-    def queues(self) -> str:
-        """Hash: the queues of the run's :class:`rdzv_redis.RedisStore`."""
-        return self["queues"]
-
-    @property
-    def history(self) -> str:
-        """Sorted set: the history, by time."""
-        return self["history"]
-
-    @property
-    def every(self) -> tuple[str, ...]:
+        self.run_id, self.prefix = run_id, prefix
+        stem = f"{prefix}:{{{escape(run_id)}}}:"
+        self.live = stem + "live"  # sorted set: the live nodes, by the time at which they expire
+        self.nodes = stem + "nodes"  # hash: the records, the roster's version, and the leader lease
+        self.tombstones = self.left = stem + "gone"  # hash: nodes that withdrew; `left` is the first release's name
+        self.log = stem + "log"  # sorted set: the nodes that changed, by version
+        self.register = stem + "register"  # hash: the compare-and-set register
+        self.pages = stem + "pages"  # hash: the pages of all groups
+        self.groups = stem + "groups"  # sorted set: the groups of pages, by the time at which they expire
+        self.store = stem + "store"  # hash: the keys and values of a RedisStore
+        self.queues = stem + "queues"  # hash: its queues
+        self.history = stem + "history"  # sorted set: the history, by time
+        self.roster = (self.live, self.nodes, self.tombstones, self.log)
+        self.every = (*self.roster, self.register, self.pages, self.groups, self.store, self.queues, self.history)
         """All keys, in the order of ``forget.lua``."""
-        return (
-            self.live,
-            self.nodes,
-            self.tombstones,
-            self.log,
-            self.register,
-            self.pages,
-            self.groups,
-            self.store,
-            self.queues,
-            self.history,
-        )
 
     def channel_of(self, node_id: str) -> str:
         """The channel of one node."""

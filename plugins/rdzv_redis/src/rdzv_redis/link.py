@@ -7,25 +7,31 @@ child opens its own connections.
 
 from __future__ import annotations
 
-import os
+import re
 import threading
+import weakref
 from collections.abc import Callable, Sequence
-from random import SystemRandom
+from contextlib import ExitStack, closing
 from time import monotonic
 from typing import Any, TypeVar
 
 from rdzv_core.backend import Unpicklable
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.forks import PerProcess
 
-from .attempt import FAILURES, Attempt, Obstacle, next_step
+from .answers import address_in
+from .attempt import Attempt
+from .cluster import Cluster
 from .connection import Target
 from .login import Dialler
+from .loop import LOOP
 from .lua import Caller
-from .refusals import Then, may_have_written, meaning_of
-from .resp import Refusal, Word
-from .stream import NotSent, Stream, held
-from .topology import Shard, Topology
+from .refusals import FAILURES, Obstacle, Refusal, Then, may_have_written, next_step
+from .sentinels import Sentinels
+from .stream import NotSent, Stream, Word
+from .witnesses import Shard
 
 __all__ = ["Link"]
 
@@ -33,7 +39,23 @@ T = TypeVar("T")
 
 _FIRST_PAUSE = 0.02
 _LONGEST_PAUSE = 0.5
-_CHANCE = SystemRandom()
+
+
+class _Connections:
+    """What a link has in one process."""
+
+    def __init__(self, mode: str) -> None:
+        self.dialler = Dialler()
+        self.finder = Sentinels(self.dialler) if mode == "sentinel" else Cluster(self.dialler)
+        self.connecting = threading.Lock()  # guards what follows
+        self.stream: Stream | None = None
+        self.listener: Stream | None = None
+        weakref.finalize(self, _close_later, self.dialler, LOOP.get()).atexit = False
+
+
+def _close_later(dialler: Dialler, loop: Any) -> None:
+    if loop and loop is LOOP.peek():  # not in a forked child
+        loop.call_soon_threadsafe(dialler.close)
 
 
 class Link(Unpicklable):
@@ -57,24 +79,12 @@ class Link(Unpicklable):
         self._listens_apart = listens_apart
         self._caller = Caller()
         self._has_worked = False
-        self._begin()
-
-    def _begin(self) -> None:
-        self._pid = os.getpid()
-        self._dialler = Dialler()
-        self._connecting = threading.Lock()  # guards what follows
-        self._topology = Topology(self._dialler, self.target.endpoint.addresses)
-        self._address: Address | None = None
-        self._stream: Stream | None = None
-        self._listener: Stream | None = None
-
-    def _of_this_process(self) -> None:
-        if self._pid != os.getpid():
-            self._begin()  # a forked child must not use its parent's sockets
+        self._connections = PerProcess(lambda: _Connections(target.mode))
 
     def __str__(self) -> str:
-        is_named = self._address is None or (self.target.mode == "single" and self._at is None)
-        return str(self.target) if is_named else f"{self.target} (server {self._address})"
+        stream = self._connections.get().stream
+        server = self._at or (self.target.mode != "single" and stream and stream.address)
+        return f"{self.target} (server {server})" if server else str(self.target)
 
     # -- calls
 
@@ -85,20 +95,15 @@ class Link(Unpicklable):
         keys: Sequence[str],
         arguments: Sequence[Word],
         *,
-        writes: bool,
+        read: Callable[[Any], T] = int,  # type: ignore[assignment]
+        writes: bool = True,
         repeatable: bool = True,
         replicas: int = 0,
-    ) -> tuple[Any, Attempt]:
-        """Run the script ``name``. Return its reply, and whether it may have run more than once.
+    ) -> tuple[T, Attempt]:
+        """Run the script ``name``. Return what ``read`` makes of its reply, and whether it may have run more than once.
 
-        Args:
-            what: What the call does, for errors.
-            name: The file in ``scripts/``.
-            keys: The keys that it uses.
-            arguments: Its other arguments.
-            writes: Whether it may change the store.
-            repeatable: Whether it may run twice. If not, it is retried only if it has surely not run.
-            replicas: How many replicas must have the write before the call returns.
+        A script that is not ``repeatable`` is retried only if it has surely not run. ``what`` says what it does, for
+        errors. The call returns when so many ``replicas`` have the write.
         """
         attempt = Attempt(where=self, what=what, writes=writes)
 
@@ -110,35 +115,26 @@ class Link(Unpicklable):
                 attempt.unsure = was_unsure
             return reply
 
-        return self.call(attempt, exchange, repeatable=repeatable), attempt
+        return attempt.understand(read, self.call(attempt, exchange, repeatable=repeatable)), attempt
 
     def command(
-        self, what: str, *command: Word, read: Callable[[Any], Any] = lambda reply: reply, writes: bool = False
-    ) -> Any:
+        self, what: str, *command: Word, read: Callable[[Any], T] = lambda reply: reply, writes: bool = False
+    ) -> T:
         """Run one command. Return what ``read`` makes of the reply. For the other arguments, see :meth:`run`."""
         attempt = Attempt(where=self, what=what, writes=writes)
         return attempt.understand(read, self.call(attempt, lambda stream, deadline: stream.ask(deadline, *command)))
 
     def shards(self) -> list[Shard]:
         """Return the servers behind Sentinels, or of a cluster; each primary once."""
-
-        def ask(_: Stream, deadline: float) -> list[Shard]:
-            with held(self._connecting, deadline):
-                return self._topology.find_shards(self.target, deadline)
-
-        found = self.call(Attempt(where=self, what="list the servers"), ask)
-        return [*{shard.primary: shard for shard in found}.values()]
+        finder = self._connections.get().finder
+        return self.call(Attempt(where=self, what="list the servers"), lambda _, end: finder.shards(self.target, end))
 
     def on_each_primary(self, work: Callable[[Link], T]) -> list[T]:
         """Do something on each primary of a cluster, or on the only one."""
         if self.target.mode != "cluster":
             return [work(self)]
-        links = [Link(self.target, at=shard.primary) for shard in self.shards()]
-        try:
-            return [work(link) for link in links]
-        finally:
-            for link in links:
-                link.close()
+        with ExitStack() as links:
+            return [work(links.enter_context(closing(Link(self.target, at=one.primary)))) for one in self.shards()]
 
     def call(
         self,
@@ -149,33 +145,30 @@ class Link(Unpicklable):
         listens: bool = False,
     ) -> T:
         """Call ``exchange`` with a connection and a deadline, again if that can help. ``listens``: to subscribe."""
-        self._of_this_process()
         deadline = monotonic() + self.target.read_timeout
-        pause = _FIRST_PAUSE
+        pauses = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         failure: Exception | None = None
         while not self.closed:
             try:
                 return self._try(attempt, exchange, deadline, listens)
             except FAILURES as latest:
-                if failure is None or not isinstance(latest, TimeoutError):  # the last try may have had no time
-                    failure = latest
-                then = self._next_step(failure, is_retry=pause != _FIRST_PAUSE)
-            wait = pause * _CHANCE.uniform(0.5, 1.5)
+                is_retry = failure is not None
+                if failure is None or not isinstance(latest.__cause__ or latest, TimeoutError):
+                    failure = latest  # otherwise the last try may have had no time
+                then = self._next_step(failure, is_retry=is_retry, is_login=attempt.stream is None)
+            wait = pauses.next()
             may_retry = then in (Then.RETRY, Then.RECONNECT) and (repeatable or not attempt.unsure)
             if not may_retry or monotonic() + wait >= deadline:
                 raise attempt.error(failure, then) from failure
             self.pause(wait)
-            pause = min(2 * pause, _LONGEST_PAUSE)
-        raise RendezvousConnectionError(
-            f"This client of Redis at {self.target} was closed.",
-            maybe_applied=attempt.writes and attempt.unsure,
-            backend="redis",
-        )
+        text = f"This client of Redis at {self.target} was closed."
+        raise RendezvousConnectionError(text, maybe_applied=attempt.writes and attempt.unsure, backend="redis")
 
     def _try(self, attempt: Attempt, exchange: Callable[[Stream, float], T], deadline: float, listens: bool) -> T:
+        attempt.stream = None
         stream = attempt.stream = self._connected(deadline, listens)
         try:
-            reply = exchange(stream, deadline)
+            reply = exchange(stream, deadline) if listens else self._follow_ask(exchange, stream, deadline)
         except FAILURES as failure:
             if isinstance(failure, Refusal):
                 attempt.unsure |= may_have_written(failure)
@@ -183,64 +176,81 @@ class Link(Unpicklable):
                 attempt.unsure = True
             if next_step(failure) in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
                 stream.retire()
-                if listens and self._stream is not None and isinstance(failure, Refusal):
-                    self._stream.retire()  # it leads to the same server
+                if listens and isinstance(failure, Refusal) and (other := self._connections.get().stream):
+                    other.retire()  # it leads to the same server
             raise
         self._has_worked |= not listens
         return reply
 
-    def _next_step(self, failure: Exception, *, is_retry: bool) -> Then:
+    def _follow_ask(self, exchange: Callable[[Stream, float], T], stream: Stream, deadline: float) -> T:
+        """While a cluster moves the slot, a call may have to go to the new server."""
+        try:
+            return exchange(stream, deadline)
+        except Refusal as refusal:
+            found = re.fullmatch(r"ASK \d+ (\S*):(\d+)", str(refusal))
+            if not found or self.target.mode != "cluster":
+                raise
+            try:
+                address = self.target.remap(address_in((found[1] or stream.connection.host).encode(), found[2]))
+                other = self._connections.get().dialler.open(self.target, address, deadline)
+            except (*FAILURES, ValueError) as failure:
+                raise refusal from failure
+        with closing(other):
+            if not other.ask_if_allowed(deadline, "ASKING"):
+                raise Refusal(found[0])
+            other.is_asking = True
+            return exchange(other, deadline)
+
+    def _next_step(self, failure: Exception, *, is_retry: bool, is_login: bool) -> Then:
         """Some failures mean a wrong setting at the start, and a change on the server later."""
-        then = next_step(failure)
-        code = meaning_of(failure).code if isinstance(failure, Refusal) else ""
+        then, code = next_step(failure), failure.code if isinstance(failure, Refusal) else ""
+        may_change = self.target.mode != "single" or self.target.password_file or self.target.credential_provider
+        if is_login and self._has_worked and (may_change or not code):  # a stranger's server, or an outdated password
+            return Then.REPORT if then is Then.GIVE_UP else then
         if code == "NOAUTH" and (is_retry or not self._has_worked):
             return Then.GIVE_UP  # a new login has not helped
         if code == "MOVED" and self.target.mode != "cluster" and is_retry and not self._has_worked:
             return Then.GIVE_UP
-        if code == "WRONGPASS" and self._has_worked and self.target.password_file:
-            return Then.REPORT  # the file may be renewed after the server
         return then
 
     # -- connections
 
     def _connected(self, deadline: float, listens: bool) -> Stream:
-        with held(self._connecting, deadline):
-            if self._stream is None or not self._stream.is_usable():
-                if self._listener is not None:
-                    self._listener.retire()
-                self._stream = self._open_primary(deadline)
-            if not listens or (self._stream.takes_both and not self._listens_apart):
-                return self._stream
-            if self._listener is None or not self._listener.is_usable():
-                self._listener = self._dialler.open(self.target, self._address, deadline)
-            return self._listener
-
-    def _open_primary(self, deadline: float) -> Stream:
-        self._address = None
-        self._address = self._at or self._topology.find_primary(self.target, self.key, deadline)
-        stream = self._dialler.open(self.target, self._address, deadline)
-        if self.target.mode != "single" and self._at is None and stream.hello.get(b"role") == b"replica":
-            stream.close()
-            raise Obstacle("this server was named as the primary, but is a replica now.", Then.RECONNECT)
-        return stream
+        own = self._connections.get()
+        if not own.connecting.acquire(timeout=max(deadline - monotonic(), 0)):
+            raise TimeoutError("timeout")
+        try:
+            if own.stream is None or not own.stream.is_usable():
+                own.stream = None
+                if own.listener is not None:
+                    own.listener.retire()
+                if self._at or self.target.mode == "single":
+                    address = self._at or next(iter(self.target.endpoint.addresses), None)
+                    own.stream = own.dialler.open(self.target, address, deadline)
+                else:
+                    own.stream = own.finder.open(self.target, self.key, deadline)
+            if not listens or (own.stream.takes_both and not self._listens_apart):
+                return own.stream
+            if own.listener is None or not own.listener.is_usable():
+                ips = [own.stream.connection.host] if own.stream.address else []
+                own.listener = own.dialler.open(self.target, own.stream.address, deadline, ips)
+            return own.listener
+        finally:
+            own.connecting.release()
 
     def pause(self, seconds: float) -> None:
         """Sleep, but not beyond :meth:`close`."""
-        self._dialler.closed.wait(seconds)
+        self._connections.get().dialler.closed.wait(seconds)
 
     def close(self) -> None:
         """Close all connections and wake the threads that wait on them. Idempotent."""
-        self._of_this_process()
         self.closed = True
-        self._dialler.close()
+        self._connections.get().dialler.close()
 
 
 def _wait_for_replicas(stream: Stream, deadline: float, wanted: int) -> None:
     milliseconds = max(1, int(1000 * (deadline - monotonic()) / 2))  # the other half is for the answer
     found = stream.ask(deadline, "WAIT", wanted, milliseconds)
     if not isinstance(found, int) or found < wanted:
-        raise Obstacle(
-            f"{found} replicas confirmed the write within {milliseconds} ms, and wait_replicas is {wanted}. Repair the "
-            "replicas, or lower this option.",
-            Then.REPORT_AND_RECONNECT,
-        )
+        text = f"{found} replicas confirmed the write within {milliseconds} ms, and wait_replicas is {wanted}."
+        raise Obstacle(f"{text} Repair the replicas, or lower this option.", Then.REPORT_AND_RECONNECT)

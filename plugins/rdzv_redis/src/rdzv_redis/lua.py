@@ -13,9 +13,8 @@ from importlib.resources import files
 from textwrap import indent
 from typing import Any
 
-from .refusals import forbids_scripts, meaning_of
-from .resp import Refusal, Word
-from .stream import Stream
+from .refusals import Refusal, forbids_scripts
+from .stream import Stream, Word
 
 __all__ = ["Caller", "Library", "Script", "library", "script"]
 
@@ -45,7 +44,6 @@ end
 class Script:
     """A script, and the SHA-1 that names it on the server."""
 
-    name: str
     source: bytes
     sha: bytes
 
@@ -56,7 +54,7 @@ def script(name: str, is_sharded: bool = False) -> Script:
     start = "start('SPUBLISH')\n" if is_sharded else "start('PUBLISH')\n"
     source = (_read("prelude") + start + _read(name)).encode()
     # SHA-1 is how EVALSHA names a script; nothing here depends on its strength.
-    return Script(name=name, source=source, sha=hashlib.sha1(source, usedforsecurity=False).hexdigest().encode())
+    return Script(source=source, sha=hashlib.sha1(source, usedforsecurity=False).hexdigest().encode())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,13 +65,9 @@ class Library:
     """Contains a hash of the source, so that several versions of rdzv-redis can share a server."""
     source: str
 
-    def function(self, script_name: str, is_sharded: bool = False) -> str:
+    def function(self, script_name: str) -> str:
         """The name of a script's function."""
-        return _function(self.name, script_name, is_sharded)
-
-
-def _function(library_name: str, script_name: str, is_sharded: bool) -> str:
-    return f"{library_name}_{script_name}{'_sharded' if is_sharded else ''}"
+        return f"{self.name}_{script_name}"
 
 
 @cache
@@ -125,20 +119,21 @@ def _call_script(stream: Stream, deadline: float, name: str, words: tuple[Word, 
     try:
         return stream.ask(deadline, "EVALSHA", code.sha, *words)
     except Refusal as refusal:
-        if meaning_of(refusal).code != "NOSCRIPT":
+        if refusal.code != "NOSCRIPT":
             raise
     return stream.ask(deadline, "EVAL", code.source, *words)
 
 
 def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word, ...]) -> Any:
-    function = library().function(name, stream.is_sharded)
+    suffix = "_sharded" if stream.is_sharded else ""
+    function = library().function(name + suffix)
     for older in _RELEASED_LIBRARIES:
         try:
             return stream.ask(deadline, "FCALL", function, *words)
         except Refusal as refusal:
-            if meaning_of(refusal).code != "no function":
+            if refusal.code != "no function":
                 raise
         if name == "set_state_for":  # older libraries lack it: drop the audience, and wake all nodes
             name, words = "set_state", words[:-3]
-        function = _function(older, name, stream.is_sharded)
+        function = f"{older}_{name}{suffix}"
     return stream.ask(deadline, "FCALL", function, *words)

@@ -1,8 +1,4 @@
-"""The options of the Redis backend.
-
-Each can also be set in the environment (``RDZV_REDIS_PASSWORD``, ``RDZV_READ_TIMEOUT``, ...) and in the query of an
-endpoint URL.
-"""
+"""The options of the Redis backend. They can also be set in the environment, and in the query of a URL."""
 
 from __future__ import annotations
 
@@ -10,27 +6,17 @@ from rdzv_core.options import Option
 
 __all__ = ["REDIS_OPTIONS"]
 
+
+def _text(name: str, sentence: str, *, default: str | None = None, secret: bool = False) -> Option:
+    return Option(name=name, kind="text", sentence=sentence, default=default, secret=secret)
+
+
 REDIS_OPTIONS: tuple[Option, ...] = (
-    Option(
-        name="redis_url",
-        kind="text",
-        sentence="The URL of the server, if the endpoint is empty; by default `localhost:6379`.",
-        secret=True,
-    ),
-    Option(name="redis_username", kind="text", sentence="The user, if the endpoint names none."),
-    Option(
-        name="redis_password",
-        kind="text",
-        secret=True,
-        sentence="The password, if the endpoint has none. Set it in the environment: other users can read a command "
-        "line.",
-    ),
-    Option(
-        name="password_file",
-        kind="text",
-        sentence="A file whose first line is the password, if neither the endpoint nor `redis_password` has one. It is "
-        "read again for each new connection.",
-    ),
+    _text("redis_url", "The URL of the server, if the endpoint is empty; by default `localhost:6379`.", secret=True),
+    _text("redis_username", "The user, if the endpoint names none."),
+    _text("redis_password", "The password, if the endpoint has none. Set it in the environment.", secret=True),
+    _text("password_file", "A file whose first line is the password, if no other is given. Read for each connection."),
+    _text("credential_provider", "`MODULE:NAME` of a `CredentialProvider` of redis-py, or of what makes one."),
     Option(
         name="read_timeout",
         kind="duration",
@@ -38,8 +24,7 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         maximum=60,
-        sentence="How long one call may take, with its retries after a lost connection. Keep it well below "
-        "`keep_alive_interval`.",
+        sentence="How long one call may take, with its retries. Keep it well below `keep_alive_interval`.",
     ),
     Option(
         name="max_connections",
@@ -48,28 +33,10 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         minimum=1,
         sentence="Has no effect: all threads of a client share one connection, or two.",
     ),
-    Option(
-        name="key_prefix",
-        kind="text",
-        default="rdzv",
-        sentence="The beginning of every key and channel, such as `rdzv` in `rdzv:{job-7}:register`.",
-    ),
-    Option(
-        name="ssl_ca_certs",
-        kind="text",
-        sentence="A file with the certificates of the only authorities to trust with `rediss://`; by default those "
-        "of the system.",
-    ),
-    Option(
-        name="ssl_certfile",
-        kind="text",
-        sentence="A file with the certificate of this client, if the server asks for one.",
-    ),
-    Option(
-        name="ssl_keyfile",
-        kind="text",
-        sentence="A file with the private key of `ssl_certfile`, not encrypted; by default that file itself.",
-    ),
+    _text("key_prefix", "The beginning of every key and channel, as in `rdzv:{job-7}:register`.", default="rdzv"),
+    _text("ssl_ca_certs", "A file with the only authorities to trust with `rediss://`; by default the system's."),
+    _text("ssl_certfile", "A file with the certificate of this client, if the server asks for one."),
+    _text("ssl_keyfile", "A file with the private key of `ssl_certfile`, not encrypted; by default that file itself."),
     Option(
         name="ssl_check_hostname",
         kind="flag",
@@ -90,11 +57,11 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         kind="integer",
         default=0,
         minimum=0,
-        sentence="How many replicas must have a decision before the other nodes are woken for it (`WAIT`).",
+        sentence="How many replicas must confirm a decision, or a write of a `RedisStore` (`WAIT`).",
     ),
-    Option(name="sentinel_username", kind="text", sentence="The user on the Sentinels."),
-    Option(name="sentinel_password", kind="text", secret=True, sentence="The password on the Sentinels."),
-    Option(name="sentinel_password_file", kind="text", sentence="Like `password_file`, for the Sentinels."),
+    _text("sentinel_username", "The user on the Sentinels."),
+    _text("sentinel_password", "The password on the Sentinels.", secret=True),
+    _text("sentinel_password_file", "Like `password_file`, for the Sentinels."),
     Option(
         name="sentinel_tls",
         kind="flag",

@@ -1,4 +1,4 @@
-"""The error replies of Redis and Valkey: what each means, what a client does next, and what people can do."""
+"""The failures of a call: what each means, what a client does next, and what people can do."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import re
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from .resp import Refusal
-
-__all__ = ["MEANINGS", "Meaning", "Then", "forbids_scripts", "may_have_written", "meaning_of"]
+from redis import exceptions
 
 
 class Then(Enum):
@@ -26,6 +24,35 @@ class Then(Enum):
     """People must repair something: raise a permanent error."""
     BLAME_DATA = auto()
     """Raise a ``RendezvousStateError``."""
+
+
+class Refusal(Exception):
+    """An error reply. Its text is the server's, and its ``code`` that of its :class:`Meaning`."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text.partition(", with args beginning with")[0])  # those of AUTH are user and password
+        self.code = meaning_of(self).code
+
+
+class Obstacle(Exception):
+    """A failure with a known cause that is not an error reply. Its text says what to do."""
+
+    def __init__(self, advice: str, then: Then) -> None:
+        super().__init__(advice)
+        self.then = then
+
+
+class NotRedis(Exception):
+    """The bytes are not a reply of Redis."""
+
+
+class TooLarge(Exception):
+    """The reply is larger than any that a run needs."""
+
+
+FAILURES = (OSError, Refusal, Obstacle, NotRedis, TooLarge)
+"""What network and server can cause. Programming errors, such as arguments of a wrong type, pass unchanged."""
+NOT_OFFERED = frozenset({"NOPROTO", "NOPERM", "no command", "unknown"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +141,7 @@ MEANINGS = (
             "rediss+cluster:// follows it there"),
     Meaning("CLUSTERDOWN", "3.0", Then.RECONNECT, "the cluster is down, or this server is cut off from it",
             "while the cluster is down"),
-    # A script needs all keys of the run on one server, so the client waits for the end of the move.
+    # A script needs all keys of the run on one server, so most calls wait for the end of the move.
     Meaning("ASK", "3.0", Then.RETRY, _MOVING),
     Meaning("TRYAGAIN", "3.0", Then.RETRY, _MOVING, "non local key|slot currently being migrated"),
     Meaning("CROSSSLOT", "3.0", Then.GIVE_UP,
@@ -142,13 +169,44 @@ _UNKNOWN = Meaning(
     "the error is not a known one. See the log of the server, or of its proxy",
 )
 _BEFORE_FIRST_WRITE = frozenset({"OOM", "READONLY", "NOREPLICAS", "MISCONF", "NOSCRIPT", "BUSY", "no function"})
+_CODES = {  # redis-py takes these out of the text, and older versions do not keep them
+    "OutOfMemoryError": "OOM",
+    "BusyLoadingError": "LOADING",
+    "NoPermissionError": "NOPERM",
+    "ClusterCrossSlotError": "CROSSSLOT",
+    "NoScriptError": "NOSCRIPT",
+    "ReadOnlyError": "READONLY",
+    **{f"{name}Error": name.upper() for name in ("Ask", "Moved", "TryAgain", "ClusterDown", "MasterDown")},
+}
+
+
+def failure_of(error: Exception, of_socket: Exception | None = None) -> Exception:
+    """Turn what redis-py has raised into one of :data:`FAILURES`. A refusal has no cause: that may quote a password."""
+    text, code = str(error), getattr(error, "status_code", None) or _CODES.get(type(error).__name__)
+    if isinstance(error, exceptions.AuthenticationError) and not code:
+        code = "NOAUTH" if "authenticat" in text.lower() else "WRONGPASS" if Refusal(text).code == "unknown" else "ERR"
+    if code or isinstance(error, exceptions.ResponseError) or text.startswith("max number of clients"):
+        return Refusal(text if not code or text.startswith(code) else f"{code} {text}")
+    if isinstance(error, exceptions.TimeoutError):
+        return TimeoutError("timeout")
+    if not isinstance(error, exceptions.ConnectionError | OSError):
+        return NotRedis(text.removeprefix("Protocol Error: ")[:60])
+    cause = error.__cause__ or error.__context__
+    return of_socket or (cause if isinstance(cause, OSError) and str(cause) else ConnectionResetError(text))
+
+
+def next_step(failure: object) -> Then:
+    """What a client does after one of :data:`FAILURES`."""
+    if isinstance(failure, Refusal | Obstacle):
+        return (meaning_of(failure) if isinstance(failure, Refusal) else failure).then
+    return Then.RECONNECT if isinstance(failure, OSError) else Then.REPORT_AND_RECONNECT
 
 
 def meaning_of(refusal: Refusal) -> Meaning:
     """Look a refusal up. One that is unknown is never permanent: it may be a proxy's word for an outage."""
     text = str(refusal)
     # Redis 6 puts the place in a script before the code.
-    code = re.sub(r"^ERR Error running script.*@user_script: ?\d+: -?", "", text).partition(" ")[0]
+    code = re.sub(r"^(ERR )?Error running script.*@user_script: ?\d+: -?", "", text).partition(" ")[0]
     for meaning in MEANINGS:
         if code == meaning.code or (meaning.words and re.search(meaning.words, text, re.IGNORECASE)):
             return meaning

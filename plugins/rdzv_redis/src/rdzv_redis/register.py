@@ -134,7 +134,7 @@ class RegisterReader:
                 if self._news.open():
                     self._heard = _UNKNOWN
                 if self._heard != token or monotonic() - began >= timeout:
-                    messages = self._news.last()
+                    messages = self._news.next()
             write = self._take_in(messages)
             if write and self._heard is not _UNKNOWN:
                 written, _, state = write.partition(b" ")
@@ -152,7 +152,7 @@ class RegisterReader:
             if self._lease_is_free or waited >= timeout:
                 self._lease_is_free = False
                 return None
-            messages = self._news.burst(timeout - waited, waited)
+            messages = self._news.next(timeout - waited, waited)
 
     def _take_in(self, messages: list[bytes]) -> bytes:
         """Return the last write, or empty bytes. Note a page (``@...``) and a free lease (an empty message)."""

@@ -47,7 +47,7 @@ class RosterReader:
                 return answer
         while True:
             self._news.open()
-            self._is_storm = len(self._news.last()) >= _STORM
+            self._is_storm = len(self._news.next()) >= _STORM
             answer, next_expiry = self._read_roster(seen)
             left = end - monotonic()
             if answer is not None or left <= 0:
@@ -57,12 +57,11 @@ class RosterReader:
 
     def _read_roster(self, seen: Hashable | None) -> tuple[Roster | None, float | None]:
         """The roster unless its version is ``seen``, and the seconds until a record may expire."""
-        k = self._keys
         version_seen = seen if isinstance(seen, str) and seen.isdecimal() else ""
-        reply, attempt = self._link.run(
-            "read the roster", "roster", (k.live, k.nodes, k.tombstones, k.log), (version_seen,), writes=False
-        )
-        return attempt.understand(partial(_roster_in, version_seen), reply)
+        read = partial(_roster_in, version_seen)
+        return self._link.run("read the roster", "roster", self._keys.roster, [version_seen], read=read, writes=False)[
+            0
+        ]
 
 
 def _roster_in(seen: str, reply: Any) -> tuple[Roster | None, float | None]:

@@ -5,24 +5,31 @@ All keys of a store are fields of one hash, and all queues are fields of another
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.kit.server_store import ServerStore, Value, addend, dist, key_list, value_bytes
+from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
 from .answers import data_in, data_or_none, names_in
-from .connection import Target, target_of
+from .connection import Server, Target, target_of
 from .keys import RunKeys
 from .link import Link
+from .refusals import Then, next_step
 from .subscription import Channels, Closed, Subscription
 
 __all__ = ["RedisStore"]
 
-_QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistStoreError)  # torch 2.6 has none
+logger = logging.getLogger("rdzv_core.redis")
+
+T = TypeVar("T")
+
 _LONGEST_SILENCE = 5.0
 """Seconds until a waiting client looks again: a writer may lack the right to publish, or the server may be gone."""
 
@@ -31,9 +38,9 @@ class RedisStore(ServerStore):
     """The keys of one run on a Redis server, as a ``torch.distributed.Store``.
 
     Args:
-        endpoint: The server, as in ``--rdzv-endpoint``; empty for ``RDZV_REDIS_URL``.
+        endpoint: The server, as in ``--rdzv-endpoint``, or a client of redis-py; empty for ``RDZV_REDIS_URL``.
         run_id: The run.
-        timeout: Of ``get``, ``wait`` and ``queue_pop``.
+        timeout: How long a call waits for keys, and for a server that is in trouble. A number is seconds.
         ttl: How long the keys stay after the last use of the store.
         options: Options of the connection, such as ``ssl_ca_certs``.
 
@@ -43,11 +50,11 @@ class RedisStore(ServerStore):
 
     def __init__(
         self,
-        endpoint: str,
+        endpoint: Server,
         run_id: str,
         *,
-        timeout: timedelta = timedelta(seconds=300),
-        ttl: timedelta = timedelta(days=7),
+        timeout: timedelta | float = timedelta(seconds=300),
+        ttl: timedelta | float = timedelta(days=7),
         options: Mapping[str, Any] | None = None,
     ) -> None:
         target = target_of(endpoint, options or {}, os.environ)
@@ -55,7 +62,7 @@ class RedisStore(ServerStore):
         self._keys = RunKeys(run_id=run_id, prefix=target.prefix)
         self._link = Link(target, self._keys.store, listens_apart=True)
         self._channels = Channels(self._link)
-        self._ttl_ms = max(1, round(ttl.total_seconds() * 1000))
+        self._ttl_ms = max(1, round(self._seconds(ttl) * 1000))
 
     def __repr__(self) -> str:
         return f"<RedisStore of run {self._keys.run_id!r} at {self._link.target}>"
@@ -64,33 +71,31 @@ class RedisStore(ServerStore):
 
     def multi_set(self, keys: Sequence[str], values: Sequence[Value]) -> None:
         """Write several values at once."""
-        pairs = [part for key, value in zip(keys, values, strict=True) for part in (key, value_bytes(value))]
-        self._run("set a key", "store_set", pairs, repeatable=True)
+        pairs = [part for key, value in zip(key_list(keys), values, strict=True) for part in (key, value_bytes(value))]
+        self._write("set a key", "store_set", pairs, int)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Read several values; wait for all of them up to the store's timeout."""
         named = key_list(keys)
-        end = monotonic() + self.timeout.total_seconds()
-        values: list[bytes] = []
+        values: list[Any] = []
 
         def in_order(reply: Any) -> list[bytes | None]:
             return [data_or_none(value) for _, value in zip(named, reply, strict=True)]
 
         def missing() -> list[str]:
-            values[:] = self._run("read keys", "store_read", named, repeatable=True, read=in_order)
+            values[:] = self._run("read keys", "store_read", named, in_order)
             return [key for key, value in zip(named, values, strict=True) if value is None]
 
-        if missing():
-            self._listen(named, end, missing)  # not `wait`, which also accepts a queue of that name
+        self._wait(named, missing)  # not `wait`, which also accepts a queue of that name
         return values
 
     def add(self, key: str, amount: int) -> int:
         """Add to the number under ``key``, or to 0 if the key is missing. Return the sum."""
-        return int(self._run("add to a key", "store_add", [key, addend(amount)]))
+        return self._write("add to a key", "store_add", [key, addend(amount)], int)
 
     def append(self, key: str, value: Value) -> None:
         """Append ``value`` to the value of the key."""
-        self._run("append to a key", "store_append", [key, value_bytes(value)])
+        self._write("append to a key", "store_append", [key, value_bytes(value)], int)
 
     def compare_set(self, key: str, expected: Value, desired: Value) -> bytes:
         """Write ``desired`` if the key holds ``expected``, or if the key is missing and ``expected`` is empty.
@@ -99,76 +104,56 @@ class RedisStore(ServerStore):
             The value of the key after the call; ``expected`` if the key is missing.
         """
         arguments = [key, value_bytes(expected), value_bytes(desired)]
-        value: bytes = self._run("compare and set a key", "store_compare_set", arguments, read=data_in)
-        return value
+        return self._write("compare and set a key", "store_compare_set", arguments, data_in)
 
     def delete_key(self, key: str) -> bool:
         """Delete a key. Return whether it existed."""
-        reply, attempt = self._asked(
-            lambda: self._link.run(
-                "delete a key", "store_delete", [self._keys.store], [key], writes=True, repeatable=False
-            )
-        )
-        return bool(self._asked(lambda: attempt.understand(int, reply)))
+        return bool(self._write("delete a key", "store_delete", [key], int))
 
     def num_keys(self) -> int:
         """The number of keys in the store, under all prefixes."""
-        return int(self._asked(lambda: self._link.command("count keys", "HLEN", self._keys.store, read=int)))
+        return self._retry(lambda: self._link.command("count keys", "HLEN", self._keys.store, read=int))
 
     def list_keys(self) -> list[str]:
         """The names of all keys."""
-        return list(self._asked(lambda: self._link.command("list keys", "HKEYS", self._keys.store, read=names_in)))
+        return self._retry(lambda: self._link.command("list keys", "HKEYS", self._keys.store, read=names_in))
 
     # -- waiting
 
     def check(self, keys: Sequence[str]) -> bool:
         """Whether all keys exist."""
-        return not self._missing(key_list(keys))
+        return not self._retry(partial(self._missing, key_list(keys)))
 
-    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
+    def wait(self, keys: Sequence[str], timeout: timedelta | float | None = None) -> None:
         """Wait until all keys exist.
 
         Raises:
             DistStoreError: A key is missing after ``timeout``, or after the store's timeout if None.
         """
         named = key_list(keys)
-        end = monotonic() + (self.timeout if timeout is None else timeout).total_seconds()
-        if self._missing(named):
-            self._listen(named, end, lambda: self._missing(named))
+        self._wait(named, partial(self._missing, named), timeout)
 
     def _missing(self, keys: list[str]) -> list[str]:
-        if not keys:
-            return []
-        return list(self._run("look for keys", "store_missing", keys, repeatable=True, queues=True, read=names_in))
+        return self._run("look for keys", "store_missing", keys, names_in) if keys else []
 
-    def _listen(self, keys: Sequence[str], end: float, look: Callable[[], Sequence[str]]) -> None:
-        """Wait until none of the keys is missing.
-
-        Args:
-            keys: The keys to wait for.
-            end: The deadline, by the monotonic clock.
-            look: Returns the missing keys. Called after each subscription, when messages have named all missing keys,
-                after a silence, and once more at the deadline.
-        """
+    def _wait(self, keys: list[str], look: Callable[[], list[str]], timeout: timedelta | float | None = None) -> None:
+        """Wait until ``look`` finds no key missing. Look when messages have named them all, or may have been lost."""
         news = Subscription(self._channels, *(f"{self._keys.store}:{key}" for key in dict.fromkeys(keys)))
-        unheard: set[str] = set()
-        started = monotonic()
+        began, seconds = monotonic(), self._seconds(timeout)
+
+        def listen() -> None:
+            while missing := look():
+                if monotonic() - began >= seconds:
+                    raise self._timed_out(missing, len(keys), monotonic() - began)
+                unheard = {key.encode() for key in missing}
+                while unheard and (waited := monotonic() - began) < seconds and not news.open():
+                    heard = news.next(min(seconds - waited, _LONGEST_SILENCE), waited)
+                    unheard = unheard.difference(heard) if heard else set()
+                if self._channels.polls:
+                    news.next(began + seconds - monotonic(), monotonic() - began)
+
         try:
-            while True:
-                if self._asked(news.open) or not unheard:
-                    unheard = set(look())
-                    if not unheard:
-                        return
-                try:
-                    message = news.next(min(end - monotonic(), _LONGEST_SILENCE), monotonic() - started)
-                except RendezvousConnectionError:
-                    continue  # `open` connects again, or raises the error
-                if monotonic() < end:
-                    unheard = set() if message is None else unheard - {message.decode("utf-8", "replace")}
-                elif missing := look():
-                    raise self._timed_out(missing, len(keys), monotonic() - started)
-                else:
-                    return
+            self._retry(listen, seconds)
         except Closed:
             raise dist.DistNetworkError(f"The store was closed while it waited: {self!r}") from None
         finally:
@@ -178,7 +163,7 @@ class RedisStore(ServerStore):
 
     def queue_push(self, key: str, value: Value) -> None:
         """Append a value to a queue."""
-        self._run("push to a queue", "store_push", [key, value_bytes(value)], queues=True)
+        self._write("push to a queue", "store_push", [key, value_bytes(value)], int)
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
         """Remove and return the oldest value of a queue. Wait for one up to the store's timeout.
@@ -187,37 +172,27 @@ class RedisStore(ServerStore):
             DistStoreError: The queue stayed empty.
             QueueEmptyError: The queue is empty, and ``block`` is False.
         """
-        end = monotonic() + self.timeout.total_seconds()
-        taken: list[bytes] = []
-
-        def pop() -> bytes | None:
-            reply, attempt = self._link.run(
-                "pop from a queue",
-                "store_pop",
-                [self._keys.queues],
-                [self._ttl_ms, key],
-                writes=True,
-                repeatable=False,
-            )
-            return attempt.understand(data_or_none, reply)
+        named, taken = key_list([key]), list[bytes]()
 
         def take() -> list[str]:
-            value = self._asked(pop)
+            # Read first: a pop whose answer is lost cannot be retried.
+            value = self._run("pop from a queue", "store_pop", named, data_or_none) if self._length(*named) else None
             if value is not None:
                 taken.append(value)
-            return [] if taken else [key]
+            elif not block:
+                raise QueueEmptyError(f"The queue {key!r} of run {self._keys.run_id!r} is empty.")
+            return [] if taken else named
 
-        if take():
-            if not block:
-                raise _QueueEmptyError(f"The queue {key!r} of run {self._keys.run_id!r} is empty.")
-            self._listen([key], end, take)
+        self._wait(named, take)
         return taken[0]
 
     def queue_len(self, key: str) -> int:
         """The number of values in a queue."""
-        fields = (f"first {key}", f"last {key}")
-        command = ("HMGET", self._keys.queues, *fields)
-        return int(self._asked(lambda: self._link.command("measure a queue", *command, read=_queue_length)))
+        return self._retry(partial(self._length, *key_list([key])))
+
+    def _length(self, key: str) -> int:
+        command = ("HMGET", self._keys.queues, f"first {key}", f"last {key}")
+        return self._link.command("measure a queue", *command, read=_queue_length)
 
     # -- the rest
 
@@ -230,24 +205,31 @@ class RedisStore(ServerStore):
         """The server."""
         return self._link.target
 
-    def _run(
-        self,
-        what: str,
-        name: str,
-        arguments: list[Any],
-        *,
-        repeatable: bool = False,
-        queues: bool = False,
-        read: Callable[[Any], Any] = int,
-    ) -> Any:
-        keys = [self._keys.store, self._keys.queues] if queues else [self._keys.store]
+    def _run(self, what: str, name: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+        both, writes = [self._keys.store, self._keys.queues], name not in ("store_read", "store_missing")
+        keys = {"store_missing": both, "store_push": both, "store_pop": both[1:]}.get(name, both[:1])
+        words = arguments if name == "store_delete" else [self._ttl_ms, *arguments]
+        run = partial(self._link.run, what, name, keys, words, read=read, writes=writes)
+        return (run(repeatable=name == "store_set", replicas=self.target.wait_replicas) if writes else run())[0]
 
-        def run() -> Any:
-            every = [self._ttl_ms, *arguments]
-            reply, attempt = self._link.run(what, name, keys, every, writes=True, repeatable=repeatable)
-            return attempt.understand(read, reply)
+    def _write(self, what: str, name: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+        key_list(arguments[:1])  # checks its type
+        return self._retry(partial(self._run, what, name, arguments, read), is_repeatable=name == "store_set")
 
-        return self._asked(run)
+    def _retry(self, call: Callable[[], T], seconds: float | None = None, *, is_repeatable: bool = False) -> T:
+        """Repeat a call until the timeout, unless its error is permanent, or it might take effect twice."""
+        end, pauses, level = monotonic() + self._seconds(seconds), Backoff(0.02, 1.0), logging.WARNING
+        while True:
+            try:
+                return self._asked(call)
+            except dist.DistNetworkError as raised:
+                error, left = cast("RendezvousConnectionError", raised.__cause__), end - monotonic()
+                is_safe = not error.maybe_applied or (is_repeatable and next_step(error.__cause__) is Then.RECONNECT)
+                if error.permanent or not is_safe or left <= 0 or self._link.closed:
+                    raise
+                logger.log(level, "%s The store retries for up to %.0f s.", error, left)
+            level = logging.DEBUG
+            self._link.pause(min(pauses.next(), left))
 
 
 def _queue_length(reply: Any) -> int:

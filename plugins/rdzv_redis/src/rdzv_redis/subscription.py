@@ -12,10 +12,9 @@ from time import monotonic
 
 from rdzv_core.errors import RendezvousConnectionError, visible
 
-from .attempt import FAILURES, Attempt, next_step
+from .attempt import Attempt
 from .link import Link
-from .refusals import Then, meaning_of
-from .resp import Refusal
+from .refusals import FAILURES, NOT_OFFERED, Refusal, Then, next_step
 from .stream import Inbox, Stream
 
 __all__ = ["Channels", "Closed", "Subscription"]
@@ -23,11 +22,9 @@ __all__ = ["Channels", "Closed", "Subscription"]
 logger = logging.getLogger("rdzv_core.redis")  # torchrun shows what is logged below rdzv_core
 
 _SUBSCRIBE = "subscribe to the run's channels"
-_MOST_AT_ONCE = 1000
 _POLLING_SECONDS = 60.0  # then a client tries to subscribe again
 _UNANSWERED = 3  # so many subscriptions in a row without an answer are no accident
 _SHORTEST_POLL, _LONGEST_POLL = 0.02, 1.0
-_NO_CHANNELS = frozenset({"NOPERM", "no command", "unknown"})
 
 
 class Closed(Exception):
@@ -66,14 +63,13 @@ class Channels:
 
     def subscribe(self, inbox: Inbox) -> Stream | None:
         """Return the connection that fills ``inbox``; None if the client must poll."""
-        attempt = Attempt(where=self.link, what=_SUBSCRIBE)
 
         def exchange(stream: Stream, deadline: float) -> Stream | None:
             had_time = deadline - monotonic() > self.link.target.read_timeout / 2  # else the server is only slow
             try:
-                stream.subscribe(inbox, deadline)
+                stream.subscribe(inbox)(deadline)
             except Refusal as refusal:
-                if meaning_of(refusal).code not in _NO_CHANNELS:
+                if refusal.code not in NOT_OFFERED:
                     raise
                 self._poll(f"subscribe ({refusal})")
             except (ConnectionResetError, TimeoutError) as failure:
@@ -86,7 +82,7 @@ class Channels:
                 return stream
             return None
 
-        return self.link.call(attempt, exchange, listens=True)
+        return self.link.call(Attempt(where=self.link, what=_SUBSCRIBE), exchange, listens=True)
 
 
 class Subscription:
@@ -144,19 +140,16 @@ class Subscription:
             yield
             return
         self._inbox = Inbox(self._names)
-        has_worked = stream.subscribe_soon(self._inbox)
-        try:
-            yield
-        finally:
-            if has_worked():  # otherwise open() finds out why
-                self._stream = stream
+        confirm = stream.subscribe(self._inbox)
+        yield
+        with suppress(*FAILURES):  # then open() finds out why
+            confirm(monotonic() + self._link.target.read_timeout)
+            self._stream = stream
 
-    def next(self, timeout: float, waited: float = 0.0) -> bytes | None:
-        """Return the next message. Return None after ``timeout`` seconds, or earlier if it is time to poll.
+    def next(self, timeout: float = 0.0, waited: float = 0.0) -> list[bytes]:
+        """Return the messages that have arrived. Wait for one up to ``timeout``, or until it is time to poll.
 
-        Args:
-            timeout: In seconds.
-            waited: How long the caller has waited. The pause between two polls is a quarter of it.
+        The pause between two polls is a quarter of the seconds that the caller has ``waited``.
 
         Raises:
             RendezvousConnectionError: The connection is lost; :meth:`open` makes a new one.
@@ -166,9 +159,9 @@ class Subscription:
             timeout = min(timeout, max(waited / 4, _SHORTEST_POLL), _LONGEST_POLL)
         if self._stream is None:
             self._link.pause(timeout)
-            return None
+            return []
         try:
-            return None if timeout < 0 else self._stream.next_message(self._inbox, monotonic() + timeout)
+            return self._stream.take(self._inbox, monotonic() + timeout)
         except FAILURES as failure:
             self._stream = None
             if self._link.closed:
@@ -176,26 +169,11 @@ class Subscription:
             attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", unsure=True)
             raise attempt.error(failure, next_step(failure)) from failure
 
-    def burst(self, timeout: float, waited: float) -> list[bytes]:
-        """Like :meth:`next`, but also return the messages that came with it."""
-        first, rest = self.next(timeout, waited), self._inbox.messages
-        messages = [] if first is None else [first]
-        while messages and rest:
-            messages.append(rest.popleft())
-        return messages
-
-    def last(self) -> list[bytes]:
-        """Return the messages that have arrived; if there are very many, the first ones."""
-        messages: list[bytes] = []
-        while len(messages) < _MOST_AT_ONCE and (more := self.burst(0, 0)):
-            messages += more
-        return messages
-
     def discard(self) -> None:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""
         if self._pid == os.getpid():
             with suppress(RendezvousConnectionError):
-                self.last()
+                self.next()
 
     def release(self) -> None:
         """Unsubscribe."""

@@ -15,7 +15,8 @@ from rdzv_core.text import clean
 
 __all__ = ["Mode", "Url", "read_url"]
 
-Mode: TypeAlias = Literal["single", "sentinel", "cluster"]
+Mode: TypeAlias = Literal["single", "sentinel", "cluster", "witness"]
+"""A witness is a Sentinel, or a node of a cluster, while it is asked for the primary."""
 
 SCHEMES = ("redis", "rediss", "unix", "redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster")
 OTHER_SCHEMES = {
@@ -31,12 +32,17 @@ _OTHER_KEYS = {
     "username": "redis_username",
     "password": "redis_password",
     "protocol": "redis_protocol",
+    "socket_timeout": "read_timeout",
     "database": "db",
     "virtual_host": "db",
     "master_name": "service",
     "service_name": "service",
     "sentinelMasterId": "service",
 }
+_PASSED_ON = ("client_name", "ssl_ciphers", "ssl_min_version")
+_NOT_NEEDED = re.compile(  # redis-py's options for what rdzv-redis always does, or for replies that users never see
+    "socket_(connect_timeout|keepalive|read_size)|retry_on_(timeout|error)|health_check_interval|decode_responses|encoding"
+)
 _LARGEST_DATABASE = 2**31 - 1
 
 
@@ -51,6 +57,7 @@ class Url:
     """The name under which Sentinels monitor the primary."""
     database: int
     options: dict[str, str]
+    passed_on: dict[str, str]
 
 
 def read_url(text: str) -> Url:
@@ -67,7 +74,10 @@ def read_url(text: str) -> Url:
             "lists several addresses. Write redis+sentinel://HOST,HOST/SERVICE for Sentinels, or "
             "redis+cluster://HOST,HOST for a cluster",
         )
-    options = {_OTHER_KEYS.get(key, key): value for key, value in where.parameters}
+    options = {_OTHER_KEYS.get(key, key): value for key, value in where.parameters if not _NOT_NEEDED.fullmatch(key)}
+    passed_on = {key: options.pop(key) for key in _PASSED_ON if key in options}
+    if "credential_provider" in options:
+        _refuse(text, "names code to run. Set credential_provider as an option, or RDZV_CREDENTIAL_PROVIDER")
     if options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_") not in ("required", "optional"):
         _refuse(
             text,
@@ -88,7 +98,7 @@ def read_url(text: str) -> Url:
         others = tuple(pair for pair in where.parameters if _OTHER_KEYS.get(pair[0], pair[0]) != "service")
         where = replace(where, path=f"/{service}/{path}".rstrip("/"), parameters=others)
     database = _database(text, {path, options.pop("db", "")} - {""})
-    return Url(endpoint=where, mode=mode, service=service, database=database, options=options)
+    return Url(endpoint=where, mode=mode, service=service, database=database, options=options, passed_on=passed_on)
 
 
 def _parse(text: str) -> Endpoint:

@@ -1,0 +1,99 @@
+"""The event loop on which the connections of ``redis.asyncio`` run: one thread in each process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+from rdzv_core.kit.dialling import LARGEST_ANSWER, keep_alive
+from rdzv_core.kit.forks import PerProcess
+
+from .refusals import TooLarge
+
+__all__ = ["LOOP", "TAP", "Tap"]
+
+_THREAD = "redis.asyncio"
+_BUFFER = memoryview(bytearray(65536))  # otherwise asyncio allocates 256 kB for each read
+_LONGEST_CATCH_UP = 10.0
+
+
+class Tap(asyncio.BufferedProtocol):
+    """Stands between a socket and redis-py, which has no limit for an answer and may hide why a connection ended."""
+
+    def __init__(self, tls_name: str | None) -> None:
+        self.tls_name = tls_name
+        self.size = 0  # of what has arrived since the last whole answer
+        self.failure: Exception | None = None
+        self.transport: asyncio.Transport | None = None
+
+    def before(self, protocol: asyncio.Protocol) -> Any:
+        """Pass the events of the socket on to ``protocol``."""
+        self._protocol = protocol
+        return self
+
+    def connection_made(self, transport: Any) -> None:
+        """Note the transport."""
+        self.transport = transport
+        self._protocol.connection_made(transport)
+
+    def get_buffer(self, _: int) -> memoryview:
+        """One buffer serves all connections."""
+        return _BUFFER
+
+    def buffer_updated(self, size: int) -> None:
+        """End the connection if an answer is too large."""
+        self.size += size
+        if self.size > LARGEST_ANSWER and self.transport:
+            self.failure = TooLarge(f"more than {LARGEST_ANSWER} bytes")
+            self.transport.abort()
+        else:
+            self._protocol.data_received(bytes(_BUFFER[:size]))
+
+    def eof_received(self) -> bool | None:
+        """Note the end."""
+        self.failure = self.failure or ConnectionResetError("the server closed the connection")
+        return self._protocol.eof_received()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Note the cause."""
+        self.failure = self.failure or error
+        self._protocol.connection_lost(error)
+
+
+TAP: ContextVar[Tap] = ContextVar("tap")
+"""The tap for the connection that the current task opens."""
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    def __init__(self) -> None:
+        super().__init__()
+        # Keeps connections alive in a forked child. Their destructors would take them out of the parent's selector.
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.set_exception_handler(lambda _, context: logging.getLogger("rdzv_core.redis").debug(context["message"]))
+        # redis-py logs each message, in older versions as INFO.
+        logging.getLogger("push_response").addFilter(lambda record: record.threadName != _THREAD)
+        threading.Thread(target=self.run_forever, name=_THREAD, daemon=True).start()
+
+    async def create_connection(self, make: Callable[[], Any], *where: Any, **how: Any) -> Any:  # type: ignore[override]
+        tap = TAP.get()
+        made = await super().create_connection(lambda: tap.before(make()), *where, server_hostname=tap.tls_name, **how)
+        if not made[0].is_closing():
+            keep_alive(made[0].get_extra_info("socket"))
+        return made
+
+    async def create_unix_connection(self, make: Callable[[], Any], *where: Any, **how: Any) -> Any:  # type: ignore[override]
+        return await super().create_unix_connection(lambda: TAP.get().before(make()), *where, **how)
+
+    def catch_up(self) -> None:
+        """Wait until what has arrived is read. In a busy process this thread may be late, and not the server."""
+        done = threading.Event()
+        later: Any = self.call_soon
+        self.call_soon_threadsafe(later, later, done.set)  # the loop receives in one turn, and parses in the next
+        done.wait(_LONGEST_CATCH_UP)
+
+
+LOOP = PerProcess(_Loop)

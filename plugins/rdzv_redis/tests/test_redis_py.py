@@ -1,0 +1,141 @@
+"""What users of redis-py bring along: clients, credential providers and URLs. And the event loop under it."""
+
+from __future__ import annotations
+
+import gc
+import subprocess
+import sys
+import threading
+
+import pytest
+import redis
+from rdzv_redis import RedisRendezvousBackend, RedisServer
+from rdzv_testing.conformance import eventually
+from rdzv_testing.proxy import FaultProxy
+
+from rdzv_core.errors import RendezvousConnectionError
+
+LONG = 60.0
+
+
+class Tokens(redis.CredentialProvider):
+    def get_credentials(self):
+        return "ann", "first"
+
+
+def test_a_client_gives_server_login_and_database(connect, tmp_path_factory):
+    path = str(tmp_path_factory.mktemp("unix") / "s")
+    with RedisServer(password="s3cret", arguments=["--unixsocket", path]) as server:
+        for n, where in enumerate(({"host": server.host, "port": server.port}, {"unix_socket_path": path}), 1):
+            with redis.Redis(**where, password="s3cret", db=n, decode_responses=True) as client:
+                backend = connect(client)
+                backend.set_state(b"\xff")
+                assert backend.get_state()[0] == connect(f"{server.endpoint}/{n}").get_state()[0] == b"\xff"
+                assert "s3cret" not in repr(backend._link.target)
+                backend.close()
+                assert client.dbsize() == 1
+
+
+def test_a_client_gives_its_certificates(connect, guarded_redis, certificates):
+    files = certificates.options | {"ssl_ca_certs": None, "ssl_ca_data": certificates.ca.read_text()}
+    with redis.Redis(
+        guarded_redis.host, guarded_redis.port, username="root", password="root", ssl=True, **files
+    ) as own:
+        assert connect(own).count() == 0
+
+
+@pytest.mark.slow
+def test_a_client_of_sentinels(connect, sentinels):
+    login = {"username": "finder", "password": "SENTINEL_PASSWORD"}
+    finder = redis.Sentinel([(one.host, one.port) for one in sentinels.sentinels], sentinel_kwargs=login)
+    written = connect(finder.master_for("jobs", username="trainer", password="PASSWORD")).set_state(b"state")
+    assert connect(sentinels.url()).get_state() == written[:2]
+
+
+@pytest.mark.slow
+def test_a_client_of_a_cluster_remaps_addresses(connect, cluster, run_id):
+    primary = cluster.primary(run_id)
+    with FaultProxy(primary.host, primary.port) as proxy:
+
+        def remap(address):
+            return address[0], proxy.port if address[1] == primary.port else address[1]
+
+        with redis.RedisCluster(primary.host, primary.port, address_remap=remap, **cluster.login) as client:
+            backend = connect(client)
+        assert backend.set_state(b"state")[:2] == connect(cluster.url()).get_state()
+        assert f"(server {proxy.endpoint})" in str(backend._link)
+
+
+@pytest.mark.parametrize(
+    ("client", "options", "words"),
+    [
+        (lambda: redis.Redis(ssl=True, ssl_cert_reqs="none"), {}, "setting ssl_cert_reqs"),
+        (lambda: redis.Redis(redis_connect_func=print), {}, "setting redis_connect_func"),
+        (redis.Redis, {"redis_password": "word"}, "Set it on the client"),
+        (object, {}, "Expected an endpoint"),
+        (str, {"credential_provider": "no_such_module:Tokens"}, "No module named"),
+        (str, {"credential_provider": "builtins:object"}, "get_credentials"),
+        (str, {"credential_provider": f"{__name__}:Tokens", "redis_password": "word"}, "Remove one"),
+    ],
+)
+def test_a_setting_that_cannot_work_is_refused(connect, client, options, words):
+    with pytest.raises((TypeError, ValueError), match=words):
+        connect(client(), **options)
+
+
+@pytest.mark.parametrize("by_name", [True, False])
+def test_a_token_expires(connect, own_server, monkeypatch, by_name):
+    with redis.Redis(own_server.host, own_server.port) as admin:
+        admin.execute_command("ACL", "SETUSER", "ann", "on", ">first", "~*", "&*", "+@all")
+        if by_name:
+            backend = connect(own_server.endpoint, credential_provider=f"{__name__}:Tokens")
+        else:
+            backend = connect(redis.Redis(own_server.host, own_server.port, credential_provider=Tokens()))
+        backend.announce("n1", 1, b"", LONG)
+        admin.execute_command("ACL", "SETUSER", "ann", "resetpass", ">second")
+        assert admin.client_kill_filter(user="ann")
+    for give, words in ((Tokens.get_credentials, "is wrong"), (lambda _: 1 / 0, "failed"), (str, "must return")):
+        monkeypatch.setattr(Tokens, "get_credentials", give)
+        with pytest.raises(RendezvousConnectionError, match=words) as caught:
+            backend.count()
+        assert not caught.value.permanent
+    monkeypatch.setattr(Tokens, "get_credentials", lambda _: ("ann", "second"))
+    assert backend.keep_alive("n1", 1, LONG).leads
+
+
+def test_a_provider_that_hangs_does_not_hold_up_a_call(connect, valkey, monkeypatch):
+    end = threading.Event()
+    monkeypatch.setattr(Tokens, "get_credentials", lambda _: end.wait(LONG))
+    with pytest.raises(RendezvousConnectionError, match="provider took longer"):
+        connect(valkey.endpoint, credential_provider=f"{__name__}:Tokens", read_timeout=0.05).count()
+    end.set()
+
+
+def test_a_url_of_redis_py_and_a_backend_that_is_dropped(valkey, raw, run_id):
+    def is_connected():
+        return run_id in [client["name"] for client in raw.client_list()]
+
+    query = f"socket_timeout=59&socket_connect_timeout=5&health_check_interval=30&client_name={run_id}"
+    backend = RedisRendezvousBackend.connect(f"redis://{valkey.endpoint}?{query}", run_id)
+    assert (backend.count(), backend._link.target.read_timeout, is_connected()) == (0, 59, True)
+    del backend
+    gc.collect()
+    eventually("its connection ends", lambda: not is_connected())
+
+
+FORK = """
+import os, sys
+from rdzv_redis import RedisRendezvousBackend
+backend = RedisRendezvousBackend.connect(*sys.argv[1:], {"read_timeout": 30})
+backend.wait_state(None, 0)
+if not os.fork():
+    sys.exit(not backend.set_state(b"of the child"))
+assert os.wait()[1] == 0
+assert backend.wait_state(None, 30)[0] == backend.get_state()[0] == b"of the child"
+"""
+
+
+def test_the_destructors_of_a_forked_child_leave_its_parent_alone(valkey, run_id):
+    command = [sys.executable, "-W", "error::ResourceWarning", "-W", "ignore::DeprecationWarning", "-c", FORK]
+    ended = subprocess.run([*command, valkey.endpoint, run_id], capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
