@@ -25,10 +25,14 @@ from rdzv_redis.link import Link
 
 REPEATS = 5
 LOAD = """
-import time, rdzv_core.dynamic.runtime.handler
-began = time.process_time()
-import {}
-print(time.process_time() - began)
+import os, time, torch.distributed.run, rdzv_core.dynamic.runtime.handler  # what each launcher has
+for _ in range({}):
+    if not os.fork():
+        began = time.process_time()
+        import {}
+        print(time.process_time() - began, flush=True)
+        os._exit(0)
+    os.wait()
 """
 
 
@@ -39,7 +43,7 @@ def measure(module: str, call: Callable[..., object]) -> dict[str, float]:
         times = timeit.repeat(lambda: call(*command), timer=time.process_time, repeat=REPEATS, number=number)
         return min(times) / number
 
-    loads = [float(subprocess.check_output([sys.executable, "-c", LOAD.format(module)])) for _ in range(REPEATS)]
+    loads = map(float, subprocess.check_output([sys.executable, "-c", LOAD.format(REPEATS, module)]).split())
     seconds = {"load": min(loads), "call": of(1000, "HGET", "nodes", "0"), "records": of(1, "HGETALL", "nodes")}
     return {what: 1000 * value for what, value in seconds.items()}
 

@@ -7,6 +7,7 @@ child opens its own connections.
 
 from __future__ import annotations
 
+import os
 import re
 import threading
 import weakref
@@ -50,11 +51,11 @@ class _Connections:
         self.connecting = threading.Lock()  # guards what follows
         self.stream: Stream | None = None
         self.listener: Stream | None = None
-        weakref.finalize(self, _close_later, self.dialler, LOOP.get()).atexit = False
+        weakref.finalize(self, _close_later, self.dialler, os.getpid()).atexit = False
 
 
-def _close_later(dialler: Dialler, loop: Any) -> None:
-    if loop and loop is LOOP.peek():  # not in a forked child
+def _close_later(dialler: Dialler, pid: int) -> None:
+    if pid == os.getpid() and (loop := LOOP.peek()):  # the garbage collector's thread may hold a stream's lock
         loop.call_soon_threadsafe(dialler.close)
 
 
