@@ -105,7 +105,7 @@ test-exhaustive: venv servers conda ## Not in CI: each server version and settin
 fuzz: venv ## Not in CI: give EXAMPLES random inputs to everything that reads what others wrote
 	RDZV_FUZZ_EXAMPLES=$(EXAMPLES) $(PYTEST) $(SPREAD) -m fuzz --timeout 0 $(ARGS)
 
-chaos: venv servers ## Not in CI: 600 random faults on real jobs: kill -9, SIGSTOP, stores cut off (15 minutes)
+chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, stores cut off (20 minutes)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
 bench: venv conda ## What a round costs and how soon it is released, beside the floor and torch; what imports cost
@@ -120,6 +120,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) -m benchmarks.endings
 	$(RUN) -m benchmarks.bursts
 	$(RUN) -m benchmarks.failover
+	$(RUN) -m benchmarks.folder
 	$(RUN) -m benchmarks.k8s
 
 servers:
