@@ -14,6 +14,8 @@ from rdzv_core.endpoint import Address, is_loopback
 __all__ = ["address_of_other_version", "outer_address", "source_address"]
 
 _SIOCGIFADDR = 0x8915
+_SERVICES = "kube-ipvs0"
+"""The interface on which kube-proxy in IPVS mode gives each machine the addresses of all Services."""
 
 ABROAD = (Address(host="192.0.2.1", port=9), Address(host="2001:db8::1", port=9))
 """Addresses that no machine has (RFC 5737, RFC 3849). Only the default route leads to them."""
@@ -24,8 +26,19 @@ def outer_address() -> str | None:
     for address in ABROAD:
         with suppress(OSError):
             return source_address(address)
-    others = [*(_ipv4_interfaces() or _ipv6_interfaces())]
+    others = [found for found, name in (_ipv4_interfaces() or _ipv6_interfaces()).items() if name != _SERVICES]
     return others[0] if len(others) == 1 else None
+
+
+def is_service_address(address: str) -> bool:
+    """Whether this machine has a numeric address only on behalf of a Kubernetes Service."""
+    if ":" in address:
+        return _ipv6_interfaces().get(address) == _SERVICES
+    packed = socket.inet_aton(address)
+    asked = struct.pack("16sH2x4s232x", _SERVICES.encode(), socket.AF_INET, packed)  # it has many addresses
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        return fcntl.ioctl(probe, _SIOCGIFADDR, asked)[20:24] == packed
+    return False
 
 
 def address_of_other_version(address: str) -> str | None:

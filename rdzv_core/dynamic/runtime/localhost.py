@@ -1,16 +1,16 @@
 """Finds the address at which other nodes reach this machine.
 
-It is the address of the interface that leads to the store. The name of the machine is not used: DNS may take seconds
-to find it, and the others may not know it.
+It is the address of the interface that leads to the store. The name of the machine is the last resort: DNS may take
+seconds to find it, and the others may not know it.
 """
 
 from __future__ import annotations
 
 import socket
 
-from rdzv_core.endpoint import Endpoint, is_loopback
+from rdzv_core.endpoint import Address, Endpoint, is_loopback
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.kit.interfaces import outer_address, source_address
+from rdzv_core.kit.interfaces import is_service_address, outer_address, source_address
 
 LOOPBACK = "127.0.0.1"
 
@@ -24,15 +24,15 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
 
     Returns:
         A numeric address. If the endpoint is None, or its name means this machine itself (as ``127.0.1.1`` in
-        ``/etc/hosts`` does), the address of the default route, or else the only one that this machine has. Loopback
-        if the endpoint is ``localhost``.
+        ``/etc/hosts`` does, and a Service with IPVS), the address of the default route, or else the only one that
+        this machine has. Loopback if the endpoint is ``localhost``.
 
     Raises:
         RendezvousConnectionError: The store's name is not known, or no interface leads to it. The error is
             permanent if only loopback leads to a store that other nodes use too.
     """
     if endpoint is None:
-        return outer_address() or LOOPBACK
+        return outer_address() or (_address_of_own_name() if shared else LOOPBACK)
     if endpoint.is_unix_socket:
         return LOOPBACK
     last: OSError | None = None
@@ -42,7 +42,7 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
         except OSError as error:
             last = error
             continue
-        if address.is_loopback or not is_loopback(found):
+        if address.is_loopback or not (is_loopback(found) or is_service_address(found)):
             return found
         outer = outer_address()
         if outer is None and shared:
@@ -57,6 +57,14 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
         f"This node cannot find the address at which others reach it: there is no route to the store at "
         f"'{endpoint}' ({last}). A name may not be known to DNS yet; else check the endpoint, or give --local-addr."
     ) from last
+
+
+def _address_of_own_name() -> str:
+    """Compute nodes often have several networks and no default route."""
+    try:
+        return source_address(Address(host=socket.gethostname(), port=1))
+    except (OSError, ValueError):
+        return LOOPBACK
 
 
 def check_own_address(address: str) -> None:
