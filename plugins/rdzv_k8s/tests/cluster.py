@@ -37,6 +37,25 @@ def manifest(name: str) -> list[Any]:
     return list(yaml.safe_load_all((EXAMPLES / name).read_text()))
 
 
+def job_of(name: str, number: int = 0) -> Any:
+    """The Job of a manifest. This does the work of the controllers of JobSet and Kubeflow Trainer."""
+    first, *others = manifest(name)
+    if first["kind"] == "Job":
+        return first
+    owner, jobset = (first, first) if first["kind"] == "JobSet" else (others[0], first["spec"]["template"])
+    (replicated,) = jobset["spec"]["replicatedJobs"]
+    spec, name = replicated["template"]["spec"], owner["metadata"]["name"]
+    facts = {"jobset-name": name, "job-global-index": str(number)}
+    spec["template"]["metadata"]["labels"] |= {f"jobset.sigs.k8s.io/{key}": value for key, value in facts.items()}
+    if owner["kind"] == "TrainJob":
+        assert owner["spec"]["runtimeRef"] == {"name": first["metadata"]["name"], "kind": first["kind"]}
+        nodes = owner["spec"]["trainer"]["numNodes"]
+        spec |= {"completionMode": "Indexed", "completions": nodes, "parallelism": nodes}
+        told = {"PET_NNODES": str(nodes), "PET_MASTER_ADDR": "127.0.0.1", "PET_MASTER_PORT": "1"}
+        spec["template"]["spec"]["containers"][0]["env"] += [{"name": key, "value": text} for key, text in told.items()]
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": f"{name}-node-{number}"}, "spec": spec}
+
+
 def readme_commands(registry: str, namespace: str) -> list[str]:
     """The commands of the examples' README, with the replacements that it asks for."""
     found = re.findall(r"(?:^\$ |`(?=kubectl))([^`\n]+)", (EXAMPLES / "README.md").read_text(), flags=re.MULTILINE)
@@ -74,6 +93,7 @@ class ApiServer(ProgramServer):
             f"--etcd-servers=http://127.0.0.1:{self.etcd.port}",
             f"--secure-port={self.port}",
             f"--token-auth-file={self.home / 'tokens.csv'}",
+            f"--client-ca-file={self.home / 'ca.crt'}",
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",

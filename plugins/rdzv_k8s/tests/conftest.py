@@ -6,6 +6,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from plugins.rdzv_k8s.tests.cluster import Namespace, control_plane
+from plugins.rdzv_k8s.tests.kubelet import Kubelet
+from tests.torchrun.fork_server import ForkServer
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -24,6 +26,7 @@ def _no_other_cluster(monkeypatch, tmp_path):
     ]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("RDZV_SERVICE_ACCOUNT", str(tmp_path / "no account"))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "no kubeconfig"))
 
 
 @pytest.fixture(scope="session")
@@ -53,3 +56,17 @@ def client(namespace):
             return stack.enter_context(closing(backend))
 
         yield make
+
+
+@pytest.fixture(scope="session")
+def forks():
+    with ForkServer() as forks:
+        yield forks
+
+
+@pytest.fixture
+def kubelet(namespace, forks, tmp_path):
+    strictest = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}
+    namespace.ask("PATCH", f"/api/v1/namespaces/{namespace.name}", strictest)
+    with closing(Kubelet(namespace, forks, tmp_path)) as kubelet:
+        yield kubelet

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from rdzv_k8s.api import Api
 from rdzv_k8s.backend import K8sRendezvousBackend
+from rdzv_k8s.lookout import Lookout
 from rdzv_k8s.pod import Identity
 from rdzv_k8s.target import find_target
 
@@ -24,8 +26,11 @@ RUN = b'{"metadata": {"name": "%s", "resourceVersion": "2", "annotations": {"ttl
 class Scripted(BaseHTTPRequestHandler):
     def do_GET(self):
         self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.path = self.path
         self.server.asked_at.append(time.monotonic())
-        self.wfile.write(self.server.answers.pop(0).replace(b"%s", self.path.rpartition("%3D")[2].encode()))
+        self.wfile.write(
+            self.server.answers.pop(0).replace(b"%s", self.path.rpartition("%3D")[2].partition("&")[0].encode())
+        )
 
     do_PATCH = do_GET
 
@@ -88,7 +93,38 @@ def test_a_bad_answer_is_a_connection_error(script, backend, answer, text, maybe
 
 def test_tls_to_a_plain_port_is_not_retried(script, backend, monkeypatch):
     monkeypatch.setattr(Scripted, "handle", lambda self: (self.request.recv(65536), self.wfile.write(MISSING)))
-    monkeypatch.setattr(type(backend.api.target), "tls", lambda _: client_context())
+    monkeypatch.setattr(type(backend.api.target.credentials), "tls", lambda _: client_context())
     with pytest.raises(RendezvousConnectionError, match="does not speak TLS") as caught:
         backend.get_state()
     assert caught.value.permanent
+
+
+@pytest.mark.parametrize("watch", [b"HTTP/1.0 200 OK\r\n\r\n", b"HTTP/1.0 500 Oh\r\n\r\n"], ids=["ends", "is refused"])
+@pytest.mark.parametrize("watcher", ["run", "pod"])
+def test_the_pause_between_failed_watches_grows(script, backend, monkeypatch, watch, watcher):
+    script.answers, pauses, closed = [EMPTY, watch] * 5, [], backend.api.closed
+
+    def pause(seconds):
+        pauses.append(seconds)
+        if not script.answers:
+            closed.set()
+        return closed.is_set()
+
+    monkeypatch.setattr(closed, "wait", pause)
+    monkeypatch.setattr("rdzv_k8s.mirror.monotonic", lambda: 1000.0)
+    if watcher == "pod":
+        Lookout(backend.api, "/pods", "name", print).run()
+    while not closed.is_set():
+        with suppress(RendezvousConnectionError):
+            backend.wait_state(None, 600)
+    assert pauses[-1] >= 4 * pauses[1] > 0
+
+
+def test_the_server_of_a_kubeconfig_may_have_a_path(script, tmp_path):
+    parts = {"cluster": {"server": f"http://127.0.0.1:{script.server_port}/clusters/a/"}, "context": {"cluster": "it"}}
+    config = tmp_path / "config"
+    config.write_text(json.dumps({f"{part}s": [{"name": "it", part: value}] for part, value in parts.items()}))
+    script.answers = [MISSING]
+    with closing(Api(find_target("", "no account", {"KUBECONFIG": str(config)}, "it"), 20)) as api:
+        api.call("get", "/api")
+    assert script.path == "/clusters/a/api"

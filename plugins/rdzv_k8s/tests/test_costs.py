@@ -127,3 +127,25 @@ def test_a_later_round_of_64_nodes_needs_few_requests(client):
     finally:
         for node in nodes:
             node.leave("the test is over")
+
+
+def test_rounds_leave_no_leases_behind(namespace, client):
+    leader, token = client(), None
+    leader.announce("leader", 1, b"", 600)
+    for group in "abcde":
+        leader.publish(group, [b"page"], 600)
+        _, token, _ = leader.set_state_for(b"round", token, Audience(first="leader", group=group, readers=[]))
+        assert sum("-pages-" in name for name in namespace.lease_names()) <= 2
+    client().publish("next", [b"page"], 600)
+    for keep in (600, 700):  # a renewal does not make a group newer
+        leader.keep_alive("leader", 1, 600, keep=keep, group="e")
+    assert [leader.page(group, 0) for group in ("d", "e", "next")] == [None, b"page", b"page"]
+
+
+def test_a_long_list_comes_in_parts(client, monkeypatch):
+    monkeypatch.setattr("rdzv_k8s.leases._LIST_LIMIT", 2)
+    writer, reader = client(), client()
+    for name in "abcde":
+        writer.announce(name, 1, b"", 600)
+    assert [entry.node_id for entry in reader.roster().records] == [*"abcde"]
+    assert reader.api.requests == 3

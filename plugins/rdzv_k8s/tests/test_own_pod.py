@@ -36,7 +36,7 @@ def test_the_doctor_says_what_a_plain_pod_lacks(namespace, client):
 
 def test_the_doctor_finds_no_fault_in_the_pod_of_a_job_with_all_rights(namespace, client):
     allow_notices(namespace)
-    backend = client(namespace.pod("a"), JOB_NAME="train", JOB_UID=str(uuid4()))
+    backend = client(namespace.pod("train-bcdfg"), JOB_NAME="train", JOB_UID=str(uuid4()))
     assert [(each.level, each.text) for each in backend.examine(2)] == [
         ("ok", f"This account may use Leases in the namespace {namespace.name}."),
         ("ok", "It may watch pods."),

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from rdzv_k8s import create_handler
@@ -70,15 +71,42 @@ def test_a_silent_pod_is_dead_when_another_has_its_index(namespace, client):
     def announce(node_id, account, index, ttl=LONG):
         client(account, JOB_NAME="train", JOB_UID=uid, JOB_COMPLETION_INDEX=index).announce(node_id, 1, b"", ttl)
 
-    announce("failed", namespace.pod("a"), "0", ttl=0.1)
-    announce("still saving", namespace.pod("b"), "1")
-    announce("silent", namespace.pod("c"), "2", ttl=0.1)
-    announce("in the same pod", namespace.account("c"), "2")
+    announce("failed", namespace.pod("train-0-first"), "0", ttl=0.1)
+    announce("still saving", namespace.pod("train-1-first"), "1")
+    announce("silent", namespace.pod("train-2-first"), "2", ttl=0.1)
+    announce("in the same pod", namespace.account("train-2-first"), "2")
     eventually("two expire", lambda: len(reader.roster().records) == 2)
     assert not reader.roster().withdrawn
     for index in "01":
-        announce(f"new {index}", namespace.pod(f"new-{index}"), index)
+        announce(f"new {index}", namespace.pod(f"train-{index}-later"), index)
     assert reader.roster().withdrawn == {"failed"}
+
+
+def test_a_wrong_job_name_does_not_cost_the_history(namespace, client, caplog):
+    uid = namespace.create(manifest("job.yaml")[0])["metadata"]["uid"]
+    backend = client(namespace.pod("train-0-first"), JOB_NAME="experiment", JOB_UID=uid, JOB_COMPLETION_INDEX="0")
+    backend.remember(b"entry", LONG)
+    (history,) = namespace.ask("GET", namespace.leases)["items"]
+    assert [owner["kind"] for owner in history["metadata"]["ownerReferences"]] == ["ServiceAccount"]
+    assert "JOB_NAME=experiment and JOB_UID are not used" in caplog.text
+
+
+def test_a_full_quota_is_named_and_may_pass(namespace, client):
+    hard = {"count/leases.coordination.k8s.io": "0"}
+    namespace.create({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "few"}, "spec": {"hard": hard}})
+    path = f"/api/v1/namespaces/{namespace.name}/resourcequotas/few/status"
+    namespace.ask("PATCH", path, {"status": {"hard": hard, "used": hard}})
+
+    def refusal():
+        try:
+            client(run=str(uuid4())).announce("a", 1, b"", LONG)
+        except RendezvousConnectionError as error:
+            return error
+
+    error = eventually("the quota counts", refusal, until=lambda error: "exceeded quota" in str(error), every=0.2)
+    assert "Raise the quota" in str(error)
+    assert "Role" not in str(error)
+    assert not error.permanent
 
 
 def test_a_leader_that_leaves_deletes_what_has_expired_and_nothing_else(namespace, client):

@@ -36,7 +36,7 @@ def account(tmp_path):
 )
 def test_the_pod_completes_the_endpoint(account, text, endpoint, token):
     target = find_target(text, str(account), IN_POD)
-    assert (str(target.endpoint), target.token()) == (endpoint, token)
+    assert (str(target.endpoint), target.credentials.token()) == (endpoint, token)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_the_pod_completes_the_endpoint(account, text, endpoint, token):
 )
 def test_a_wrong_endpoint_is_explained(account, text, said):
     with pytest.raises(ValueError, match=said) as caught:
-        find_target(text, str(account), {})
+        find_target(text, str(account), {"KUBECONFIG": str(account / "none")})
     assert "sesame" not in str(caught.value)
 
 
@@ -59,7 +59,7 @@ def test_files_may_come_from_an_editor(account, encoding):
     for path in account.iterdir():
         path.write_text(f"{path.read_text()} \n", encoding, newline="\r\n")
     target = find_target("", str(account), IN_POD)
-    assert (target.namespace, target.token()) == ("mine", "sesame")
+    assert (target.namespace, target.credentials.token()) == ("mine", "sesame")
 
 
 @pytest.mark.parametrize("name", ["token", "ca.crt", "namespace"])
@@ -88,3 +88,32 @@ def test_defaults_follow_the_job(account, monkeypatch, nodes, given, expected):
     asked = RendezvousParameters("k8s", "127.0.0.1:1", "run", 1, nodes, service_account=str(account), **given)
     options = create_handler(asked).options
     assert (options["keep_alive_interval"], options["rank_hint"]) == expected
+
+
+@pytest.mark.parametrize(("text", "server"), [("train-worker-0:23456", "[::1]:1"), ("localhost:2", "localhost:2")])
+def test_the_endpoint_of_a_pytorchjob_is_no_api_server(account, text, server):
+    target = find_target(text, str(account), IN_POD | {"PET_RDZV_ENDPOINT": text})
+    assert str(target.endpoint) == f"k8s://{server}/mine"
+
+
+def test_a_pod_reads_no_kubeconfig(account):
+    target = find_target("", str(account), IN_POD | {"KUBECONFIG": str(account / "ca.crt")})
+    assert target.credentials.token() == "sesame"
+
+
+@pytest.mark.parametrize(
+    ("job", "index", "pod", "owns"),
+    [
+        ("train", "", "train-bcdfg", True),
+        ("train", "12", "train-12-bcdfg", True),
+        ("x" * 63, "", "x" * 58 + "bcdfg", True),
+        ("x" * 60, "12", "x" * 54 + "-12-bcdfg", True),
+        ("set", "0", "set-node-0-0-bcdfg", False),
+        ("train", "", "train-worker-0", False),
+    ],
+)
+def test_only_the_job_that_has_named_the_pod_is_an_owner(account, job, index, pod, owns):
+    told = {"JOB_NAME": job, "JOB_COMPLETION_INDEX": index, "POD_NAME": pod, "POD_UID": str(uuid.uuid4())}
+    target = find_target("", str(account), IN_POD)
+    assert bool(identify(target, told | {"JOB_UID": str(uuid.uuid4())}).keeper) == owns
+    assert not identify(target, told | {"JOB_UID": told["POD_UID"]}).keeper

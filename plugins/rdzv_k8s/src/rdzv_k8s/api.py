@@ -29,14 +29,10 @@ _LONGEST_PAUSE = 60
 _ATTEMPTS = 20
 _TOKEN_SECONDS = 60.0
 """How long to use a token before its file is read again. The kubelet replaces it minutes before its end."""
-_ADVICE = {
-    401: "The token has expired, belongs to another cluster, or its pod was deleted.",
-    403: f"The pod's serviceAccountName needs a Role for leases in coordination.k8s.io: {', '.join(METHODS)}.",
-}
 
 
 class ForbiddenError(RendezvousConnectionError):
-    """The service account lacks a right."""
+    """The account lacks a right."""
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +67,8 @@ class Api:
         self.timeout = timeout
         self.requests = 0
         self.closed = threading.Event()
-        self._pool = Pool(lambda deadline: Connection(self.target.endpoint.addresses[0], self.target.tls(), deadline))
+        address, credentials = target.endpoint.addresses[0], target.credentials
+        self._pool = Pool(lambda end: Connection(address, credentials.tls(), end, server_name=credentials.server_name))
         self._paused_until = 0.0
         self._token: str | None = None
         self._token_due = 0.0
@@ -94,6 +91,8 @@ class Api:
                 raise self.error("cannot be asked: this client is closed.")
             answer = self._exchange(verb, path, data, deadline)
             if answer.status == 401:
+                self.target.credentials.forget()
+                self._pool.close_idle()  # they may have an old certificate
                 self._token_due = 0.0
                 answer = self._exchange(verb, path, data, deadline)
             pause = answer.headers.get(b"retry-after", b"")
@@ -138,8 +137,16 @@ class Api:
             has_failed_test = code == 422 and verb == "patch" and not status.details.causes  # else: an invalid object
             if code == 409 or is_missing or has_failed_test:
                 return None
+        refusal = f"refuses '{verb}' with status {code}: {text}."
+        if code == 403 and " quota: " in text:  # others may free some of it
+            return self.error(f"{refusal} Raise the quota: a run needs a Lease for each pod, and about five more.")
+        if code == 401:
+            refusal += " The token has expired, belongs to another cluster, or its pod was deleted."
+        elif code == 403 and f"cannot {verb} resource" in text:  # an admission policy refuses with 403 too
+            account = self.target.credentials.account
+            refusal += f" {account} needs a Role for leases in coordination.k8s.io: {', '.join(METHODS)}."
         return self.error(
-            f"refuses '{verb}' with status {code}: {text}. {_ADVICE.get(code, '')}",
+            refusal,
             ForbiddenError if code == 403 else RendezvousConnectionError,
             maybe_applied=code >= 500 and METHODS[verb] != "GET",
             permanent=code < 500 and verb not in self._accepted,
@@ -153,7 +160,7 @@ class Api:
                 headers = self._headers(verb)
                 lent = closing(self._pool.take(deadline)) if verb == "watch" else self._pool.borrow(deadline)
                 connection, is_sent = stack.enter_context(lent), True
-                head = connection.request(METHODS[verb], path, headers, body, deadline)
+                head = connection.request(METHODS[verb], self.target.prefix + path, headers, body, deadline)
                 if verb == "watch" and head.status == 200:
                     stack.pop_all()
                     return Answer(status=200, headers={}, stream=connection)
@@ -166,7 +173,7 @@ class Api:
         return answer
 
     def _failure(self, verb: str, error: Exception, *, is_sent: bool) -> RendezvousConnectionError:
-        tls = diagnose(error, ca="the service account's ca.crt", cert="the credentials")
+        tls = diagnose(error, ca=self.target.credentials.authority, cert="the credentials")
         if tls and tls.permanent:
             return self.error(f"cannot be used: {tls.reason}.", permanent=not self._accepted)
         if is_sent:
@@ -178,5 +185,5 @@ class Api:
         kind = "application/json-patch+json" if verb == "patch" else "application/json"
         headers = {"Accept": "application/json", "Content-Type": kind, "User-Agent": "rdzv-k8s"}
         if monotonic() >= self._token_due:
-            self._token, self._token_due = self.target.token(), monotonic() + _TOKEN_SECONDS
+            self._token, self._token_due = self.target.credentials.token(), monotonic() + _TOKEN_SECONDS
         return {**headers, "Authorization": f"Bearer {self._token}"} if self._token else headers

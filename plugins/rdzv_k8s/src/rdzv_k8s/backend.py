@@ -63,7 +63,10 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register. If the pages come with it, only rank 0 has something to do."""
         pages = self._pages.take_copy()
-        return self._run.write(state, token, *pages, first=audience.first if pages else "")
+        written = self._run.write(state, token, *pages, first=audience.first if pages else "")
+        if written and written[2]:
+            self._pages.mark_current(audience.group)
+        return written
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Watch the run's Lease."""

@@ -16,14 +16,14 @@ from .backend import K8sRendezvousBackend
 from .lookout import Lookout
 from .objects import Object
 from .options import K8S_OPTIONS
-from .pod import Identity, identify, job_index
+from .pod import Identity, identify, rank_hint
 from .target import find_target
 
 
 def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     """Create the handler. See :func:`rdzv_k8s.create_handler`."""
     values = read_options(HANDLER_OPTIONS, K8S_OPTIONS, config=params.config, environ=os.environ).only(K8S_OPTIONS)
-    target = find_target(params.endpoint, values["service_account"], os.environ)
+    target = find_target(params.endpoint, values["service_account"], os.environ, values["kube_context"])
     api, identity = Api(target, values["read_timeout"]), identify(target, os.environ)
     handler = open_handler(
         params,
@@ -43,8 +43,8 @@ def _defaults(max_nodes: int, identity: Identity, environ: Mapping[str, str]) ->
         defaults["fail_when_drained"] = True  # a Job replaces no pod that has succeeded
     if max_nodes > 1000:
         defaults["keep_alive_interval"] = 10.0  # as kubelets do
-    if (index := job_index(environ)) is not None:
-        defaults |= {"rank_hint": index, "placement": "hint"}
+    if (hint := rank_hint(environ)) is not None:
+        defaults |= {"rank_hint": hint, "placement": "hint"}
     return defaults
 
 

@@ -58,7 +58,7 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     slot: str = ""
     """Node: its pod's Job and index. A pod that replaces it has the same."""
     arrival: int = 0
-    """Node: the version of its first write; 0 in that write."""
+    """Node and pages: the version of its first write; 0 in that write."""
 
 
 class Lease(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,6 +79,11 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
     def remaining(self) -> float:
         """Seconds until the object expires; negative if it has."""
         return self.written_at + self.notes.ttl - monotonic()
+
+    @property
+    def arrival(self) -> int:
+        """The version of the first write of a record, or of pages."""
+        return self.notes.arrival or self.version
 
     @property
     def is_of_live_pod(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from time import monotonic, time
@@ -21,6 +21,8 @@ _SILENT = Notes(ttl=86400.0, state="silent")
 """Replaces the expired record of a pod. If its Lease was deleted, that would prove the pod's death."""
 _REMOVAL_SECONDS = 1.0
 """How long one list may remove expired objects. It only hides the rest."""
+_LIST_LIMIT = 500
+"""The most objects in one answer, as with kubectl."""
 
 
 def digest(text: str) -> str:
@@ -61,11 +63,11 @@ class Leases:
 
     def find(self, path: str) -> tuple[dict[str, Lease], int]:
         """Return the objects of a list by their names, and the version of the list."""
-        answer = self.api.call("list", path)
-        listed, date = self.api.decode(answer, ObjectList), answer.date if answer else None
+        parts = [*self._list(path, _LIST_LIMIT)]
         end = monotonic() + _REMOVAL_SECONDS
-        leases = [self._expire(self.parse(each, date), remove=monotonic() < end) for each in listed.items]
-        return {lease.name: lease for lease in leases if lease}, listed.metadata.resource_version
+        leases = [self._expire(each, remove=monotonic() < end) for part, _ in parts for each in part]
+        _, version = parts[0]
+        return {lease.name: lease for lease in leases if lease}, version
 
     def create(
         self, name: str, kind: Kind, notes: Notes, holder: str = "", owners: Sequence[Owner] = ()
@@ -98,10 +100,12 @@ class Leases:
     def delete_if_deserted(self) -> None:
         """Delete tombstones, census and pages, unless a node is alive."""
         # All nodes of a run ask at its end. For most, a short list is enough.
-        for path in (f"{self.by_kind('node')}&limit=16", self.by_kind("node", "census", "pages")):
-            found, _ = self.find(path)
-            if any(lease.notes.state == "live" for lease in found.values()):
-                return
+        some, _ = next(self._list(self.by_kind("node"), 16))
+        if any(lease.notes.state == "live" and lease.remaining > 0 for lease in some):
+            return
+        found, _ = self.find(self.by_kind("node", "census", "pages"))
+        if any(lease.notes.state == "live" for lease in found.values()):
+            return
         for lease in found.values():
             if not self.delete(lease) and lease.notes.state == "":
                 return  # another node is doing the same
@@ -123,6 +127,17 @@ class Leases:
             written_at=self._writes.written_at(meta.name, meta.resource_version, age, now),
             renewed_at=self._renewals.written_at(meta.name, found.spec.renew_time, age, now),
         )
+
+    def _list(self, path: str, limit: int) -> Iterator[tuple[list[Lease], int]]:
+        """Yield the parts of a list, each with its version. The server takes all from one snapshot."""
+        rest = ""
+        while True:
+            answer = self.api.call("list", f"{path}&limit={limit}{rest}")
+            listed, date = self.api.decode(answer, ObjectList), answer.date if answer else None
+            yield [self.parse(each, date) for each in listed.items], listed.metadata.resource_version
+            if not listed.metadata.rest:
+                return
+            rest = f"&continue={quote(listed.metadata.rest, safe='')}"
 
     def _write(self, verb: str, path: str, body: object) -> Lease | None:
         answer = self.api.call(verb, path, body)

@@ -10,14 +10,15 @@ from random import SystemRandom
 from urllib.parse import quote
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.backoff import Backoff
 
 from .api import Api, ForbiddenError
 from .objects import Object, ObjectList
 from .watch import Watch
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("rdzv_core.k8s")
 
-_RETRY_SECONDS = 5.0
+_FIRST_PAUSE, _LONGEST_PAUSE = 4.0, 60.0
 _FORBIDDEN_SECONDS = 600.0
 
 
@@ -37,19 +38,19 @@ class Lookout(threading.Thread):
 
     def run(self) -> None:
         """Watch, and watch again when that ends."""
-        pause, has_worked = 0.0, False
-        while not self._api.closed.wait(pause * SystemRandom().uniform(0.2, 1)):
-            pause = _RETRY_SECONDS
+        backoff, pause, has_worked = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE), 0.0, False
+        while not self._api.closed.wait(pause):
             try:
-                self._follow()
-                has_worked = True
+                if not self._follow().has_failed:
+                    backoff.reset()
+                pause, has_worked = backoff.next(), True
             except RendezvousConnectionError as error:
                 logger.debug("Cannot watch %s: %s", self._path, error)
-                if isinstance(error, ForbiddenError) and not has_worked:
-                    pause = _FORBIDDEN_SECONDS
+                lacks_right = isinstance(error, ForbiddenError) and not has_worked
+                pause = _FORBIDDEN_SECONDS * SystemRandom().uniform(0.2, 1) if lacks_right else backoff.next()
             self.has_looked.set()
 
-    def _follow(self) -> None:
+    def _follow(self) -> Watch:
         listed = self._api.decode(self._api.call("list", self._path), ObjectList)
         for found in listed.items:
             self._tell(found)
@@ -58,3 +59,4 @@ class Lookout(threading.Thread):
             while watch.is_open and not self._api.closed.is_set():
                 for change in watch.read(1.0):
                     self._tell(change.object)
+        return watch

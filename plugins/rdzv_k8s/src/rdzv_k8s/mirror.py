@@ -9,6 +9,7 @@ from time import monotonic, thread_time
 from typing import Literal, TypeAlias
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.backoff import Backoff
 
 from .api import ForbiddenError
 from .lease import Lease
@@ -25,6 +26,8 @@ _TICK = 0.5
 """Seconds between two checks for lag and expiry, and the least time between two lists of one wait."""
 _MANY = 16
 """More objects change many times a second. A wait then pauses, so that it takes at most a tenth of a core."""
+_LONGEST_PAUSE = 8.0
+"""Seconds between two watches that fail."""
 _FORBIDDEN_SECONDS = 30.0
 """How long to poll before a forbidden watch is tried again."""
 
@@ -45,7 +48,8 @@ class Mirror:
         self._owed = (0, 0.0)
         """A version that the watch must reach, and by when."""
         self._watch: Watch | None = None
-        self._open_at = self._watch_at = 0.0
+        self._opened_at = self._pause = self._watch_at = 0.0
+        self._backoff = Backoff(2 * _TICK, _LONGEST_PAUSE)
         self._state: _State = "idle"
         """Only while a thread is ``following`` the watch is the copy up to date."""
 
@@ -91,13 +95,13 @@ class Mirror:
 
     def close(self) -> None:
         """End the watch, and so wake the thread that waits."""
-        if self._watch:
-            self._watch.close()
+        if watch := self._watch:
+            watch.close()
 
     def _wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
         end, pause = monotonic() + timeout, 0.0
         while not self._closed.is_set():
-            self._update(pause)
+            self._update(pause, end)
             began = thread_time() if len(self._items) > _MANY else None
             with self._lock:
                 items, is_current = dict(self._items), self._version >= self._newest
@@ -105,6 +109,10 @@ class Mirror:
                 return items
             if self._watch and (self._lags(self._watch) or any(each.remaining <= 0 for each in items.values())):
                 self._watch.close()  # only a new list tells a silent node from a silent watch
+            if self._watch and not self._watch.is_open:
+                if not self._watch.has_failed:
+                    self._end_backoff()
+                self._watch = None
             if monotonic() >= end:
                 break
             self._become("following" if self._watch and self._watch.is_open else "idle")
@@ -118,9 +126,12 @@ class Mirror:
             self._state = state
             self._changed.notify_all()
 
-    def _update(self, seconds: float) -> None:
+    def _update(self, seconds: float, end: float) -> None:
         if self._watch is None or not self._watch.is_open:
-            if not self._closed.wait(max(0.0, self._open_at - monotonic())):
+            open_at = min(
+                self._opened_at + self._pause, max(end, monotonic() + _TICK)
+            )  # no wait ends without having asked
+            if not self._closed.wait(max(0.0, open_at - monotonic())):
                 self._open()
             return
         for change in self._watch.read(seconds):
@@ -138,13 +149,18 @@ class Mirror:
         self._owed = self._newest, monotonic() + _LAG
         return False
 
+    def _end_backoff(self) -> None:
+        self._backoff.reset()
+        self._pause = _TICK
+
     def _open(self) -> None:
-        self._open_at, self._owed = monotonic() + _TICK, (0, 0.0)
+        self._opened_at, self._pause, self._owed = monotonic(), self._backoff.next(), (0, 0.0)
         with self._lock:
             self._version = self._newest = 0  # a restored server counts from a lower version
         self._become("listing")
         self.read()
         if monotonic() < self._watch_at:
+            self._end_backoff()
             return
         try:
             self._watch = Watch(self._leases.api, self._path, self._version)

@@ -14,6 +14,11 @@ K8S_OPTIONS: tuple[Option, ...] = (
         sentence="The folder with the files of the service account: `token`, `ca.crt` and `namespace`.",
     ),
     Option(
+        name="kube_context",
+        kind="text",
+        sentence="The context of the kubeconfig. If it is not set: a pod's service account, else the current context.",
+    ),
+    Option(
         name="read_timeout",
         kind="duration",
         default=4.0,

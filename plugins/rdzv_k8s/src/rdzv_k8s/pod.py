@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from uuid import UUID
@@ -11,8 +12,16 @@ import msgspec
 
 from rdzv_core.text import clean, show
 
+from .credentials import ServiceAccount
 from .objects import Owner
 from .target import Target
+
+logger = logging.getLogger("rdzv_core.k8s")
+
+_MOST_PODS = 100_000
+"""Of one Indexed Job at a time."""
+_NAME_START = 58
+"""A Job names a pod with up to so many characters, and five random ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,11 +58,20 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
     Raises:
         ValueError: A variable that names an owner is wrong.
     """
-    if target.own_namespace() != target.namespace:
+    account = target.credentials
+    if not isinstance(account, ServiceAccount) or account.namespace() != target.namespace:
         return Identity()  # an owner in another namespace counts as deleted
-    claims = _claims_of(target.token() or "")
+    claims = _claims_of(account.token())
     pod, job = claims.pod or _from_variables("POD", environ), _from_variables("JOB", environ)
-    index = job_index(environ)
+    index = _number("JOB_COMPLETION_INDEX", environ)
+    if job and pod and not _can_own(job, pod, index):  # the garbage collector deletes what has a wrong owner
+        logger.warning(
+            "JOB_NAME=%s and JOB_UID are not used: that is not the Job of the pod %s. Set them from the pod's labels "
+            "batch.kubernetes.io/job-name and controller-uid, so that the run's Leases are deleted with the Job.",
+            job.name,
+            pod.name,
+        )
+        job = None
     return Identity(
         pod=_owner("v1", "Pod", pod),
         keeper=_owner("batch/v1", "Job", job) or _owner("v1", "ServiceAccount", claims.serviceaccount),
@@ -62,9 +80,21 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
     )
 
 
-def job_index(environ: Mapping[str, str]) -> int | None:
-    """Return the pod's index, if it belongs to an Indexed Job."""
-    text = clean(environ.get("JOB_COMPLETION_INDEX", ""))
+def rank_hint(environ: Mapping[str, str]) -> int | None:
+    """Return a number that orders the pods of Indexed Jobs: by their Job in its JobSet, then by their index."""
+    job, index = _number("JOB_GLOBAL_INDEX", environ), _number("JOB_COMPLETION_INDEX", environ)
+    return None if index is None else (job or 0) * _MOST_PODS + index
+
+
+def _can_own(job: _Named, pod: _Named, index: int | None) -> bool:
+    """Judge by the pod's name, because the Role allows reading neither pods nor Jobs."""
+    end = f"-{index}-"
+    start = f"{job.name}-"[:_NAME_START] if index is None else job.name[: _NAME_START - len(end)] + end
+    return pod.name[:-5] == start and job.uid != pod.uid
+
+
+def _number(name: str, environ: Mapping[str, str]) -> int | None:
+    text = clean(environ.get(name, ""))
     return int(text) if text.isdecimal() else None
 
 

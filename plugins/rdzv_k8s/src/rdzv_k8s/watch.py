@@ -12,6 +12,8 @@ from .objects import Change
 
 _LONGEST_SILENCE = 150.0
 """Seconds. The server sends a bookmark each minute."""
+_SHORTEST_LIFE = 10.0
+"""Seconds. A healthy server ends a watch after many minutes."""
 _DECODER = msgspec.json.Decoder(Change, strict=False)
 
 
@@ -21,6 +23,7 @@ class Watch:
     Attributes:
         version: That of the last change.
         is_open: False once it has ended. List the objects again then, and open a new one.
+        has_failed: The server or the network has ended it soon after its start. Pause before the next one.
     """
 
     def __init__(self, api: Api, path: str, version: int) -> None:
@@ -29,9 +32,10 @@ class Watch:
             raise api.error("does not answer a watch as Kubernetes does.")
         self._stream = answer.stream
         self._reading = threading.RLock()
-        self._heard_at = monotonic()
+        self._opened_at = self._heard_at = monotonic()
         self.version = version
         self.is_open = True
+        self.has_failed = False
 
     def read(self, seconds: float) -> list[Change]:
         """Return the changes that have arrived. If there are none, wait up to so many seconds."""
@@ -39,6 +43,7 @@ class Watch:
             try:
                 changes = [_DECODER.decode(line) for line in self._stream.read_lines(monotonic() + seconds)]
             except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):  # also "410: the version is too old"
+                self.has_failed = monotonic() - self._opened_at < _SHORTEST_LIFE
                 self.close()
                 return []
         if changes:

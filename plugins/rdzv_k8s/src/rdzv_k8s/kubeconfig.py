@@ -1,0 +1,168 @@
+"""The server and the credentials that kubectl uses. The loader of the package ``kubernetes`` reads them."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import ssl
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import lru_cache
+from logging.handlers import BufferingHandler
+from math import inf
+from time import time
+from typing import Any
+
+from rdzv_core.kit.tls import client_context
+from rdzv_core.text import clean, show
+
+from .credentials import Credentials, check_token
+
+_BY_PROXY = "run `kubectl proxy`, and use the endpoint http://127.0.0.1:8001/NAMESPACE"
+_UNSUPPORTED = ("proxy-url", "as", "username")
+
+
+@dataclass(kw_only=True, repr=False)
+class _Login:
+    """The loader fills this in, as it would the configuration of its own client."""
+
+    api_key: dict[str, str] = field(default_factory=dict)
+    ssl_ca_cert: str | None = None
+    cert_file: str | None = None
+    key_file: str | None = None
+    verify_ssl: bool = True
+
+
+def find_kubeconfig(context: str | None, environ: Mapping[str, str]) -> Kubeconfig | None:
+    """Return a context of the user's kubeconfig, by default the current one; None if there is no file."""
+    names = clean(environ.get("KUBECONFIG", "")) or "~/.kube/config"
+    paths = [os.path.expanduser(name) for name in names.split(os.pathsep)]
+    found = tuple(path for path in paths if os.path.isfile(path) and os.path.getsize(path))
+    return _open(found, context) if found else None
+
+
+@lru_cache(maxsize=8)  # a command may open many runs, and an exec plugin may ask the user
+def _open(paths: tuple[str, ...], context: str | None) -> Kubeconfig:
+    return Kubeconfig(paths, context)
+
+
+class Kubeconfig(Credentials):
+    """One context of these files. It logs in when that is first needed, and again when the login has expired.
+
+    Attributes:
+        server: The URL of the API server.
+    """
+
+    account = "The user of the kubeconfig"
+    authority = "certificate-authority in the kubeconfig"
+
+    def __init__(self, paths: tuple[str, ...], context: str | None) -> None:
+        self._paths = os.pathsep.join(paths)
+        self._lock = threading.Lock()
+        self._login, self._expiry = _Login(), -inf
+        with self._loading() as library:
+            files = library.KubeConfigMerger(self._paths)
+            self._context = _choose_context(files, context)
+            chosen = _entry(files, "context", self._context)
+            cluster = _entry(files, "cluster", chosen.get("cluster"))
+            user = _entry(files, "user", chosen["user"]) if chosen.get("user") else {}
+            if unsupported := [key for key in _UNSUPPORTED if cluster.get(key) or user.get(key)]:
+                raise ValueError(f"'{unsupported[0]}' is not supported. Instead, {_BY_PROXY}")
+            if not cluster.get("server"):
+                raise ValueError(f"the cluster '{chosen['cluster']}' has no server")
+        self.server = str(cluster["server"])
+        self.server_name = cluster.get("tls-server-name")
+        self._namespace = str(chosen.get("namespace") or "default")
+        self._is_plain = self.server.lower().startswith("http://")
+
+    def token(self) -> str | None:
+        """Return the user's token. As kubectl does, send none over plain HTTP."""
+        header = None if self._is_plain else next(iter(self._log_in().api_key.values()), None)
+        return header and check_token(header.removeprefix("Bearer ").strip(), f"The kubeconfig {self._paths}")
+
+    def tls(self) -> ssl.SSLContext | None:
+        """Trust the cluster's authority, and show the user's certificate."""
+        if self._is_plain:
+            return None
+        login = self._log_in()
+        context = client_context(
+            ca=login.ssl_ca_cert,
+            cert=login.cert_file,
+            key=login.key_file,
+            check_hostname=login.verify_ssl,
+            options=("certificate-authority", "client-certificate", "client-key"),
+        )
+        if not login.verify_ssl:
+            context.verify_mode = ssl.CERT_NONE
+        return context
+
+    def namespace(self) -> str:
+        """Return the namespace of the context."""
+        return self._namespace
+
+    def forget(self) -> None:
+        """Read the files and run an exec plugin again at the next request."""
+        self._expiry = -inf
+
+    def _log_in(self) -> _Login:
+        with self._lock:
+            if time() >= self._expiry:
+                with self._loading() as library:
+                    files, login = library.KubeConfigMerger(self._paths), _Login()
+                    loader = library.KubeConfigLoader(
+                        files.config, self._context, config_base_path=None, config_persister=files.save_changes
+                    )
+                    with _raising_logged_errors():
+                        loader.load_and_set(login)
+                self._login, self._expiry = login, loader.expiry.timestamp() if hasattr(loader, "expiry") else inf
+            return self._login
+
+    @contextmanager
+    def _loading(self) -> Iterator[Any]:
+        """Yield the loader's module, and raise each of its errors as a ``ValueError``."""
+        try:
+            from kubernetes.config import kube_config
+        except ImportError as error:
+            text = f"Reading {self._paths} needs the extra rdzv-k8s[kubeconfig]: pip install kubernetes."
+            raise ValueError(f"{text} Or {_BY_PROXY}.") from error
+        try:
+            yield kube_config
+        except Exception as error:  # the loader checks no types
+            reason = re.sub(r"/\{.*", "", " ".join(str(error).split()))  # it quotes whole entries, with their secrets
+            if isinstance(error, UnicodeError):
+                reason = "it is not text in UTF-8. Save it as UTF-8"
+            elif isinstance(error, TypeError | AttributeError | KeyError):
+                reason = f"it does not have the form of one ({reason})"
+            raise ValueError(f"Cannot use the kubeconfig {self._paths}: {reason.rstrip('.')}.") from None
+
+
+def _choose_context(files: Any, given: str | None) -> str:
+    """For kubectl the first file with a current context counts; the loader would take the last."""
+    for name in (given, *(file.get("current-context") for file in files.config_files.values())):
+        if name:
+            return str(name)
+    raise ValueError("it has no current context. Run `kubectl config use-context`, or set RDZV_KUBE_CONTEXT")
+
+
+def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
+    entries = {each["name"]: each.value for each in files.config.value[f"{kind}s"]}
+    if name not in entries:
+        raise ValueError(f"it has no {kind} {show(str(name))}. Its {kind}s: {', '.join(entries) or 'none'}")
+    return dict(entries[name].get(kind) or {})
+
+
+@contextmanager
+def _raising_logged_errors() -> Iterator[None]:
+    """If an exec plugin fails, the loader only tells the root logger, and goes on without credentials."""
+    errors = BufferingHandler(capacity=100)
+    errors.addFilter(lambda record: record.module == "kube_config" and record.levelno >= logging.ERROR)
+    logging.root.addHandler(errors)
+    try:
+        yield
+    finally:
+        logging.root.removeHandler(errors)
+    if errors.buffer:
+        raise ValueError(f"the login failed: {errors.buffer[0].getMessage()}")

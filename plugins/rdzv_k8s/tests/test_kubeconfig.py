@@ -1,0 +1,136 @@
+"""Outside a pod, the kubeconfig names the server and the user."""
+
+from __future__ import annotations
+
+import base64
+import json
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import yaml
+from rdzv_k8s.api import Api
+from rdzv_k8s.backend import K8sRendezvousBackend
+from rdzv_k8s.pod import Identity
+from rdzv_k8s.target import find_target
+
+from rdzv_core import RendezvousConnectionError
+
+VERSION = "client.authentication.k8s.io/v1"
+
+
+@pytest.fixture
+def write(tmp_path):
+    """Writes a file with one context, which has the file's name."""
+
+    def write(name, cluster=(), user=None, **context):
+        parts = {
+            "cluster": {"server": "https://127.0.0.1:1", **dict(cluster)},
+            "user": user or {"token": "sesame"},
+            "context": {"cluster": name, "user": name, **context},
+        }
+        config = {f"{part}s": [{"name": name, part: value}] for part, value in parts.items()}
+        (tmp_path / name).write_text(yaml.dump(config | {"current-context": name}))
+        return str(tmp_path / name)
+
+    return write
+
+
+def target_of(paths, text="", context=None):
+    return find_target(text, "no account", {"KUBECONFIG": paths}, context)
+
+
+def read_register(paths):
+    with closing(K8sRendezvousBackend(Api(target_of(paths), 20), "run", Identity())) as backend:
+        return backend.get_state()
+
+
+def plugin(script):
+    return {"exec": {"apiVersion": VERSION, "command": "/bin/sh", "args": ["-c", script], "interactiveMode": "Never"}}
+
+
+def credential(**status):
+    return json.dumps({"apiVersion": VERSION, "kind": "ExecCredential", "status": status})
+
+
+def address_of(server):
+    return {"server": f"https://{server.endpoint}", "certificate-authority": str(server.home / "ca.crt")}
+
+
+@pytest.mark.parametrize(
+    ("text", "context", "endpoint", "token"),
+    [
+        ("", None, "https://127.0.0.1:1/default", "sesame"),
+        ("k8s:///other", None, "https://127.0.0.1:1/other", "sesame"),
+        ("k8s://127.0.0.1:1/other", None, "https://127.0.0.1:1/other", "sesame"),
+        ("k8s://", "second", "http://127.0.0.1:2/team", None),
+    ],
+)
+def test_the_first_current_context_counts_unless_another_is_chosen(write, text, context, endpoint, token):
+    second = write("second", {"server": "http://127.0.0.1:2"}, namespace="team")
+    target = target_of(f"missing:{write('first')}:{second}", text, context)
+    assert (str(target.endpoint), target.credentials.token()) == (endpoint, token)
+
+
+@pytest.mark.parametrize(
+    ("written", "asked", "said"),
+    [
+        ({}, {"context": "typo"}, "no context 'typo'. Its contexts: it"),
+        ({}, {"text": "k8s://127.0.0.1:2"}, "not for 127.0.0.1:2"),
+        ({"cluster": {"server": None}}, {}, "has no server"),
+        ({"cluster": {"proxy-url": "http://sesame@127.0.0.1:1"}}, {}, "kubectl proxy"),
+        ({"cluster": {"certificate-authority": "gone.crt"}}, {}, "gone.crt"),
+        ({"user": {"token": "sesame", "as": "guest"}}, {}, "'as' is not supported"),
+        ({"user": {"token": None, "client-key-data": "sesame"}}, {}, "Expected key token"),
+        ({"user": plugin("echo log in first >&2; exit 3")}, {}, "the login failed.*log in first"),
+    ],
+)
+def test_a_mistake_is_named_without_the_secrets(write, written, asked, said):
+    with pytest.raises(ValueError, match=said) as caught:
+        target_of(write("it", **written), **asked)
+    assert "sesame" not in str(caught.value)
+
+
+def test_without_the_extra_it_says_what_to_install(write, monkeypatch):
+    monkeypatch.setitem(sys.modules, "kubernetes.config", None)
+    with pytest.raises(ValueError, match=r"rdzv-k8s\[kubeconfig\]"):
+        target_of(write("it"))
+
+
+@pytest.mark.parametrize(("year", "token"), [(2001, "new"), (2999, "old")])
+def test_a_plugin_runs_again_only_when_its_token_has_expired(write, tmp_path, year, token):
+    path = write("it", user=plugin("cat answer"))
+    (tmp_path / "answer").write_text(credential(token="old", expirationTimestamp=f"{year}-01-01T00:00:00Z"))
+    target_of(path)
+    (tmp_path / "answer").write_text(credential(token="new"))
+    assert target_of(path).credentials.token() == token
+
+
+def test_a_plugin_runs_again_when_its_token_is_refused(write, tmp_path, server):
+    path = write("it", address_of(server), plugin("cat answer"))
+    (tmp_path / "answer").write_text(credential(token="revoked"))
+    target_of(path)
+    (tmp_path / "answer").write_text(credential(token=server.token))
+    assert read_register(path) is None
+
+
+def test_the_certificate_of_the_server_is_checked_as_the_file_says(write, server):
+    user, address = {"token": server.token}, address_of(server)
+    unknown = {"server": address["server"]}
+    assert read_register(write("insecure", unknown | {"insecure-skip-tls-verify": True}, user)) is None
+    for name, cluster in (("unknown", unknown), ("misnamed", address | {"tls-server-name": "other.invalid"})):
+        with pytest.raises(RendezvousConnectionError, match="certificate"):
+            read_register(write(name, cluster, user))
+
+
+def test_the_command_finds_a_run_with_a_client_certificate(write, tmp_path, server, namespace, client):
+    client(run="my job").announce("a", 1, b"", 600)
+    issued = server.authority.issue_cert("user.invalid", common_name="me", organization_name="system:masters")
+    pems = {"certificate": issued.cert_chain_pems[0], "key": issued.private_key_pem}
+    user = {f"client-{name}-data": base64.b64encode(pem.bytes()).decode() for name, pem in pems.items()}
+    (tmp_path / ".kube").mkdir()
+    write(".kube/config", address_of(server), user, namespace=namespace.name)
+    command = [Path(sys.executable).with_name("rdzv"), "list", "--backend=k8s"]
+    assert b"my job" in subprocess.check_output(command, env={"HOME": str(tmp_path)})
