@@ -22,6 +22,7 @@ __all__ = [
     "NO_TORCH",
     "PORT_TAKEN",
     "await_keys",
+    "keep_in_forks",
     "listen",
     "listen_at",
     "listen_everywhere",
@@ -169,6 +170,11 @@ def serve_tcp_store(
             logger.warning("torch cannot use libuv for the store, so it runs without: %s", error)
             options["use_libuv"] = False
             store = tcp_store(host, port, master_listen_fd=spare.detach(), **options)
+    return keep_in_forks(store)
+
+
+def keep_in_forks(store: Any) -> Any:
+    """Return the store; no child of ``fork()`` will destroy it. Also call it for a PrefixStore that holds a server."""
     _served.add(weakref.ref(store, _served.discard))
     return store
 

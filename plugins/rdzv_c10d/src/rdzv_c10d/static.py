@@ -14,6 +14,7 @@ from rdzv_core.api import RendezvousHandler, RendezvousInfo, RendezvousParameter
 from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.errors import RendezvousConnectionError, RendezvousTimeoutError
 from rdzv_core.kit.limits import raise_file_limit
+from rdzv_core.kit.tcp_store import keep_in_forks
 from rdzv_core.options import read_options
 
 from .options import STATIC_OPTIONS
@@ -70,7 +71,8 @@ class StaticTCPRendezvous(RendezvousHandler):
         if self._store is None:
             self._store = self._open()
         bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)
-        return RendezvousInfo(PrefixStore(self.run_id, self._store), self.rank, self.world_size, bootstrap)
+        store = keep_in_forks(PrefixStore(self.run_id, keep_in_forks(self._store)))
+        return RendezvousInfo(store, self.rank, self.world_size, bootstrap)
 
     def _open(self) -> Any:
         from torch.distributed import TCPStore
