@@ -181,8 +181,10 @@ def become_torchrun(arguments: list[str], environment: dict[str, str], log: str)
 if __name__ == "__main__":
     # Not torch.distributed.run itself: it looks for the plugins, and those are the launcher's. _dynamo is imported by a
     # launcher that logs an exception.
-    for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo", "rdzv_core.dynamic.runtime.handler"):
+    for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo"):
         importlib.import_module(name)
+    from rdzv_core import DynamicRendezvousHandler  # noqa: F401 - by its public name, which each release has
+
     more, sys.path[:0] = json.loads(sys.argv[1])
     for name in more:
         importlib.import_module(name)
