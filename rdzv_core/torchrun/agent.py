@@ -1,4 +1,4 @@
-"""What torch knows and does not tell a rendezvous handler. It is read from the stack of the calling thread."""
+"""What torch knows and does not tell a rendezvous handler. It is found on the stack, by its public class."""
 
 from __future__ import annotations
 
@@ -7,36 +7,42 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from traceback import walk_stack
+from types import FrameType
 from typing import Any
 
 from rdzv_core.text import mask_secrets
+from rdzv_core.torchrun.assumptions import MADE_UP_ID, torch_module
+
+
+def under_the_launcher() -> bool:
+    """Return whether torchrun calls us, and not a library with torch's agent."""
+    return any(_module_of(frame) == "torch.distributed.run" for frame in _callers())
 
 
 def max_restarts() -> int | None:
     """Return the launcher's ``--max-restarts``; None without a launcher."""
-    limit = getattr(_variable("launch_agent", "config"), "max_restarts", None)
-    return limit if isinstance(limit, int) else None
+    return getattr(_find(torch_module("launcher").LaunchConfig), "max_restarts", None)
 
 
 def is_made_up(run_id: str) -> bool:
     """Return whether torch has chosen this run id at random, because it was given an empty one."""
-    return bool(_variable("launch_agent", "run_id") == run_id)
+    launches = (frame for frame in _callers() if frame.f_code.co_name == "launch_agent")
+    return any(frame.f_locals.get(MADE_UP_ID) == run_id for frame in launches)
 
 
 def has_returned() -> bool:
-    """Return whether the agent has ended, and its launcher has the result."""
-    return _variable("launch_agent", "result") is not None
+    """In ``shutdown()``: return whether the agent has ended, and its launcher has the result."""
+    return _last_result() is not None
 
 
 def calling_agent() -> Any:
     """Return the agent that asks for a round; None if a program calls the handler itself."""
-    agent = _variable("_rendezvous", "self")
-    return agent if hasattr(agent, "get_worker_group") else None
+    return _find(torch_module("elastic.agent.server").ElasticAgent)
 
 
 def last_failure() -> str:
     """Say why the workers have failed, if the agent's last check found that they have."""
-    result = _variable("_invoke_run", "run_result") or _variable("launch_agent", "result")
+    result = _last_result()
     if result is None:
         return ""
     if result.state.name == "UNHEALTHY":
@@ -65,11 +71,30 @@ def describe_exit(rank: int, status: int, recorded: Any = None) -> str:
     return text
 
 
-def _variable(function: str, name: str) -> Any:
-    """Return a local variable of the innermost caller with the name ``function`` that has it."""
-    for frame, _ in walk_stack(sys._getframe()):
-        if frame.f_code.co_name == function and name in frame.f_locals:
-            return frame.f_locals[name]
-        if frame.f_code.co_name == "launch_agent":
+def _last_result() -> Any:
+    return _find(torch_module("elastic.agent.server").RunResult)
+
+
+def _find(kind: type) -> Any:
+    """Return the innermost variable of this class among the callers."""
+    values = (value for frame in _callers() for value in frame.f_locals.values())
+    return next((value for value in values if isinstance(value, kind)), None)
+
+
+def _callers() -> list[FrameType]:
+    """Return the frames of torch and of subclasses of its agent, from the inside out."""
+    agent = torch_module("elastic.agent.server").ElasticAgent
+    found = []
+    for frame, _ in walk_stack(sys._getframe(2)):
+        module = _module_of(frame)
+        if module == "multiprocessing.process":
             break  # in a forked worker, the callers above are those of another job
-    return None
+        is_method = frame.f_code.co_varnames[:1] == ("self",)
+        if module.startswith("torch.distributed.") or (is_method and isinstance(frame.f_locals.get("self"), agent)):
+            found.append(frame)
+    return found
+
+
+def _module_of(frame: FrameType) -> str:
+    """Return the name of the frame's module, also under ``python -m``."""
+    return str(getattr(frame.f_globals.get("__spec__"), "name", ""))

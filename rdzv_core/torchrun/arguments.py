@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import zlib
+from collections.abc import Mapping
 from typing import Any
 
 from rdzv_core.dynamic.runtime import slurm
@@ -102,6 +103,16 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
             "--rdzv-conf=allow_default_run_id=true."
         )
         raise OptionError([text])
+
+
+def check_without_agent(options: Mapping[str, Any]) -> None:
+    """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
+    names = [name for name in ("stall_timeout", "leave_notice", "drain_bad_nodes", "warm_workers") if options[name]]
+    problems = [f"Option '{name}' cannot work: no ElasticAgent of torch asks for the round." for name in names]
+    if problems and agent.max_restarts() is not None:
+        raise OptionError(problems)
+    for problem in problems:
+        logger.warning(problem)
 
 
 def warn_of_few_restarts(handler: DynamicRendezvousHandler) -> None:

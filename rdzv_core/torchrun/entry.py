@@ -13,7 +13,7 @@ from rdzv_core.events import log_events
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
-from rdzv_core.torchrun import arguments
+from rdzv_core.torchrun import arguments, assumptions
 
 __all__ = ["create_handler_for_torchrun"]
 
@@ -56,6 +56,7 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
         raise OptionError([str(error)]) from error
     if not isinstance(handler, DynamicRendezvousHandler):
         return handler
+    assumptions.check_at_start(handler.options)
     arguments.refuse_default_run_id(handler)
     arguments.warn_of_few_restarts(handler)
     from rdzv_core.torchrun.handler import TorchrunHandler

@@ -6,7 +6,6 @@ import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from traceback import walk_stack
 from types import TracebackType
 
 from torch.distributed.elastic.rendezvous import api as torch_api
@@ -14,6 +13,7 @@ from torch.distributed.elastic.rendezvous import api as torch_api
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError
 from rdzv_core.options import OptionError
+from rdzv_core.torchrun.agent import under_the_launcher
 from rdzv_core.torchrun.status import exit_status, part_after
 
 logger = logging.getLogger(__name__)
@@ -63,9 +63,3 @@ def _print_error(kind: type[BaseException], error: BaseException, trace: Traceba
         error, trace = error.with_traceback(None), None
         error.__cause__ = error.__context__ = None
     sys.__excepthook__(kind, error, trace)
-
-
-def under_the_launcher() -> bool:
-    """Return whether torchrun calls us, and not a library with torch's agent."""
-    files = (frame.f_code.co_filename for frame, _ in walk_stack(sys._getframe()))
-    return any(file.replace("\\", "/").endswith("torch/distributed/run.py") for file in files)

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from torch.distributed.elastic.agent.server import SimpleElasticAgent
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import api as torch_api
@@ -23,12 +24,12 @@ from rdzv_core.dynamic.machine.record import JOB_ATTRIBUTE
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousClosedError, RendezvousTimeoutError
 from rdzv_core.events import Event, NodeSpare
-from rdzv_core.torchrun import agent
-from rdzv_core.torchrun.arguments import tag_job
+from rdzv_core.torchrun import agent, assumptions
+from rdzv_core.torchrun.arguments import check_without_agent, tag_job
 from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told
 from rdzv_core.torchrun.environment import pass_variables
-from rdzv_core.torchrun.failures import ending_with, torch_errors, under_the_launcher
+from rdzv_core.torchrun.failures import ending_with, torch_errors
 from rdzv_core.torchrun.finish import Finish, doubt_success
 from rdzv_core.torchrun.notice_command import watch_command
 from rdzv_core.torchrun.signals import LeaveSignals
@@ -166,10 +167,13 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def _serve(self, caller: Any) -> None:
         """Get to know the agent that calls."""
+        if caller is None and not self._handler.round:
+            check_without_agent(self._handler.options)
         is_new, self._agent = caller is not None and caller is not self._agent, caller
         if not is_new:
             return
-        doubt_success(caller, self._have_workers_finished)
+        if assumptions.MONITOR.holds and isinstance(caller, SimpleElasticAgent):
+            doubt_success(caller, self._have_workers_finished)
         if self._handler.options["warm_workers"]:
             self._standbys.enter_context(warm_workers(caller.get_worker_group().spec))
         if self._has_default_id:
@@ -259,7 +263,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         was_heard = self._end(outcome, reason, SHUTDOWN_SECONDS)
         if reason == TERMINATED:
             raise _terminated()
-        if has_failed and error is None and agent.has_returned() and under_the_launcher():
+        if has_failed and error is None and agent.has_returned() and agent.under_the_launcher():
             raise SystemExit(exit_status(outcome, Part.FAILED))  # torch would return 0 for a worker that is stuck
         return was_heard
 
@@ -345,7 +349,7 @@ def _terminated() -> BaseException:
     """Return what ends a launcher after SIGTERM."""
     text = f"Process {os.getpid()} got SIGTERM."
     error: BaseException = SignalException(text, signal.SIGTERM)
-    return SystemExit(exit_status(None, Part.TERMINATED)) if under_the_launcher() else error
+    return SystemExit(exit_status(None, Part.TERMINATED)) if agent.under_the_launcher() else error
 
 
 def _note_spare(was_spare: threading.Event, event: Event) -> None:

@@ -16,14 +16,14 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from rdzv_core.torchrun.assumptions import is_torchs_signal_handler
+
 _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 """torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
 
 SPREAD_SECONDS = 2.0
 """A signal that the user has added, such as SIGUSR1, asks the workers to save, and reaches other nodes a little later.
 This node stays so long: when it leaves, the others stop their workers."""
-
-_TORCHS_MODULE = "torch.distributed.elastic.multiprocessing.api"
 
 
 class LeaveSignals:
@@ -46,7 +46,7 @@ class LeaveSignals:
             return
         for number in _signals():
             present = signal.getsignal(number)
-            if callable(present) and getattr(present, "__module__", "") == _TORCHS_MODULE:
+            if callable(present) and is_torchs_signal_handler(present):
                 signal.signal(number, self._leave_before(present))
 
     @contextmanager

@@ -13,7 +13,6 @@ prints long errors on each node that is still waiting.
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from collections.abc import Callable
@@ -27,14 +26,9 @@ import torch.distributed as dist
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.kit.store_call import await_count, call_store
 from rdzv_core.kit.tcp_store import await_keys
+from rdzv_core.torchrun.assumptions import RANKS, ROLE, ROLES, TERMINAL, ranks_among_equals
 from rdzv_core.torchrun.failures import torch_errors
 from rdzv_core.torchrun.finish import Finish
-
-ROLE, RANKS = "torchelastic/role_info/", "torchelastic/assigned_ranks/"
-"""The prefixes of the keys of torch's exchange of roles: what each member writes, and what rank 0 answers."""
-
-TERMINAL = "torchelastic/agent/terminal_state"
-"""The prefix of the keys of torch's exit barrier."""
 
 PASSED = "rdzv/passed"
 """The key that counts the nodes which have passed the exit barrier."""
@@ -70,18 +64,17 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Read values. If a member is lost in the exchange of roles, all count as having this node's role."""
-        if not all(key.startswith(ROLE) for key in keys):
+        if not (all(key.startswith(ROLE) for key in keys) and ROLES.holds):
             return self._store.multi_get(keys)  # type: ignore[no-any-return]
         return self._exchange(keys) or [self._role] * len(keys)
 
     def get(self, key: str) -> bytes:
         """Read a value. If a member is lost in the exchange of roles, return the ranks for members that are alike."""
-        if not key.startswith(RANKS):
+        if not (key.startswith(RANKS) and ROLES.holds):
             return self._store.get(key)  # type: ignore[no-any-return]
         if ranks := self._exchange([key]):
             return ranks[0]
-        workers = json.loads(self._role)["local_world_size"]
-        return json.dumps([self._rank * workers, self._world * workers] * 2).encode()
+        return ranks_among_equals(self._role, self._rank, self._world)
 
     def _exchange(self, keys: list[str]) -> list[bytes] | None:
         """Read what others write in the exchange of roles. Return None if the round is over before they have."""

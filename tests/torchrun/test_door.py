@@ -15,9 +15,11 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -49,9 +51,10 @@ if importlib.util.find_spec("torch") is not None:
     from rdzv_core.torchrun import arrival, entry, failures
     from rdzv_core.torchrun import handler as torchrun_handler
     from rdzv_core.torchrun import store as agent_stores
+    from rdzv_core.torchrun.agent import under_the_launcher
     from rdzv_core.torchrun.arguments import choose_endpoint
     from rdzv_core.torchrun.arrival import all_arrive
-    from rdzv_core.torchrun.failures import as_torch_error, torch_errors, under_the_launcher
+    from rdzv_core.torchrun.failures import as_torch_error, torch_errors
     from rdzv_core.torchrun.finish import Finish
     from rdzv_core.torchrun.handler import TorchrunHandler, ending
     from rdzv_core.torchrun.recorder import TorchRecorder
@@ -123,24 +126,23 @@ def test_what_is_not_of_the_rendezvous_passes(other: BaseException):
     assert seen.value is other
 
 
-def called_from(file: str, call: Callable[[], Any]) -> Any:
-    """Call through a frame that says it is of this file."""
-    names = {"call": call}
-    exec(compile("answer = call()", file, "exec"), names)
+def called_from(module: str, call: Callable[[], Any]) -> Any:
+    """Call through a frame that says it is of this module."""
+    names = {"call": call, "__spec__": ModuleSpec(module, None)}
+    exec("answer = call()", names)
     return names["answer"]
 
 
 @pytest.mark.parametrize(
-    ("file", "launcher"),
+    ("module", "launcher"),
     [
-        ("/site-packages/torch/distributed/run.py", True),
-        (r"C:\site-packages\torch\distributed\run.py", True),
-        ("/site-packages/torch/distributed/launcher/api.py", False),
-        ("/home-made/run.py", False),
+        ("torch.distributed.run", True),
+        ("torch.distributed.launcher.api", False),
+        ("run", False),
     ],
 )
-def test_the_launcher_is_known_by_its_file(file: str, launcher: bool):
-    assert called_from(file, under_the_launcher) is launcher
+def test_the_launcher_is_known_by_its_module(module: str, launcher: bool):
+    assert called_from(module, under_the_launcher) is launcher
 
 
 def spare() -> None:
@@ -150,7 +152,7 @@ def spare() -> None:
 
 def test_a_spare_ends_torchrun_with_status_0():
     with pytest.raises(SystemExit) as seen:
-        called_from("/site-packages/torch/distributed/run.py", spare)
+        called_from("torch.distributed.run", spare)
     assert seen.value.code == 0
 
 
@@ -995,17 +997,26 @@ def test_events_reach_the_log(monkeypatch: pytest.MonkeyPatch, caplog):
     assert "leaves run 'job-7'" in caplog.text
 
 
-def as_the_launcher_calls(call: Callable[[], Any], max_restarts: int) -> Any:
-    """Through a frame like that of torch's own function of this name."""
+def as_the_launcher_calls(call: Callable[[], Any], max_restarts: int) -> None:
+    """Let torch's launcher make the call where it creates its handler, and stop it there."""
+    from torch.distributed.launcher.api import LaunchConfig, launch_agent
 
-    @dataclass
-    class LaunchConfig:
-        max_restarts: int
+    def create(_: Any) -> None:
+        call()
+        raise InterruptedError
 
-    def launch_agent(config: LaunchConfig) -> Any:
-        return call()
+    with (
+        mock.patch("torch.distributed.elastic.rendezvous.registry.get_rendezvous_handler", create),
+        mock.patch.dict(os.environ),
+        pytest.raises(InterruptedError),
+    ):
+        launch_agent(LaunchConfig(1, 2, 1, run_id="job-7", max_restarts=max_restarts), "true", [])
 
-    return launch_agent(LaunchConfig(max_restarts))
+
+def test_an_option_that_needs_the_agent_is_refused_if_a_launcher_has_none(monkeypatch: pytest.MonkeyPatch):
+    handler = ask(monkeypatch, OneBackend(), stall_timeout=5)
+    with pytest.raises(ValueError, match="Option 'stall_timeout' cannot work"):
+        as_the_launcher_calls(handler.next_rendezvous, 0)
 
 
 def test_an_elastic_job_without_restarts_is_warned_of_crashes(monkeypatch: pytest.MonkeyPatch, caplog):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rdzv_core.backend import Finding
+from rdzv_core.command.doctor.launcher import check_torch
 from rdzv_core.command.doctor.network import check_address, check_names, check_ports
 from rdzv_core.command.doctor.store import check_access, check_latency, check_round_trip, check_run_key, check_server
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
@@ -27,6 +28,7 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
         ("address", check_address(handler, nodes, local_addr)),  # first: slow DNS may fail torch's calls
         ("access", check_access(backend)),
         ("server", check_server(backend, nodes)),
+        ("torch", check_torch(handler.options)),
         ("run key", check_run_key(endpoint, handler.local_addr, has_key)),
         ("latency", check_latency(backend)),
         ("round trip", check_round_trip(backend)),

@@ -1,0 +1,221 @@
+"""What we assume about torch beyond its public interface, each with a check.
+
+A launcher runs the checks when it starts, and so does ``rdzv doctor``. To rely on one more private thing, add it here.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import json
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cached_property
+from importlib import import_module
+from types import CodeType, SimpleNamespace
+from typing import Any
+
+from rdzv_core.kit import store_tls
+from rdzv_core.kit.tcp_store import serve_tcp_store
+from rdzv_core.options import OptionError
+
+logger = logging.getLogger(__name__)
+
+ROLE, RANKS = "torchelastic/role_info/", "torchelastic/assigned_ranks/"
+"""The prefixes of the keys of torch's exchange of roles: what each member writes, and what rank 0 answers."""
+
+TERMINAL = "torchelastic/agent/terminal_state"
+"""The prefix of the keys of torch's exit barrier."""
+
+MADE_UP_ID = "run_id"
+"""The variable of ``launch_agent`` that is set only if torch has chosen the run id."""
+
+ADVICE = "Upgrade rdzv-core, or use another version of torch."
+
+
+def ranks_among_equals(role: bytes, rank: int, world: int) -> bytes:
+    """Return what rank 0 would answer this node if all members had its ``role``."""
+    workers = json.loads(role)["local_world_size"]
+    return json.dumps([rank * workers, world * workers] * 2).encode()
+
+
+def is_torchs_signal_handler(handler: object) -> bool:
+    """Return whether torch's agent has installed this signal handler."""
+    return str(getattr(handler, "__module__", "")).startswith("torch.distributed.elastic.")
+
+
+def torch_module(name: str) -> Any:
+    """Import a module below ``torch.distributed``."""
+    return import_module(f"torch.distributed.{name}")
+
+
+@dataclass(frozen=True)
+class Assumption:
+    """One private thing of torch."""
+
+    check: Callable[[], bool]
+    subject: str
+    loss: str
+    """What happens if it has changed."""
+    options: tuple[str, ...] = ()
+    """The options that cannot work then."""
+
+    @cached_property
+    def holds(self) -> bool:
+        """Whether the installed torch passes the check."""
+        try:
+            return self.check()
+        except Exception:  # another torch may raise anything
+            logger.debug("The check of %s has raised an error.", self.subject, exc_info=True)
+            return False
+
+    @property
+    def complaint(self) -> str:
+        """What to tell the user if it does not hold."""
+        return f"rdzv-core does not recognize {self.subject} in torch {_version()}: {self.loss}."
+
+    def refusals(self, options: Mapping[str, Any]) -> list[str]:
+        """Return a sentence for each of these options that is set and cannot work."""
+        lost = [name for name in self.options if options[name] and not self.holds]
+        return [f"Option '{name}' cannot work. {self.complaint}" for name in lost]
+
+
+def check_at_start(options: Mapping[str, Any]) -> None:
+    """Warn of each assumption that does not hold.
+
+    Raises:
+        OptionError: An option needs one of them.
+    """
+    if refusals := [f"{text} {ADVICE}" for assumption in AT_START for text in assumption.refusals(options)]:
+        raise OptionError(refusals)
+    for assumption in AT_START:
+        if not assumption.holds:
+            logger.warning("%s %s", assumption.complaint, ADVICE)
+
+
+def _version() -> Any:
+    return import_module("torch").__version__
+
+
+def _methods(kind: type, naming: str) -> list[CodeType]:
+    """Return the code of the methods that use a name."""
+    codes = (inspect.unwrap(method).__code__ for _, method in inspect.getmembers(kind, inspect.isfunction))
+    return [code for code in codes if naming in code.co_names]
+
+
+def _sets(kind: type, attribute: str) -> bool:
+    steps = (step for code in _methods(kind, attribute) for step in dis.get_instructions(code))
+    return any(step.opname == "STORE_ATTR" and step.argval == attribute for step in steps)
+
+
+def _agent() -> Any:
+    return torch_module("elastic.agent.server.local_elastic_agent").LocalElasticAgent
+
+
+def _check_made_up_id() -> bool:
+    return MADE_UP_ID in inspect.unwrap(torch_module("launcher").launch_agent).__code__.co_varnames
+
+
+def _check_monitor() -> bool:
+    """The agent calls ``_monitor_workers(group)``, and sets a new list ``group.workers`` in each round."""
+    takes_group = len(inspect.signature(_agent()._monitor_workers).parameters) == 2
+    return takes_group and bool(_methods(_agent(), "_monitor_workers")) and _sets(_agent(), "workers")
+
+
+def _check_error_files() -> bool:
+    return _sets(_agent(), "_pcontext") and _sets(torch_module("elastic.multiprocessing").PContext, "error_files")
+
+
+def _check_signals() -> bool:
+    """``PContext`` installs a signal handler that we recognize."""
+    context = torch_module("elastic.multiprocessing").PContext
+    known = vars(sys.modules[context.__module__])
+    used = [known.get(name) for code in _methods(context, "signal") for name in code.co_names]
+    handlers = [one for one in used if inspect.isfunction(one) and "SignalException" in one.__code__.co_names]
+    return bool(handlers) and all(map(is_torchs_signal_handler, handlers))
+
+
+def _check_roles() -> bool:
+    """Let torch rank the second of three nodes by an answer of ours."""
+    written: dict[str, bytes] = {}
+
+    def get(key: str) -> bytes | None:
+        return ranks_among_equals(written[f"{ROLE}1"], 1, 3) if key.startswith(RANKS) else None
+
+    store, spec = SimpleNamespace(set=written.__setitem__, get=get), SimpleNamespace(role="any", local_world_size=2)
+    first = inspect.unwrap(_agent()._assign_worker_ranks)(None, store, 1, 3, spec)[0]
+    return [first.global_rank, first.world_size, first.role_rank, first.role_world_size] == [2, 6, 2, 6]
+
+
+def _check_exit_barrier() -> bool:
+    return TERMINAL in vars(torch_module("elastic.agent.server.api")).values()
+
+
+def _check_subprocess() -> bool:
+    kind = torch_module("elastic.multiprocessing.subprocess_handler").SubprocessHandler
+    calls_popen = bool(_methods(kind, "_popen")) and len(inspect.signature(kind._popen).parameters) == 3
+    return calls_popen and all(_sets(kind, name) for name in ("_stdout", "_stderr", "local_rank_id"))
+
+
+def _check_tls() -> bool:
+    """The docstring of ``TCPStore`` names its arguments for TLS."""
+    return bool(sys.platform != "linux" or _version() < "2.16" or store_tls.torch_has_tls())
+
+
+def _check_tcp_store() -> bool:
+    """The socket of a client is listed in /dev/fd, and a store answers the question whether it uses TLS."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    store = serve_tcp_store("127.0.0.1", listener, timeout=timedelta(seconds=30))
+    peers = []
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
+            peers.append(copy.getpeername()[1:2])
+    with socket.create_connection(("127.0.0.1", store.port), timeout=30) as connection:
+        connection.sendall(store_tls._COUNT_KEYS)
+        answer = connection.recv(64)
+    return (store.port,) in peers and (len(answer) == 8 or answer == store_tls._REFUSAL)
+
+
+MONITOR = Assumption(
+    _check_monitor,
+    "how the agent watches its workers",
+    "workers that exit with 0 after a notice cannot be restarted",
+    ("leave_notice", "notice_command"),
+)
+ROLES = Assumption(_check_roles, "how agents exchange their roles", "a node that dies just then ends the others")
+
+AT_START = (
+    MONITOR,
+    ROLES,
+    Assumption(
+        _check_signals,
+        "the agent's signal handler",
+        "SIGTERM gives no notice, and costs the other nodes a restart",
+        ("leave_notice", "fail_when_drained"),
+    ),
+    Assumption(
+        _check_exit_barrier,
+        "the agent's exit barrier",
+        "a node that has finished may wait 300 s for a lost one",
+        ("finish_timeout",),
+    ),
+    Assumption(_check_made_up_id, "how the launcher makes up a run id", "an empty --rdzv-id is not refused"),
+    Assumption(_check_error_files, "where workers record their errors", "reports of failures lack the exception"),
+    Assumption(_check_subprocess, "how the agent starts a worker", "warm_workers has no effect"),
+    Assumption(_check_tls, "the TLS of TCPStore", "the stores of rounds have no TLS"),
+)
+
+ALL = (
+    *AT_START,
+    Assumption(
+        _check_tcp_store,  # opens a store, for which torch may wait for DNS
+        "the connections of TCPStore",
+        "a blocked call cannot be ended, and errors about TLS come late",
+    ),
+)
