@@ -13,7 +13,7 @@ A member raises ``RendezvousConnectionError`` if the store cannot be reached or 
 if a write may have reached it, and ``RendezvousStateError`` if the stored data cannot be read. Programming errors pass
 unchanged. Each call has a deadline of its own, well below the keep-alive interval, unless it takes a ``timeout``.
 
-All times are durations in seconds. The clocks of two machines are never compared.
+All times are durations in seconds. The core never compares the clocks of two machines.
 """
 
 from __future__ import annotations

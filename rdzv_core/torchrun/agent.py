@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import signal
 import sys
-from collections.abc import Mapping
+import weakref
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from traceback import walk_stack
 from types import FrameType
@@ -30,14 +31,23 @@ def is_made_up(run_id: str) -> bool:
     return any(frame.f_locals.get(MADE_UP_ID) == run_id for frame in launches)
 
 
-def has_returned() -> bool:
-    """In ``shutdown()``: return whether the agent has ended, and its launcher has the result."""
-    return _last_result() is not None
-
-
 def calling_agent() -> Any:
     """Return the agent that asks for a round; None if a program calls the handler itself."""
     return _find(torch_module("elastic.agent.server").ElasticAgent)
+
+
+def final_state() -> str | None:
+    """In ``shutdown()``: return the state of the workers in the launcher's result; None if it has none."""
+    result = _last_result()
+    return None if result is None else str(result.state.name)
+
+
+def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
+    """Let this agent call ``around(method, *arguments)`` in the place of one of its methods."""
+    method = getattr(agent, name)
+    # A reference cycle would keep the agent, and with it rank 0's store and port, after the job.
+    find = weakref.WeakMethod(method) if getattr(method, "__self__", None) is agent else lambda: method
+    setattr(agent, name, lambda *arguments: around(find(), *arguments))
 
 
 def last_failure() -> str:

@@ -109,6 +109,10 @@ def _methods(kind: type, naming: str) -> list[CodeType]:
     return [code for code in codes if naming in code.co_names]
 
 
+def _calls(kind: type, method: str, arguments: int) -> bool:
+    return bool(_methods(kind, method)) and len(inspect.signature(getattr(kind, method)).parameters) == 1 + arguments
+
+
 def _sets(kind: type, attribute: str) -> bool:
     steps = (step for code in _methods(kind, attribute) for step in dis.get_instructions(code))
     return any(step.opname == "STORE_ATTR" and step.argval == attribute for step in steps)
@@ -124,8 +128,11 @@ def _check_made_up_id() -> bool:
 
 def _check_monitor() -> bool:
     """The agent calls ``_monitor_workers(group)``, and sets a new list ``group.workers`` in each round."""
-    takes_group = len(inspect.signature(_agent()._monitor_workers).parameters) == 2
-    return takes_group and bool(_methods(_agent(), "_monitor_workers")) and _sets(_agent(), "workers")
+    return _calls(_agent(), "_monitor_workers", 1) and _sets(_agent(), "workers")
+
+
+def _check_start() -> bool:
+    return _calls(_agent(), "_start_workers", 1)
 
 
 def _check_error_files() -> bool:
@@ -159,8 +166,7 @@ def _check_exit_barrier() -> bool:
 
 def _check_subprocess() -> bool:
     kind = torch_module("elastic.multiprocessing.subprocess_handler").SubprocessHandler
-    calls_popen = bool(_methods(kind, "_popen")) and len(inspect.signature(kind._popen).parameters) == 3
-    return calls_popen and all(_sets(kind, name) for name in ("_stdout", "_stderr", "local_rank_id"))
+    return _calls(kind, "_popen", 2) and all(_sets(kind, name) for name in ("_stdout", "_stderr", "local_rank_id"))
 
 
 def _check_tls() -> bool:
@@ -188,10 +194,12 @@ MONITOR = Assumption(
     "workers that exit with 0 after a notice cannot be restarted",
     ("leave_notice", "notice_command"),
 )
+START = Assumption(_check_start, "when the agent starts its workers", "a signal just after that gives no notice")
 ROLES = Assumption(_check_roles, "how agents exchange their roles", "a node that dies just then ends the others")
 
 AT_START = (
     MONITOR,
+    START,
     ROLES,
     Assumption(
         _check_signals,

@@ -12,6 +12,7 @@ from torch.distributed.elastic.agent.server import RunResult, WorkerState
 
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousError
+from rdzv_core.torchrun.agent import wrap_method
 
 logger = logging.getLogger(__name__)
 
@@ -94,9 +95,9 @@ def doubt_success(agent: Any, is_finished: Callable[[], bool]) -> None:
 
     If they have not, they count as healthy until the round restarts: torch's agent cannot return from a success.
     """
-    monitor, has_given_up = agent._monitor_workers, None
+    has_given_up = None
 
-    def monitor_workers(group: Any) -> Any:
+    def monitor_workers(monitor: Callable[[Any], Any], group: Any) -> Any:
         nonlocal has_given_up
         if group.workers is not has_given_up:  # each round has a new list
             result = monitor(group)
@@ -105,4 +106,4 @@ def doubt_success(agent: Any, is_finished: Callable[[], bool]) -> None:
             has_given_up = group.workers
         return RunResult(state=WorkerState.HEALTHY)
 
-    agent._monitor_workers = monitor_workers
+    wrap_method(agent, "_monitor_workers", monitor_workers)

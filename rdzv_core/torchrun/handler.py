@@ -22,7 +22,7 @@ from rdzv_core.api import Observers, RendezvousInfo
 from rdzv_core.dynamic.machine.reach import UNREACHABLE
 from rdzv_core.dynamic.machine.record import JOB_ATTRIBUTE
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.errors import RendezvousClosedError, RendezvousTimeoutError
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.torchrun import agent, assumptions
 from rdzv_core.torchrun.arguments import check_without_agent, tag_job
@@ -174,6 +174,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             return
         if assumptions.MONITOR.holds and isinstance(caller, SimpleElasticAgent):
             doubt_success(caller, self._have_workers_finished)
+        if assumptions.START.holds and isinstance(caller, SimpleElasticAgent):
+            agent.wrap_method(caller, "_start_workers", self._signals.start_workers)
         if self._handler.options["warm_workers"]:
             self._standbys.enter_context(warm_workers(caller.get_worker_group().spec))
         if self._has_default_id:
@@ -252,7 +254,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             SystemExit: torchrun would exit with 0, but the job has not succeeded. A library gets an error of torch's.
         """
         error = None if sys.exc_info()[1] is self._callers_error else sys.exc_info()[1]
-        outcome, reason = ending(error, self._state_of_workers())
+        outcome, reason = ending(error, self._state_of_workers() or agent.final_state())
         if outcome == "success" and self._finish is not None:
             return self._end_finished(self._finish, reason)
         has_failed = outcome == "failed"
@@ -263,12 +265,18 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         was_heard = self._end(outcome, reason, SHUTDOWN_SECONDS)
         if reason == TERMINATED:
             raise _terminated()
-        if has_failed and error is None and agent.has_returned() and agent.under_the_launcher():
+        if has_failed and error is None and agent.final_state() and agent.under_the_launcher():
             raise SystemExit(exit_status(outcome, Part.FAILED))  # torch would return 0 for a worker that is stuck
         return was_heard
 
     def _end_finished(self, finish: Finish, reason: str) -> bool:
         """End a launcher whose workers have finished, with the outcome of the whole job."""
+        if not finish.judge(has_ranks=not (self._store and self._store.must_restart)):  # the agent has not asked
+            self._end(None, "its workers have stopped before they finished", None)
+            if self._got_sigterm():
+                raise _terminated()
+            text = "The workers of this node have not finished, and this agent cannot restart them."
+            raise ending_with(exit_status(None, Part.FAILED), RendezvousError(text))
         finish.wait()
         if self._handler.outcome is None and finish.failure is None:
             was_heard = self._end("success", f"{reason}, and finish_timeout is over", None)

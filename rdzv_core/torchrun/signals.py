@@ -16,6 +16,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from torch.distributed.elastic.multiprocessing import SignalException
+
 from rdzv_core.torchrun.assumptions import is_torchs_signal_handler
 
 _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -48,6 +50,16 @@ class LeaveSignals:
             present = signal.getsignal(number)
             if callable(present) and is_torchs_signal_handler(present):
                 signal.signal(number, self._leave_before(present))
+
+    def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
+        """Let the agent start its workers, for which it installs its signal handlers, and wrap those at once."""
+        try:
+            workers = start(group)
+            self.wrap()
+        except SignalException as error:
+            self._got(error.sigval)
+            raise
+        return workers
 
     @contextmanager
     def handle_unhandled(self) -> Iterator[None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.needs_torch
 
 NOTICED = {
     "_monitor_workers>_look": "how the agent watches its workers",
+    "_start_workers>_begin": "when the agent starts its workers",
     "role_info/>roles/": "how agents exchange their roles",
     r"base_global_rank,\s+global_world_size,>global_world_size,base_global_rank,": "how agents exchange their roles",
     r"signal\.signal\(.*>pass": "the agent's signal handler",
@@ -42,7 +44,11 @@ def endpoint():
 
 
 def torchrun(changes: str, endpoint: str, program: str, **more: str) -> subprocess.CompletedProcess[str]:
-    where = "--rdzv-backend=redis", f"--rdzv-endpoint={endpoint}", f"--rdzv-id={os.urandom(4).hex()}"
+    where = (
+        "--rdzv-backend=redis",
+        f"--rdzv-endpoint={endpoint}",
+    )
+    more.setdefault("PET_RDZV_ID", os.urandom(4).hex())
     return python(changes, "-m", "torch.distributed.run", *where, "--no-python", sys.executable, "-c", program, **more)
 
 
@@ -111,3 +117,13 @@ def test_the_doctor_names_what_has_changed(endpoint):
     assert ended.returncode == 1
     assert "failure  torch       Option 'leave_notice' cannot work" in ended.stdout
     assert "warning  torch       rdzv-core does not recognize how the agent starts a worker" in ended.stdout
+
+
+@pytest.mark.exhaustive
+def test_a_finished_launcher_learns_of_a_failed_job_with_a_changed_torch(endpoint):
+    def status(program: str) -> int:
+        changes = "_monitor_workers>_look terminal_state>last_state exit_barrier_timeout:.*300>exit_barrier_timeout=1"
+        return torchrun(changes, endpoint, program, PET_NNODES="2", PET_RDZV_ID="fails-late").returncode
+
+    with ThreadPoolExecutor() as nodes:
+        assert [*nodes.map(status, ["pass", "import time; time.sleep(3); 1 / 0"])] == [1, 1]

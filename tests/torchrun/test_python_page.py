@@ -29,13 +29,20 @@ def test_the_cells_can_be_run_again(tmp_path):
 
 
 COLLECTS_GARBAGE = """
-import gc, sys
+import contextlib, gc, os, signal, sys, time
+from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+def interrupt():
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    os.kill(os.getppid(), signal.SIGINT)
+    time.sleep(600)
+
 gc.disable()  # so that the worker finds all that the earlier jobs have left
-for _ in range(4):
+for train in (gc.collect, gc.collect, interrupt, gc.collect, gc.collect):
     where = {"run_id": "job", "rdzv_backend": "rdzv-c10d", "rdzv_endpoint": sys.argv[1]}
-    elastic_launch(LaunchConfig(1, 1, 1, start_method="fork", max_restarts=0, **where), gc.collect)()
+    with contextlib.suppress(SignalException):
+        elastic_launch(LaunchConfig(1, 1, 1, start_method="fork", max_restarts=0, **where), train)()
 """
 
 
