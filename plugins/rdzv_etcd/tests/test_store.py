@@ -116,6 +116,15 @@ def test_a_set_wakes_a_get_and_a_wait_of_several_keys(store):
     waiting.result()
 
 
+def test_keys_may_be_bytes_and_timeouts_numbers(etcd35, run_id):
+    with closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=60)) as store:
+        with pytest.raises(dist.DistStoreError, match="Timed out"):
+            store.wait(["ü"], 0.01)
+        getting = Waiting(lambda: store.get("ü".encode()))
+        store.set("ü".encode(), "value")
+        assert getting.result() == store.get("ü") == b"value"
+
+
 def test_a_waiting_thread_holds_up_no_other(store):
     store.set_timeout(LONG)
     waiting = Waiting(lambda: store.get("later"))

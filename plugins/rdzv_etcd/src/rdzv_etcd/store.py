@@ -49,7 +49,7 @@ class EtcdStore(ServerStore):
         self,
         etcd_client: Any,
         etcd_store_prefix: str,
-        timeout: timedelta | None = None,
+        timeout: timedelta | float | None = None,
         *,
         ttl: timedelta = timedelta(days=7),
     ) -> None:
@@ -70,7 +70,7 @@ class EtcdStore(ServerStore):
         endpoint: str,
         run_id: str,
         *,
-        timeout: timedelta = DEFAULT_TIMEOUT,
+        timeout: timedelta | float = DEFAULT_TIMEOUT,
         ttl: timedelta = timedelta(days=7),
         options: Mapping[str, Any] | None = None,
     ) -> EtcdStore:
@@ -88,9 +88,9 @@ class EtcdStore(ServerStore):
         """
         target = target_of(endpoint, options or {}, os.environ)
         prefix = RunKeys(run_id=run_id, prefix=target.key_prefix).store.decode()
-        return cls(
-            Gateway(target.cluster, login_wait=(timeout or DEFAULT_TIMEOUT).total_seconds()), prefix, timeout, ttl=ttl
-        )
+        timeout = timeout or DEFAULT_TIMEOUT
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        return cls(Gateway(target.cluster, login_wait=seconds), prefix, timeout, ttl=ttl)
 
     def __repr__(self) -> str:
         return f"<EtcdStore {self._keys.where}>"
@@ -105,7 +105,7 @@ class EtcdStore(ServerStore):
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Read several values; wait for all of them up to the store's timeout."""
         named = key_list(keys)
-        found = self._wait(named, self.timeout)
+        found = self._wait(named, self._seconds(None))
         return [found[key] for key in named]
 
     def add(self, key: str, amount: int) -> int:
@@ -181,17 +181,17 @@ class EtcdStore(ServerStore):
         held, _, mark = self._keys.read(key)
         return b"" if held is None and or_queue and self._keys.head(key).length else held, mark
 
-    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
+    def wait(self, keys: Sequence[str], timeout: timedelta | float | None = None) -> None:
         """Wait until all keys exist.
 
         Raises:
             DistStoreError: A key is missing after ``timeout``, or after the store's timeout if None.
         """
-        self._wait(key_list(keys), self.timeout if timeout is None else timeout, or_queue=True)
+        self._wait(key_list(keys), self._seconds(timeout), or_queue=True)
 
-    def _wait(self, keys: Sequence[str], timeout: timedelta, *, or_queue: bool = False) -> dict[str, bytes]:
+    def _wait(self, keys: Sequence[str], seconds: float, *, or_queue: bool = False) -> dict[str, bytes]:
         began = monotonic()
-        end = began + timeout.total_seconds()
+        end = began + seconds
         found: dict[str, bytes] = {}
         for key in keys:
             while key not in found:
