@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from dataclasses import replace
 from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
@@ -16,6 +17,7 @@ from rdzv_core.dynamic.machine.overview import overview
 from rdzv_core.dynamic.machine.record import common_minor
 from rdzv_core.dynamic.machine.register import MOST_NAMES, Register
 from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.dynamic.machine.verdicts import room_to_drain
 from rdzv_core.options import Option
 from rdzv_core.runs import NodeOverview, Overview, look, open_run, rewrite, visible
 from rdzv_core.runs.present import read_view
@@ -92,12 +94,12 @@ def _drain(given: Namespace) -> None:
 
 
 def _draining(register: Register, backend: CoordinationBackend, given: Namespace) -> dict[str, Any]:
-    others = _drained_except(register, given.node)
-    if len(others) >= MOST_NAMES:
-        raise ValueError(f"Run '{given.run}' keeps {len(others)} hosts out already. --undo lets one join again.")
+    view = read_view(backend)  # a spare may have become a member
+    others = room_to_drain(replace(register, drained=_drained_except(register, given.node)), view)
+    if others is None:
+        raise ValueError(f"Run '{given.run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
     reason = f"{_who()} ran `rdzv drain`" + (f" ({given.reason[:200]})" if given.reason else "")
     changes: dict[str, Any] = {"drained": {**others, given.node: reason}}
-    view = read_view(backend)  # a spare may have become a member
     seen = overview(view)
     member = next((node for node in _on(given.node, seen.nodes) if node.state == "running"), None)
     if member is None:

@@ -95,11 +95,22 @@ class _Failure(_Form):
     age: _Elapsed = 0.0
 
 
+class _Drain(_Form):
+    name: _Text
+    rank: _Count
+    symptom: _Line
+    suspects: _Nodes = 1
+    age: _Elapsed = 0.0
+    progressed: bool = False
+
+
 class _Ledger(_Form):
     failures: Annotated[tuple[_Failure, ...], msgspec.Meta(max_length=MOST_NAMES)] = ()
     step: _Count | None = None
     futile: _Count = 0
     gave_up: bool = False
+    drain: _Drain | None = None
+    slow_ranks: Annotated[list[_Count], msgspec.Meta(max_length=MOST_NAMES)] = []
 
 
 class _Register(_Form):
@@ -153,11 +164,19 @@ class _Record(_Form):
     attrs: dict[_Text, _Text] = {}
 
 
+class _Place(_Form):
+    rank: _Count
+    count: _Nodes = 1
+    where: _Line = ""
+    waits: bool = False
+
+
 class _Stall(_Form):
     rank: _Count
     step: _Count
     seconds: _Elapsed
     state: _Line = ""
+    places: list[_Place] = []
 
 
 class _Report(_Form):
@@ -171,6 +190,8 @@ class _Report(_Form):
     pace: _Elapsed = 0.0
     notice: _Notice | None = None
     saved: bool = False
+    silent: bool = False
+    advanced: bool = False
 
 
 class _Page(_Form):

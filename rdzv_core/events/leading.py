@@ -83,9 +83,9 @@ class NodesWaiting(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundStalled(Event):
-    """No worker progresses, so this leader restarts the round."""
+    """A round has ended because no worker progressed. The reason says where the workers were."""
 
-    level = logging.DEBUG  # its members log RoundDisturbed
+    level = logging.WARNING
     template = "Round {round} of run '{run_id}' has stalled: {reason}"
 
     round: int
@@ -96,7 +96,7 @@ class RoundStalled(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeFailed(Event):
-    """This leader has found the node whose workers failed first."""
+    """A round has ended because workers failed. ``host`` is the cause; empty if no single host can be named."""
 
     level = logging.WARNING
     template = "Round {round} of run '{run_id}' ended because {reason}"

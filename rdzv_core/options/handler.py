@@ -187,7 +187,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=Derived("3 with `drain_bad_nodes`, else 0", lambda v: 3 if v["drain_bad_nodes"] else 0),
         minimum=0,
         maximum=10,
-        sentence="A host that was the first to fail or stall in so many rounds within `failure_window` is drained, if "
+        sentence="A host that caused a failure or a stall in so many rounds within `failure_window` is drained, if "
         "enough nodes are left. 0: never.",
     ),
     Option(

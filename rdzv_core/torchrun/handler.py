@@ -107,6 +107,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._world = 0
         self._agent: Any = None
         self._workers: WorkerMonitor | None = None
+        self._first_step: float | None = None
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
         self._finish: Finish | None = None
@@ -137,6 +138,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._serve(agent.calling_agent())
         if self._workers is not None:
             self._workers.report_end()
+            self._first_step = self._workers.first_step
         self._forget_workers()
         if self._got_sigterm():
             self._handler.leave(TERMINATED)
@@ -229,12 +231,14 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             waiting = self._handler.num_nodes_waiting()
         if any(part is not None and part.must_restart for part in (self._store, self._finish)):
             waiting = max(waiting, 1)
-        if waiting and self._store is not None and self._handler.restart_is_planned:
-            await_all_told(self._store, self._world, lambda: self._handler.restart_is_planned)
         if self._workers is not None:
             self._workers.check(self._clock())
             if waiting:
-                self._workers.prepare_stop()
+                self._workers.collect_evidence()
+        if waiting and self._store is not None and self._handler.restart_is_planned:
+            await_all_told(self._store, self._world, lambda: self._handler.restart_is_planned)
+        if waiting and self._workers is not None:
+            self._workers.prepare_stop()
         return waiting
 
     def is_closed(self) -> bool:
@@ -314,7 +318,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if self._agent is None:
             return
         try:
-            self._workers = WorkerMonitor(self._handler, self._agent)
+            self._workers = WorkerMonitor(self._handler, self._agent, self._first_step)
         except OSError as error:
             logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
 

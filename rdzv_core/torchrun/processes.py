@@ -13,11 +13,8 @@ _ODD_STATES = {b"T": STOPPED, b"t": "stopped by a debugger", b"D": "stuck in the
 
 def odd_state(pid: int) -> str:
     """Say why a process cannot run; empty if it can, or if the system does not tell."""
-    try:
-        after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2]
-    except OSError:
-        return ""
-    return _ODD_STATES.get(after_name[:1], "")
+    stat = _stat(pid)
+    return _ODD_STATES.get(stat[0], "") if stat else ""
 
 
 def exists(pid: int) -> bool:
@@ -38,6 +35,25 @@ def await_exit(pid: int) -> int | None:
 
 
 def kill(pid: int) -> None:
-    """Kill a process, and its process group if it leads one."""
-    with suppress(ProcessLookupError, PermissionError):
-        (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, signal.SIGKILL)
+    """Kill a process, its descendants, and the session that it leads. ``timeout`` starts a process group of its own."""
+    stats = {int(path.name): stat for path in Path("/proc").glob("[0-9]*") if (stat := _stat(int(path.name)))}
+    family = {pid} | {other for other, (_, _, *leaders) in stats.items() if pid in map(int, leaders)}
+    while children := {other for other, (_, parent, *_) in stats.items() if int(parent) in family} - family:
+        family |= children
+    for member in family:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(member, signal.SIGKILL)
+
+
+def runs_in_session(pid: int, session: int) -> bool:
+    """Return whether a process lives, and belongs to that session."""
+    stat = _stat(pid)
+    return bool(stat) and stat[0] != b"Z" and int(stat[3]) == session
+
+
+def _stat(pid: int) -> list[bytes]:
+    """The state, parent, group and session of a process; empty if it has gone."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()[:4]
+    except OSError:
+        return []

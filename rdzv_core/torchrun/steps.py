@@ -17,6 +17,9 @@ AUTO_STEPS, AUTO_SHORTEST = 10, 30.0
 SAMPLES, FEWEST_SAMPLES = 50, 10
 """The usual time is the median of the last so many samples; a pace needs at least so many."""
 
+LEAST_WORK = 0.1
+"""Less work counts as this part of its step: it delays nobody, and its differences are noise."""
+
 PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
 """A pace costs a write to the store. So a new one is due only after this time, and if it differs by this part."""
 
@@ -29,7 +32,7 @@ class StepTimes:
         self._stall_timeout = stall_timeout
         self._slots: Mapping[int, Slot] = {}
         self._intervals: deque[float] = deque(maxlen=SAMPLES)
-        self._longest = 0.0
+        self._longest = self._first = 0.0
         self._work: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._pace, self._pace_due = 0.0, 0.0
         self._excused_at = 0.0
@@ -38,12 +41,15 @@ class StepTimes:
         """Take in what the living workers have said last, by rank."""
         for rank, slot in slots.items():
             before = self._slots.get(rank, Slot())
-            is_step = slot.calls > before.calls > 1 and slot.at > before.at > self._excused_at
-            if is_step and not before.pause:
+            is_timed = slot.at > before.at > self._excused_at and not before.pause
+            if is_timed and before.calls == 1:
+                self._first = max(self._first, slot.at - before.at)
+            elif is_timed:  # no mean: short steps may have followed a long one since the last check
+                self._longest = max(self._longest, slot.at - before.at)
+            if is_timed and slot.calls > before.calls > 1:
                 interval = (slot.at - before.at) / (slot.calls - before.calls)
                 self._intervals.append(interval)
-                self._longest = max(self._longest, interval)
-                self._work[rank].append(slot.work if 0 < slot.work < math.inf else interval)
+                self._work[rank].append(max(slot.work, LEAST_WORK * interval) if 0 < slot.work < math.inf else interval)
             elif slot.calls > 2 > before.calls:  # whole steps since the last check, which took at most so long
                 self._intervals.append(self._check_interval / (slot.calls - 2))
         self._slots = slots
@@ -52,17 +58,29 @@ class StepTimes:
         """Do not count the time until now against the workers."""
         self._excused_at = now
 
+    def is_silent(self, seconds: float) -> bool:
+        """Whether the time of no worker counts yet, although they have run for so many ``seconds``."""
+        timeout = self._timeout()
+        return seconds > (timeout or AUTO_SHORTEST) and not any(_counts(slot, timeout) for slot in self._slots.values())
+
     def stall(self, now: float, state_of: Callable[[int], str]) -> Stall | None:
-        """If no worker progresses, describe the most likely cause. ``state_of`` says what is odd about a rank."""
-        slots, timeout = self._slots, self._timeout()
-        heard = [slot for slot in slots.values() if slot.at]
-        if not heard or any(now - max(slot.at, self._excused_at) <= self._allowed(slot, timeout) for slot in heard):
+        """If no worker progresses, describe one. ``state_of`` says what is odd about a rank."""
+        timeout = self._timeout()
+        slots, allowed = self._slots.values(), timeout or AUTO_SHORTEST
+        if not any(_counts(slot, timeout) for slot in slots):
             return None
-        last = max(slot.at for slot in heard)
+        if any(now - max(slot.at, self._excused_at) <= max(allowed, slot.pause) for slot in slots if slot.at):
+            return None
+        return self.hindmost(now, state_of)
+
+    def hindmost(self, now: float, state_of: Callable[[int], str]) -> Stall:
+        """Describe a worker in an odd state; else the one that has stopped first. There must be a worker."""
+        slots = self._slots
+        last = max(slot.at for slot in slots.values())
         stalls = [
-            Stall(rank=rank, step=furthest_step([slot]) or 0, seconds=now - (slot.at or last), state=state)
+            Stall(rank=rank, step=furthest_step([slot]) or 0, seconds=now - (slot.at or last or now), state=state)
             for rank, slot in slots.items()
-            if (state := state_of(rank)) or slot.at
+            if (state := state_of(rank)) or slot.at or not last
         ]
         return min(stalls, key=lambda stall: (not stall.state, stall.step, -stall.seconds))
 
@@ -81,15 +99,13 @@ class StepTimes:
             return self._stall_timeout or math.inf
         if not self._intervals:
             return None
-        return max(AUTO_SHORTEST, AUTO_STEPS * median(self._intervals), 2 * self._longest)
+        first = self._first if len(self._intervals) < SAMPLES else 0.0  # it may have compiled the model
+        return max(AUTO_SHORTEST, AUTO_STEPS * median(self._intervals), 2 * self._longest, 2 * first)
 
-    @staticmethod
-    def _allowed(slot: Slot, timeout: float | None) -> float:
-        """Seconds that a worker has until its next progress. ``timeout`` is None while it is not learned yet."""
-        if slot.pause:
-            return max(timeout or AUTO_SHORTEST, slot.pause)
-        is_in_first_step = slot.calls < 2  # the call may be at the start of the loop
-        return math.inf if timeout is None or is_in_first_step else timeout
+
+def _counts(slot: Slot, timeout: float | None) -> bool:
+    """Whether a worker's time counts. Its first call may come before its first step, and ``auto`` must learn first."""
+    return bool(slot.pause) or (slot.calls >= 2 and timeout is not None)
 
 
 def furthest_step(slots: Iterable[Slot]) -> int | None:

@@ -12,7 +12,8 @@ import threading
 from functools import cache
 from time import monotonic, sleep
 
-from rdzv_core.worker.board import AT, CALLS, PAUSE, PID, SAVED, STEP, WORK, Board, Notice, find_board
+from rdzv_core.worker import evidence
+from rdzv_core.worker.board import AT, CALLS, FIRST, PAUSE, PID, RECOUNTED, SAVED, STEP, WORK, Board, Notice, find_board
 
 __all__ = ["Notice", "notice", "progress", "saved"]
 
@@ -38,6 +39,8 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
     slot[AT] = monotonic()  # before PAUSE: the launcher must not see the end of a pause with the time of its start
     slot[PAUSE] = pause
     if step is not None:
+        if not 0 <= slot[STEP] <= step:
+            slot[FIRST] = step if slot[STEP] < 0 else RECOUNTED
         slot[STEP] = step
     if not pause:
         slot[WORK] = work
@@ -49,6 +52,7 @@ def notice() -> Notice | None:
 
     The workers of a job may first see a notice in different steps.
     """
+    _slot()  # a worker that only asks for notices offers its stacks too
     board = _board()
     return None if board is None else board.notice()
 
@@ -90,7 +94,10 @@ def _slot() -> memoryview[float] | None:
     if board is None or not rank.isdecimal():
         return None
     slot = board.slot(int(rank))
-    slot[PID] = slot[PID] or os.getpid()
+    if not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
+        slot[PID] = os.getpid()
+        evidence.record_uncaught_exceptions()
+        evidence.offer_stacks()
     return slot
 
 
@@ -98,6 +105,9 @@ def _forget_launcher() -> None:
     _board.cache_clear()
     _slot.cache_clear()
 
+
+if _slot() is None:  # at import: a worker may fail or hang before its first call
+    _forget_launcher()  # this process may become a worker later
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_launcher)  # a worker may be a fork of its launcher

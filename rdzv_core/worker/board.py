@@ -16,8 +16,11 @@ from typing import NamedTuple
 VARIABLE = "RDZV_WORKER_BOARD"
 """Tells the workers where the memory is, as ``PATH:INODE:RUN_ID``."""
 
-PAUSE, AT, STEP, CALLS, WORK, SAVED, PID = range(7)
+PAUSE, AT, STEP, CALLS, WORK, SAVED, PID, FIRST = range(8)
 """The places in a slot; see :class:`Slot`."""
+
+RECOUNTED = -2.0
+"""Stands for the first step of a worker whose steps have gone down: it counts them anew, as in each epoch."""
 
 _NUMBER, _SLOT, _NOTICE = 8, 64, 1024
 """Sizes in bytes. A slot fills a cache line, so that workers do not slow each other down."""
@@ -40,6 +43,8 @@ class Slot(NamedTuple):
     """The ``time.monotonic()`` at which it said that it has saved its work."""
     pid: float = 0.0
     """The process that writes: the launcher may only know a shell around it."""
+    first: float = 0.0
+    """The first step that it has said, or :data:`RECOUNTED`."""
 
 
 class Notice(NamedTuple):

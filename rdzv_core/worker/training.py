@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from time import monotonic
 from typing import Any
@@ -13,6 +14,8 @@ from rdzv_core import worker
 
 PAUSE = 1800.0
 """The default seconds for a checkpoint, a batch of an evaluation, or the start of an epoch."""
+
+_trainings = itertools.count()
 
 
 class Stopwatch:
@@ -61,13 +64,36 @@ class Training:
             raise ValueError(f"pause must be above 0 and notice_every at least 0, not {pause} and {notice_every}.")
         self._pause = pause
         self._notice_every = notice_every
-        self._is_running = False
+        self._is_running = self._all_take_part = self._checks_evaluation = False
+        self._key = ""
         self.forward = Stopwatch()
         """Times the forward pass. Whole steps are equally long on all nodes, since each waits for the slowest."""
 
+    def prepare(self) -> None:
+        """Before the loop: count this worker among those that have this callback.
+
+        Others may have none, or that of release 0.1.2, whose only collective is the one after a step.
+        """
+        if store := _store():
+            self._key = f"rdzv/callbacks/{next(_trainings)}"
+            store.add(self._key, 1)
+
+    def begin_forward(self, step: int, device: Any) -> None:
+        """Start the forward pass together with all workers, and time it.
+
+        It may have collectives, such as DDP's broadcast of buffers. A worker would wait in them for one that has loaded
+        its batch late, and seem slow itself.
+        """
+        if self._is_running and self._all_take_part and self._is_due(step):
+            _sum_of_all([0], device)
+            self.forward.start(device)
+
     def step(self, step: int) -> None:
-        """A step is done."""
-        self._is_running = True
+        """A step is done, which all workers have taken together."""
+        if not self._is_running:
+            store = _store()
+            self._all_take_part = store.add(self._key, 0) == dist.get_world_size() if store else not _has_peers()
+        self._is_running, self._checks_evaluation = True, self._all_take_part
         worker.progress(step, work=self.forward.read())
 
     def pause(self) -> None:
@@ -82,9 +108,33 @@ class Training:
 
     def must_save(self, step: int, device: Any) -> bool:
         """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""
-        if not self._notice_every or step % self._notice_every:
+        return self._is_due(step) and bool(_sum_of_all([worker.notice() is not None], device).item())
+
+    def must_save_in_evaluation(self, device: Any, *, is_last: bool = False) -> bool:
+        """The same after a batch of an evaluation. The checks end with the last batch of the worker that has fewest."""
+        if not (self._is_running and self._checks_evaluation and self._notice_every):
             return False
-        seen = torch.tensor([int(worker.notice() is not None)], device=device)
-        if dist.is_available() and dist.is_initialized():
-            dist.all_reduce(seen)
-        return bool(seen.item())
+        notices, ended = _sum_of_all([worker.notice() is not None, is_last], device).tolist()
+        self._checks_evaluation = not ended
+        return bool(notices)
+
+    def _is_due(self, step: int) -> bool:
+        return self._notice_every > 0 and step % self._notice_every == 0
+
+
+def _has_peers() -> bool:
+    return bool(dist.is_available() and dist.is_initialized())
+
+
+def _store() -> Any:
+    """The store of the workers; None without one. Not every version of torch has a public way to it."""
+    find = getattr(dist.distributed_c10d, "_get_default_store", None) if _has_peers() else None
+    return find and find()
+
+
+def _sum_of_all(numbers: list[int], device: Any) -> Any:
+    """Add up each number over all workers. Only reading the result waits for a GPU."""
+    total = torch.tensor(numbers, dtype=torch.int64).to(device, non_blocking=True)
+    if _has_peers():
+        dist.all_reduce(total)
+    return total

@@ -33,7 +33,7 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersSaved,
     WorkersStalled,
 )
-from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.dynamic.machine.report import Notice, Place, Stall
 from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinGivenUp, NodeJoining, RoundAwaited, RoundCompleted, RoundDecided
@@ -120,6 +120,13 @@ class Play:
 
     def stall(self, node: Puppet, **facts: Any) -> None:
         node.tell(WorkersStalled(Stall(rank=node.session.follower.stage.seat.rank, **facts)))
+
+    def be_silent(self, node: Puppet) -> None:
+        node.tell(WorkersStalled(None, silent=True))
+
+    def show_stack(self, node: Puppet, where: str) -> None:
+        place = Place(rank=node.session.follower.stage.seat.rank, where=where, waits=where == "all_reduce")
+        self.stall(node, step=0, seconds=0, places=(place,))
 
     def progress(self, node: Puppet) -> None:
         node.tell(WorkersStalled(None))

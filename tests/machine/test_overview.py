@@ -96,7 +96,7 @@ def test_nodes_are_listed_by_rank_also_those_that_are_lost():
         ({}, {"failure": "rank 1 exited"}, "failed", "rank 1 exited"),
         (
             {"stall": Stall(rank=0, step=8, seconds=9)},
-            {"stall": Stall(rank=1, step=7, seconds=9)},
+            {"stall": Stall(rank=1, step=7, seconds=9, state="stopped by a signal")},
             "stalled",
             "rank 1 stopped at step 7",
         ),

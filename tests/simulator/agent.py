@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from rdzv_core.dynamic.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
 from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
-from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.dynamic.machine.causes import STALLED
+from rdzv_core.dynamic.machine.report import Notice, Place, Stall
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
 from tests.simulator.job import Crew
 from tests.simulator.plan import STALL_TIMEOUT
@@ -183,10 +184,22 @@ class Agent:
 
     def _restart(self) -> None:
         self._turn("stopping")
-        self.node.post(WorkersEnded(None, "it crashed" if self._workers == "failed" else ""))
+        self._report_evidence()
         self._stop_workers()
         slowest = max(0.3, self.world.plan.slow_stop)
         self.world.agenda.after(self.world.chance.uniform(0.02, slowest), self.node.happen, self._again)
+
+    def _report_evidence(self) -> None:
+        assert self.crew is not None
+        assert self.joined is not None
+        if self.crew.hangs and (self.node.session.follower.told or "").startswith(STALLED):
+            rank, waits = self.joined.seat.rank, self.crew.hung is not self
+            place = Place(rank=rank, where="all_reduce" if waits else "__next__", waits=waits)
+            self.node.post(
+                WorkersStalled(Stall(rank=rank, step=7 if waits else 8, seconds=STALL_TIMEOUT, places=(place,)))
+            )
+        lost_peer = "Connection closed by peer" if self._workers == "failed" else ""
+        self.node.post(WorkersEnded(None, "it crashed" if self in self.crew.raised else lost_peer))
 
     def _again(self) -> None:
         if self.state == "stopping":

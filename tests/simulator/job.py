@@ -47,6 +47,9 @@ class Crew:
         self.broken = self.hangs = False
         self.began: float | None = None
         self._running: list[Agent] = []
+        self.hung: Agent | None = None
+        self.raised: list[Agent] = []
+        """Those with an error of their own."""
         self._ended = 0
         self._barrier: list[Agent] = []
         self._host_gone = False
@@ -56,7 +59,7 @@ class Crew:
         job = self.job
         self._running.append(agent)
         if job.agenda.now < job.bad_until.get(agent.node.place, 0.0):
-            job.agenda.after(job.chance.uniform(0.4, 2.0), self.fail, agent)
+            job.agenda.after(job.chance.uniform(0.4, 2.0), self._raise, agent)
         if self.broken:
             self._suffer(agent)
         elif len(self._running) + self._ended == self.world:
@@ -85,10 +88,10 @@ class Crew:
         """A worker of this node hangs. If nobody ends the round, the collective times out."""
         if not self.is_at_work:
             return
-        self.hangs = True
+        self.hangs, self.hung = True, agent
         for member in self._running:
-            self.job.agenda.after(STALL_TIMEOUT, member.node.happen, member.stalled, self, 7 if member is agent else 8)
-            self.job.agenda.after(COLLECTIVE_TIMEOUT, self.fail, member)
+            self.job.agenda.after(STALL_TIMEOUT, member.node.happen, member.stalled, self, 8 if member is agent else 7)
+            self.job.agenda.after(COLLECTIVE_TIMEOUT, self._exit, member)
 
     def _nobody_came(self) -> None:
         if self.began is None:
@@ -107,10 +110,22 @@ class Crew:
     def _suffer(self, agent: Agent) -> None:
         job = self.job
         hangs = job.collective == "hang"
-        job.agenda.after(COLLECTIVE_TIMEOUT if hangs else job.chance.uniform(0.1, 2.0), self.fail, agent)
+        job.agenda.after(COLLECTIVE_TIMEOUT if hangs else job.chance.uniform(0.1, 2.0), self._exit, agent)
 
     def fail(self, agent: Agent) -> None:
         """A worker of this node fails."""
+        if agent in self._running:
+            self.raised.append(agent)
+            self._exit(agent)
+
+    def _raise(self, agent: Agent) -> None:
+        """A worker closes its connections and is slow to exit, so its peers may exit first."""
+        if agent in self._running:
+            self.raised.append(agent)
+            self._break()
+            self.job.agenda.after(1.0, self._exit, agent)
+
+    def _exit(self, agent: Agent) -> None:
         if agent in self._running:
             self._running.remove(agent)
             self._break()
@@ -128,7 +143,8 @@ class Crew:
         return self._ended == self.world
 
     def _succeed(self, agent: Agent) -> None:
-        if agent in self._running and not self.hangs and (not self.broken or self.job.collective == "independent"):
+        is_unharmed = not self.broken or (self.job.collective == "independent" and agent not in self.raised)
+        if agent in self._running and not self.hangs and is_unharmed:
             self._running.remove(agent)
             self._ended += 1
             if self._ended == self.world:

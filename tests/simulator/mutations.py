@@ -26,9 +26,9 @@ from rdzv_core.dynamic.engine.losses import Losses
 from rdzv_core.dynamic.engine.presence import Presence
 from rdzv_core.dynamic.engine.session import Session
 from rdzv_core.dynamic.engine.stage import Joining
+from rdzv_core.dynamic.machine import causes, verdicts
 from rdzv_core.dynamic.machine import decide as deciding
 from rdzv_core.dynamic.machine import follow as following
-from rdzv_core.dynamic.machine import verdicts
 from rdzv_core.dynamic.machine.register import Register
 from tests.simulator.agent import Agent
 
@@ -361,6 +361,13 @@ MUTATIONS = {
         changes=lambda: (constant(verdicts, "_can_do_without", lambda *_: True),),
         kinds=("BadHost",),
         laws=frozenset({"I2"}),
+    ),
+    "victims are suspects": Mutation(
+        rule="18",
+        says="a worker that has only lost a peer is not blamed",
+        changes=lambda: (constant(causes, "evidence", lambda _: causes.Evidence.OWN_ERROR),),
+        kinds=("BadHost",),
+        laws=frozenset({"fair"}),
     ),
     "failures are forgotten": Mutation(
         rule="18",

@@ -69,8 +69,11 @@ def test_a_hang_ends_and_costs_no_restart(make, end, fault):
         bad = start_three(job, "--hang-at=5")
 
     job.wait(lambda: all(steps_in(node, 1) for node in job.nodes.values()), "steps in a new round")
-    wait_until_all_say(job, "rank 2 on 127.0.0.3 stopped at step")
-    wait_for_history(job, "stopped by a signal" if fault == "stopped" else "stopped at step 4")
+    wait_until_all_say(job, "no worker progresses")
+    wait_for_history(job, "rank 2 on 127.0.0.3 is " + ("stopped by a signal" if fault == "stopped" else "in main"))
+    wait_for_history(job, "2 ranks wait in all_reduce (resume.py:")
+    assert "in all_reduce\n" in job.nodes["a"].log()
+    assert "Set max_rounds_without_progress" in bad.log()
     assert "Unable to shutdown" not in bad.log(), "torch has waited for the worker"
     end.touch()
     job.expect_to_end_well()
@@ -86,7 +89,7 @@ def test_auto_ends_a_hang_after_half_a_minute(make, end, check_interval):
     job.wait(lambda: steps_in(bad, 0) == 19, "the hang")
     job.wait(lambda: all(steps_in(node, 1) for node in job.nodes.values()), "steps in a new round")
     assert bad.progress("begun")[1]["at"] - bad.progress("step")[17]["at"] > 30
-    wait_until_all_say(job, "rank 2 on 127.0.0.3 stopped at step 19")
+    wait_until_all_say(job, "the job stopped at step 20")
     end.touch()
     job.expect_to_end_well()
 
@@ -113,7 +116,7 @@ def test_a_job_that_gets_nowhere_ends_on_all_nodes(make):
     wait_until_all_say(job, "the workers on 127.0.0.2 failed")
 
 
-def test_the_node_that_failed_first_is_blamed_although_it_comes_back_last(make):
+def test_a_failure_counts_although_its_node_comes_back_last(make):
     job = make("2", worker="alone", workers_per_node=2, max_restarts=1, conf={**STEADY, "leave_notice": 1})
     follower, bad = start(job, "a"), start(job, "b")
     job.wait(lambda: follower.lives() == bad.lives() == 2, "all workers")
@@ -123,7 +126,7 @@ def test_the_node_that_failed_first_is_blamed_although_it_comes_back_last(make):
     os.kill(slow_to_end, signal.SIGSTOP)
     os.kill(failing, signal.SIGKILL)
     job.let_pass(2)
-    os.kill(follower.worker_pids()[0], signal.SIGKILL)
+    os.kill(follower.worker_pids()[0], signal.SIGTERM)
     job.wait(lambda: "after round 1" in follower.log(), "the other node at the barrier")
     os.kill(slow_to_end, signal.SIGKILL)
     wait_for_history(job, "the workers on 127.0.0.2 failed")
@@ -132,7 +135,7 @@ def test_the_node_that_failed_first_is_blamed_although_it_comes_back_last(make):
 @pytest.mark.exhaustive
 def test_a_slow_node_is_reported(make):
     job = make("2:3")
-    start_three(job, "--work=0.03")
+    start_three(job, "--work=0.3")
     job.wait(lambda: last_to_say(job, "127.0.0.3 is slow"), "the leader's verdict")
     wait_for_history(job, "3.0 times")
 
@@ -141,7 +144,7 @@ def test_a_slow_node_is_reported(make):
 @pytest.mark.timeout(400)
 def test_a_slow_node_is_left_out_after_three_minutes_if_the_user_asks_for_it(make, end):
     job = make("2:3", conf={**STEADY, "drain_stragglers": True})
-    start_three(job, "--work=0.03")
+    start_three(job, "--work=0.3")
 
     for _ in range(4):
         job.let_pass(43)

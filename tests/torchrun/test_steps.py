@@ -60,9 +60,11 @@ def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_fi
 
 
 @pytest.mark.parametrize(
-    ("seconds", "timeout"), [([1, 1, 1], 30), ([900, 8, 8], 80), ([8, 8, 100, 8], 200)], ids=["fast", "first", "long"]
+    ("seconds", "timeout"),
+    [([1, 1, 1], 30), ([900, *[8] * 50], 80), ([8, 8, 100, 8], 200)],
+    ids=["fast", "first", "long"],
 )
-def test_auto_learns_from_all_steps_but_the_first(seconds, timeout):
+def test_auto_learns_from_all_steps_and_forgets_the_first(seconds, timeout):
     steps = StepTimes("auto")
     now = walk(steps, seconds)
     assert steps.stall(now + timeout, running) is None
@@ -75,6 +77,30 @@ def test_auto_ends_a_hang_that_began_before_the_second_check(check_interval, tim
     steps.see({0: Slot(at=100, calls=5)})
     assert steps.stall(100 + timeout, running) is None
     assert steps.stall(101 + timeout, running) is not None
+
+
+@pytest.mark.parametrize("calls", [1, 9])
+def test_auto_remembers_a_long_step_that_short_ones_follow_before_the_next_check(calls):
+    steps = after("auto", Slot(at=1, calls=calls))
+    for more in range(1, 9):
+        steps.see({0: Slot(at=26 + more / 10, calls=calls + 20 * more)})
+    assert steps.stall(27 + 36, running) is None
+    assert steps.stall(27 + 51, running) is not None
+
+
+@pytest.mark.parametrize("slot", [Slot(), Slot(at=100, calls=1)])
+def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(slot):
+    assert [after(10, slot).is_silent(seconds) for seconds in (10, 11)] == [False, True]
+    assert not after(None, slot).is_silent(1e9)
+    assert not after(10, slot, Slot(at=100, pause=math.inf)).is_silent(1e9)
+    assert after(10, slot, Slot(at=100, calls=2)).stall(111, running) is not None
+
+
+@pytest.mark.parametrize("work", [0.001, 0.01])
+def test_work_that_is_a_tiny_part_of_the_step_shows_no_slow_node(work):
+    steps = StepTimes(None)
+    walk(steps, [2] * 20, work)
+    assert steps.new_pace(0) == 0.2
 
 
 def test_excused_time_does_not_count():

@@ -9,18 +9,23 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from rdzv_redis import RedisServer
 
 from rdzv_core.kit.servers import free_port
-from tests.torchrun import launcher
-from tests.torchrun.launcher import CONF
-from tests.torchrun.looking import last_to_say, wait_for_world
+from tests.torchrun.fork_server import ForkServer
+from tests.torchrun.launcher import CONF, TRAINERS, Job
+from tests.torchrun.looking import last_to_say, steps_in, wait_for_world
 
-pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_trainers, pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.needs_torch,
+    pytest.mark.needs_trainers,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("trainers"),  # one process pays for the imports
+]
 
 PAGE = Path(__file__).parents[2] / "docs" / "launchers.md"
 TRAIN = """
@@ -39,46 +44,79 @@ def endpoint() -> Iterator[str]:
         yield f"127.0.0.1:{server.port}"
 
 
-@pytest.mark.parametrize("package", ["lightning", "pytorch_lightning", "transformers"])
-def test_a_callback_allows_an_evaluation_ends_a_hang_and_saves_at_a_notice(
-    make_job, endpoint, tmp_path, monkeypatch, package
-):
-    monkeypatch.setattr(launcher, "PATIENCE", 240.0)  # these packages take long to import
-    conf = {**CONF, "keep_alive_interval": 20, "stall_timeout": 4, "leave_notice": 600}
-    arguments = [package, str(tmp_path), "8"]
-    job = make_job("1:2", backend="redis", endpoint=endpoint, worker="trainer", arguments=arguments, conf=conf)
-    staying, leaving = job.start("a"), job.start("b")
+@pytest.fixture(scope="module")
+def forks() -> Iterator[ForkServer]:
+    with ForkServer(["lightning", "transformers.trainer"], [TRAINERS]) as server:
+        yield server
 
-    job.wait(lambda: staying.lives() == leaving.lives() == 2, "the restart after the hang")
-    assert "stopped at step 12" in staying.log()
-    wait_for_world(job, 2, *"ab")
-    leaving.signal(signal.SIGTERM)
-    wait_for_world(job, 1, "a")
 
-    steps = [line["step"] for line in staying.progress("step")][13:]
-    assert steps == list(range(1, len(steps) + 1))
-    assert job.statuses("b") == {"b": 143}
+@pytest.fixture
+def train(make_job, endpoint, tmp_path, forks, fork_server):
+    """Start the nodes a, b and c, each with these traits of ``workers/trainer.py``."""
+
+    def start(package: str, *traits: list[str], **conf: object) -> Job:
+        job = make_job(f"1:{len(traits)}", backend="redis", endpoint=endpoint, worker="trainer")
+        job.fork_server = fork_server if package == "pytorch_lightning" else forks
+        job.conf = {**CONF, "keep_alive_interval": 20, "leave_notice": 600, **conf}
+        for number, own in enumerate(traits):
+            job.local_addr = f"127.0.0.{number + 1}"
+            job.start("abc"[number], package, str(tmp_path), *own, PYTHONPATH=str(TRAINERS))
+        return job
+
+    return start
 
 
 @pytest.mark.parametrize("package", ["lightning", "transformers"])
-def test_a_callback_shows_a_slow_node(make_job, endpoint, tmp_path, monkeypatch, package):
-    monkeypatch.setattr(launcher, "PATIENCE", 240.0)
-    conf, arguments = {**CONF, "keep_alive_interval": 20}, [package, str(tmp_path), "0"]
-    job = make_job("3", backend="redis", endpoint=endpoint, worker="trainer", arguments=arguments, conf=conf)
-    for number, seconds in enumerate(["0.2", "0.2", "0.6"], 1):
-        job.local_addr = f"127.0.0.{number}"
-        job.start(str(number), FORWARD_SECONDS=seconds, HANG_AFTER="-1")
-    job.wait(lambda: last_to_say(job, "127.0.0.3 is slow"), "the leader's verdict")
+def test_a_callback_allows_long_pauses_and_shows_a_hang(train, package):
+    job = train(package, ["long pauses"], ["long pauses", "hangs"], stall_timeout=5)
+    job.wait(lambda: last_to_say(job, "has stalled"), "the restart after the hang")
+    assert "stopped at step 13" in job.nodes["a"].log()
+    assert last_to_say(job, "rank 1 on 127.0.0.2 is in compute (trainer.py:")
+    assert last_to_say(job, "rank 0 on 127.0.0.1 waits in backward")
 
 
-@pytest.mark.parametrize(("heading", "commands"), [("Accelerate", 2), ("Lightning", 2), ("TorchX", 1)])
+@pytest.mark.parametrize("traits", [[], ["endless evaluation"]], ids=["training", "evaluation"])
+@pytest.mark.parametrize(
+    "package", ["lightning", "transformers", pytest.param("pytorch_lightning", marks=pytest.mark.exhaustive)]
+)
+def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, package, traits):
+    job = train(package, traits, traits)
+    staying, leaving = job.nodes.values()
+    job.wait(lambda: leaving.progress("evaluation")[3:] if traits else steps_in(leaving, 0) > 5, "the moment")
+    leaving.signal(signal.SIGTERM)
+    wait_for_world(job, 1, "a")
+
+    steps = [line["step"] for line in staying.progress("step")]
+    assert steps == list(range(1, len(steps) + 1))
+    assert leaving.progress("saved")[-1]["step"] == steps_in(leaving, 0)
+    assert job.statuses("b") == {"b": 143}
+
+
+@pytest.mark.parametrize("traits", [([], ["more to evaluate"]), (["no file"], ["no callback"])], ids=str)
+def test_the_collectives_of_the_callback_block_no_workers_that_differ(train, traits):
+    job = train("lightning", *traits)
+    job.wait(lambda: all(steps_in(node, 0) > 11 for node in job.nodes.values()), "two evaluations")
+
+
+@pytest.mark.parametrize("package", ["lightning", "transformers"])
+def test_a_callback_shows_the_slow_node_and_not_one_that_waits(train, package):
+    job = train(package, [], ["slow"], ["slow loading"])
+    job.wait(lambda: last_to_say(job, "127.0.0.2 is slow"), "the leader's verdict")
+    assert not last_to_say(job, "127.0.0.1 is slow")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("heading", "commands"),
+    [("Accelerate", 2), ("Lightning", 2), pytest.param("TorchX", 1, marks=pytest.mark.needs_torchx)],
+)
 def test_the_command_of_the_page_trains_on_two_nodes(endpoint, tmp_path, heading, commands):
     command = re.search(rf"## {heading}\n.*?```console\n\$ (.*?)```", PAGE.read_text(), re.DOTALL)[1]
     command = command.replace("redis.example:6379", endpoint).replace("29400", str(free_port()))
     (tmp_path / "train.py").write_text(TRAIN)
-    programs = Path(find_spec("accelerate").origin).parents[1] / "bin"  # of pip install --target
-    path = os.pathsep.join([str(Path(sys.executable).parent), str(programs), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": path, "PET_LOCAL_ADDR": "127.0.0.1"}
+    packages = TRAINERS.with_name("torchx") if heading == "TorchX" else TRAINERS
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(packages / "bin"), os.environ["PATH"]])
+    environment = {**os.environ, "PATH": path, "PYTHONPATH": str(packages), "PET_LOCAL_ADDR": "127.0.0.1"}
 
     shells = [
         subprocess.Popen(["/bin/sh", "-c", command], cwd=tmp_path, env=environment, start_new_session=True)

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
-from rdzv_core.dynamic.machine.fitness import failure_cause, stall_cause, stragglers
+from rdzv_core.dynamic.machine.causes import stall_cause
+from rdzv_core.dynamic.machine.fitness import cause_of_end, stragglers
 from rdzv_core.dynamic.machine.placement import shared_hints
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.standing import View
@@ -109,11 +110,12 @@ class Bulletin:
         working = [record for record in view.live_members if not record.done] if view.reporting else []
         if register.notice and not before.notice:
             self._tell(NoticeGiven, round=number, reason=register.notice.reason)
-        if register.restart and not before.restart and (cause := stall_cause(working, number)):
-            self._tell(RoundStalled, round=number, host=cause.host, reason=cause.reason)
-        has_ended = register.round != number or register.closed is not None
-        if has_ended and (cause := failure_cause(working, number)) and not view.gone:
-            self._tell(NodeFailed, round=number, host=cause.host, reason=cause.reason)
+        if register.round != number or register.closed is not None:  # all members have added their evidence
+            stall = stall_cause(working, number)
+            if cause := cause_of_end(view, self._settings.policy):
+                self._tell(RoundStalled if stall else NodeFailed, round=number, host=cause.host, reason=cause.reason)
+            elif stall:
+                self._tell(RoundStalled, round=number, host="", reason=stall.reason)
         for name in register.drained.keys() - before.drained.keys():
             self._tell(HostDrained, round=number, host=name, reason=register.drained[name])
 

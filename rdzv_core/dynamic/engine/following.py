@@ -55,6 +55,7 @@ from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.reach import UNREACHABLE, ip_versions
 from rdzv_core.dynamic.machine.register import Bootstrap, Register, rewritten
 from rdzv_core.dynamic.machine.report import Notice
+from rdzv_core.dynamic.machine.verdicts import FOR_FAILURES
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -81,9 +82,6 @@ from rdzv_core.events import (
 
 PAGE_RETRY = 0.2
 """Seconds between two tries to read a page that the register names and the store does not show yet."""
-
-FOR_FAILURES = "it has ended "
-"""Begins the reason of a drain because the workers of a host have failed. Leaders of all releases write it."""
 
 
 class Follower:
@@ -146,9 +144,16 @@ class Follower:
         self._hosted = self.outcome = None
         self.obey_own_notice()
 
+    @property
+    def told(self) -> str | None:
+        """Why this node's round must restart; None if it need not."""
+        if not self.waiting:
+            return None
+        return self._replica.stored.reason if self._replica.stored is not None else ""
+
     def report(self, news: WorkerNews | Notice) -> None:
         """Tell the leader about the workers, or that this node leaves."""
-        self.stage = self.workers.report(self.stage, news, was_told=self.waiting > 0)
+        self.stage = self.workers.report(self.stage, news, told=self.told)
         self.obey_own_notice()
 
     def obey_own_notice(self) -> None:

@@ -158,12 +158,14 @@ class WorkersEnded(Struct, frozen=True):
 
     step: int | None
     failure: str
+    advanced: bool = False
 
 
 class WorkersStalled(Struct, frozen=True):
     """The workers do not progress; with None, they do again."""
 
     stall: Stall | None
+    silent: bool = False
 
 
 class WorkersPaced(Struct, frozen=True):

@@ -10,8 +10,18 @@ from rdzv_core.dynamic.engine.orders import WorkerNews, WorkersEnded, WorkersPac
 from rdzv_core.dynamic.engine.replica import GRACE
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.stage import Stage
+from rdzv_core.dynamic.machine.causes import FAILED
 from rdzv_core.dynamic.machine.register import Register
-from rdzv_core.dynamic.machine.report import LONGEST_TEXT, Notice, Report, shortened
+from rdzv_core.dynamic.machine.report import (
+    LONGEST_PLACE,
+    LONGEST_TEXT,
+    MOST_PLACES,
+    Notice,
+    Report,
+    Stall,
+    merged,
+    shortened,
+)
 from rdzv_core.errors import visible
 from rdzv_core.events import NoticeReceived
 
@@ -51,8 +61,8 @@ class Workers:
         report, self._unwritten, self.notice = self._unwritten, None, None
         return stage if report is None else stage.reports(report)
 
-    def report(self, stage: Stage, news: WorkerNews | Notice, *, was_told: bool) -> Stage:
-        """Return ``stage`` with the news in its report."""
+    def report(self, stage: Stage, news: WorkerNews | Notice, *, told: str | None) -> Stage:
+        """Return ``stage`` with the news in its report. ``told`` is why the round must restart, if it must."""
         now, report = self._clock.monotonic(), self._unwritten or stage.own_report
         if isinstance(news, Notice):
             own = Deadline(storable(news.reason), now + news.seconds + GRACE)  # the leader's restart comes first
@@ -60,7 +70,7 @@ class Workers:
                 return stage
             self.own_notice, report = own, replace(report, notice=replace(news, reason=own.reason))
         else:
-            report = _updated(report, news, lasted=now - self._began, was_told=was_told)
+            report = _updated(report, news, lasted=now - self._began, told=told)
         # A failure cannot wait for the join: stopping the other workers of this node may take long.
         can_wait = isinstance(news, WorkersEnded) and report.failure == stage.own_report.failure
         self._unwritten = report if can_wait else None
@@ -76,32 +86,43 @@ class Workers:
             self._reporter.tell(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
 
 
-def _updated(report: Report, news: WorkerNews, *, lasted: float, was_told: bool) -> Report:
+def _updated(report: Report, news: WorkerNews, *, lasted: float, told: str | None) -> Report:
     """Add news to the report of a member that has been in its round for ``lasted`` seconds.
 
-    Workers that fail after the member ``was_told`` to restart are not the cause: their peers have gone.
+    Workers that fail after the member was ``told`` to restart are not the cause, unless a failure is the reason.
     """
     lasted = round(lasted, 3)
     match news:
-        case WorkersEnded(step, failure):
+        case WorkersEnded(step, failure, advanced):
             if not report.failure:
                 lasted = lasted if report.stall is None else report.lasted  # the time of the first trouble
-                report = replace(report, lasted=lasted, failure="" if was_told else storable(failure))
-            return replace(report, step=None if step is None else _storable_step(step))
-        case WorkersStalled(stall):
-            if stall is not None:
-                seconds = round(max(0.0, stall.seconds), 3)
-                stall = replace(stall, step=_storable_step(stall.step), seconds=seconds, state=storable(stall.state))
-            return report if was_told else replace(report, stall=stall, lasted=lasted)
+                counts = told is None or told.startswith(FAILED)
+                report = replace(report, lasted=lasted, failure=storable(failure) if counts else "")
+            return replace(report, step=None if step is None else _storable_step(step), advanced=advanced)
+        case WorkersStalled(stall, silent):
+            if told is not None and not (stall and stall.places):
+                return report
+            return replace(report, stall=stall and _storable_stall(stall), silent=silent, lasted=lasted)
         case WorkersPaced(seconds):
             return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
         case WorkersSaved():
             return replace(report, saved=True)
 
 
-def storable(text: str) -> str:
+def storable(text: str, size: int = LONGEST_TEXT) -> str:
     """Make a text fit into a report: a record that cannot be written would take its node out of the run."""
-    return shortened(visible(" ".join(text.split())), LONGEST_TEXT)
+    return shortened(visible(" ".join(text.split())), size)
+
+
+def _storable_stall(stall: Stall) -> Stall:
+    places = merged(replace(place, where=storable(place.where, LONGEST_PLACE)) for place in stall.places)
+    return replace(
+        stall,
+        step=_storable_step(stall.step),
+        seconds=round(max(0.0, stall.seconds), 3),
+        state=storable(stall.state, LONGEST_PLACE),
+        places=tuple(places[:MOST_PLACES]),
+    )
 
 
 def _storable_step(step: int) -> int:

@@ -16,7 +16,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rdzv_core.dynamic.machine.attendance import some
-from rdzv_core.dynamic.machine.fitness import failure_cause, futility
+from rdzv_core.dynamic.machine.causes import failure_cause
+from rdzv_core.dynamic.machine.fitness import futility
 from rdzv_core.dynamic.machine.jobs import of_one_job
 from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.placement import choose, place

@@ -1,23 +1,20 @@
-"""Which node is bad: it stalls, fails again and again, or is slow (rules 17 and 18).
+"""Which node is bad: it ends round after round, or is slow (rules 17 and 18). ``causes`` judges a single round.
 
-Each verdict follows from the members' reports and the register alone, so a new leader comes to the same one. To find
-who was first, it compares how long each member had been in the round, and no times of day.
+Each verdict follows from the members' reports and the register alone, so a new leader comes to the same one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+import re
+from dataclasses import replace
 from statistics import median
 
+from rdzv_core.dynamic.machine.causes import Cause, failure_cause, stall_cause
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Failure, Ledger, Register
+from rdzv_core.dynamic.machine.register import Drain, Failure, Ledger, Register
 from rdzv_core.dynamic.machine.report import shortened
 from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.dynamic.machine.standing import View
-
-CLEAR_LEAD = 1.0
-"""Seconds by which a worker must have stopped before the others to be the cause, if nothing else tells them apart."""
 
 USEFUL_ROUND = 60.0
 """Seconds that a round must last to count as progress, if the workers do not say their steps."""
@@ -29,54 +26,37 @@ KEPT_FAILURES, KEPT_TEXT = 20, 150
 """The ledger keeps so many failures, and so many bytes of each: all nodes read it."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cause:
-    """Why a round has failed."""
-
-    node: Record | None
-    """The member to blame; None if no single one can be named."""
-    reason: str
-
-    @property
-    def host(self) -> str:
-        """The address of ``node``; empty without one."""
-        return self.node.addr if self.node else ""
-
-
-def stall_cause(members: Sequence[Record], number: int) -> Cause | None:
-    """Say who stopped first, if the workers of all these members of the round have stalled."""
-    stalls = [(record, stall) for record in members if (stall := record.report_on(number).stall)]
-    if not stalls or len(stalls) < len(members):
-        return None
-    stopped = {record.node_id: record.report.lasted - stall.seconds for record, stall in stalls}
-    stalls.sort(key=lambda pair: (not pair[1].state, pair[1].step, stopped[pair[0].node_id]))
-    (node, first), *others = stalls
-    lead = min((stopped[record.node_id] for record, _ in others), default=0.0) - stopped[node.node_id]
-    is_early = bool(others) and lead >= CLEAR_LEAD
-    is_alone = all(stall.step > first.step or (first.state and not stall.state) for _, stall in others)
-    reason = f"rank {first.rank} on {node.addr} stopped at step {first.step:,}"
-    if is_early:
-        reason += f", {lead:.0f} s before the others"
-    elif not is_alone:
-        reason += ", together with others"
-    return Cause(node=node if is_early or is_alone else None, reason=reason + (first.state and f" ({first.state})"))
-
-
-def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
-    """Say whose workers failed first in the round. Those of the others fail because a peer has gone."""
-    failed = [record for record in members if record.report_on(number).failure]
-    if not failed:
-        return None
-    first = min(failed, key=lambda record: record.report.lasted)
-    return Cause(node=first, reason=f"the workers on {first.addr} failed: {first.report.failure}")
-
-
-def cause_of_end(view: View) -> Cause | None:
+def cause_of_end(view: View, policy: Policy) -> Cause | None:
     """Why the register's round has ended; None if a member was lost, or if it did not fail."""
-    if view.register is None or view.gone:
+    register = view.register
+    if register is None or view.gone or not view.reporting:
         return None
-    members, number = view.live_members, view.register.round
-    return stall_cause(members, number) or failure_cause(members, number)
+    members = [record for record in view.live_members if not record.done]
+    cause = stall_cause(members, register.round) or failure_cause(members, register.round)
+    drain = _aged(register, view, policy).drain
+    if cause is not None and drain is not None and _has_come_back(cause, drain, view):
+        reason = f"draining {drain.name} has not helped, so the program is the likely cause: {cause.reason}"
+        return replace(cause, node=None, reason=reason)
+    return cause
+
+
+def _has_come_back(cause: Cause, drain: Drain, view: View) -> bool:
+    """Whether a failure has outlived the drain of its host. One sign alone is likely with a second bad host too."""
+    if cause.node is None or cause.suspects < drain.suspects:
+        return False
+    new = drain_for(cause, cause.node, view)
+    return (new.rank == drain.rank) + (new.symptom == drain.symptom) + (not drain.progressed) >= 2
+
+
+def drain_for(cause: Cause, node: Record, view: View) -> Drain:
+    """What to remember if ``node`` is drained."""
+    symptom = shortened(re.sub(r"^rank [^(]*\(|\d+", "", cause.symptom), KEPT_TEXT)  # what is the same on any host
+    return Drain(name=name_of(node, view), rank=rank_of(node, view), symptom=symptom, suspects=cause.suspects)
+
+
+def rank_of(member: Record, view: View) -> int:
+    """The rank of a member in the register's round."""
+    return (view.members or {})[member.node_id]
 
 
 def stragglers(view: View) -> dict[str, float]:
@@ -96,26 +76,47 @@ def name_of(node: Record, view: View) -> str:
 
 def next_ledger(register: Register, view: View, cause: Cause | None, policy: Policy) -> Ledger:
     """Add the round that has ended to the ledger."""
-    old = register.ledger or Ledger()
-    reports = [record.report_on(register.round) for record in view.live_members]
-    lasted = max((report.lasted for report in reports), default=0.0)
-    failures = [
-        replace(f, age=round(f.age + lasted, 1)) for f in old.failures if f.age + lasted <= policy.failure_window
-    ]
-    if cause is not None:
-        failures.append(
-            Failure(name=name_of(cause.node, view) if cause.node else "", reason=shortened(cause.reason, KEPT_TEXT))
-        )
-    step = max((report.step for report in reports if report.step is not None), default=None)
-    if old.step is None:
-        got_further = step is not None or lasted >= USEFUL_ROUND
-    else:  # a long round counts too: some programs count their steps from 0 in each epoch
-        got_further = (step or 0) > old.step or lasted >= policy.failure_window
-    return Ledger(
-        failures=tuple(failures[-KEPT_FAILURES:]),
-        step=step if got_further and step is not None else old.step,
-        futile=0 if got_further else old.futile + (cause is not None),
+    ledger = _aged(register, view, policy)
+    if cause is None:
+        return ledger
+    failure = Failure(name=name_of(cause.node, view) if cause.node else "", reason=shortened(cause.reason, KEPT_TEXT))
+    has_come_back = cause.node is None and bool(cause.symptom)
+    return replace(
+        ledger,
+        failures=(*ledger.failures, failure)[-KEPT_FAILURES:],
+        futile=ledger.futile + (not _got_further(register, view, policy)),
+        drain=replace(ledger.drain, age=0.0) if ledger.drain and has_come_back else ledger.drain,
     )
+
+
+def _aged(register: Register, view: View, policy: Policy) -> Ledger:
+    """The ledger with the time and the progress of the round that has ended."""
+    old, lasted = register.ledger or Ledger(), _lasted(view)
+    oldest, got_further = policy.failure_window - lasted, _got_further(register, view, policy)
+    failures = tuple(replace(f, age=round(f.age + lasted, 1)) for f in old.failures if f.age <= oldest)
+    drain = None
+    if old.drain and old.drain.age <= oldest:
+        rank = min(old.drain.rank, register.world - 1)  # the last rank of a job that has become smaller
+        age = round(old.drain.age + lasted, 1)
+        drain = replace(old.drain, rank=rank, age=age, progressed=old.drain.progressed or got_further)
+    ledger, step = replace(old, failures=failures, drain=drain), _step(view)
+    return replace(ledger, futile=0, step=old.step if step is None else step) if got_further else ledger
+
+
+def _got_further(register: Register, view: View, policy: Policy) -> bool:
+    step, lasted = _step(view), _lasted(view)
+    if register.ledger is None or register.ledger.step is None:
+        return step is not None or lasted >= USEFUL_ROUND
+    has_advanced = any(record.report.advanced for record in view.reporting)
+    return has_advanced or (step or 0) > register.ledger.step or lasted >= policy.failure_window
+
+
+def _step(view: View) -> int | None:
+    return max((record.report.step for record in view.reporting if record.report.step is not None), default=None)
+
+
+def _lasted(view: View) -> float:
+    return max((record.report.lasted for record in view.reporting), default=0.0)
 
 
 def futility(ledger: Ledger) -> str:

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes, count_nodes, some
-from rdzv_core.dynamic.machine.fitness import stall_cause, stragglers
+from rdzv_core.dynamic.machine.causes import stall_cause
+from rdzv_core.dynamic.machine.fitness import stragglers
 from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_by_nnodes
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules

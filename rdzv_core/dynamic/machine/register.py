@@ -72,6 +72,21 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Drain:
+    """The last drain for failures. If they come back without this host, the program is their cause."""
+
+    name: str
+    rank: int
+    symptom: str
+    """The error, or the place of the stall, without numbers."""
+    suspects: int = 1
+    """How many members had it."""
+    age: float = 0.0
+    progressed: bool = False
+    """The job has got further since."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
     """What leaders remember of the rounds that have failed."""
 
@@ -82,6 +97,9 @@ class Ledger:
     """How many rounds have failed since the job last got further."""
     gave_up: bool = False
     """The run was closed for that."""
+    drain: Drain | None = None
+    slow_ranks: tuple[int, ...] = ()
+    """The ranks whose hosts were drained as slow."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from rdzv_core.dynamic.machine.fitness import cause_of_end, name_of, next_ledger, stall_cause, stragglers
+from rdzv_core.dynamic.machine.causes import STALLED, stall_cause
+from rdzv_core.dynamic.machine.fitness import cause_of_end, drain_for, name_of, next_ledger, rank_of, stragglers
 from rdzv_core.dynamic.machine.placement import choose
 from rdzv_core.dynamic.machine.record import Record, common_minor
 from rdzv_core.dynamic.machine.register import MOST_NAMES, Ledger, Register
@@ -15,6 +16,9 @@ from rdzv_core.dynamic.machine.standing import Standing, View
 
 SLOW_PATIENCE = 180.0
 """Seconds that a node must be slow before it is drained. If all get slower, each reports it within a minute."""
+
+FOR_FAILURES, FOR_SLOWNESS = "it has ended ", "the steps on "
+"""How the reasons for a leader's drains begin, in all releases."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +42,7 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
         return None  # the usual case: no member has anything to report
     working = [record for record in members if not record.done]
     if cause := stall_cause(working, register.round):
-        return Intervention(register=_restarted(register, members, f"no worker progresses: {cause.reason}"))
+        return Intervention(register=_restarted(register, members, f"{STALLED}: {cause.reason}"))
     for record in working:
         notice = record.report_on(register.round).notice
         if notice and (register.notice is None or notice.seconds < register.notice.seconds):
@@ -58,13 +62,19 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
 
 
 def _drain_slowest(register: Register, view: View, standing: Standing, policy: Policy) -> Intervention | None:
-    slow = stragglers(view)
-    node = max(standing.inside, key=lambda record: slow.get(record.node_id, 0.0))
-    nodes = [record for record in (*standing.inside, *standing.newcomers) if record.plays_by(register.rules)]
-    if node.node_id not in slow or not _can_do_without(node, nodes, register, policy):
+    slow, ledger = stragglers(view), register.ledger or Ledger()
+    tried = {min(rank, register.world - 1) for rank in ledger.slow_ranks}  # these may have more to do than others
+    suspects = [record for record in standing.inside if record.node_id in slow and rank_of(record, view) not in tried]
+    if not suspects or common_minor(view.records) < 1:
         return None
-    reason = f"the steps on {node.addr} take {slow[node.node_id]:.1f} times as long as on the others"
-    drained = replace(register, drained={**register.drained, name_of(node, view): reason})
+    node = max(suspects, key=lambda record: slow[record.node_id])
+    nodes = [record for record in (*standing.inside, *standing.newcomers) if record.plays_by(register.rules)]
+    kept = room_to_drain(register, view)
+    if kept is None or not _can_do_without(node, nodes, register, policy):
+        return None
+    reason = f"{FOR_SLOWNESS}{node.addr} take {slow[node.node_id]:.1f} times as long as on the others"
+    ledger = replace(ledger, slow_ranks=(*ledger.slow_ranks, rank_of(node, view))[-MOST_NAMES:])
+    drained = replace(register, drained={**kept, name_of(node, view): reason}, ledger=ledger)
     return Intervention(register=_restarted(drained, standing.inside, reason), delay=SLOW_PATIENCE, about=node.node_id)
 
 
@@ -72,26 +82,45 @@ def settle_round(register: Register, view: View, candidates: Sequence[Record], p
     """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
     if not (policy.max_node_failures or policy.max_futile_rounds) or common_minor(view.records) < 1:
         return register
-    cause = cause_of_end(view)
+    cause = cause_of_end(view, policy)
     ledger = next_ledger(register, view, cause, policy)
-    if cause is not None and cause.node is not None:
+    if cause is not None and cause.node is not None and (kept := room_to_drain(register, view)) is not None:
         name = name_of(cause.node, view)
         others = tuple(failure for failure in ledger.failures if failure.name != name)
         count = len(ledger.failures) - len(others)
         if 0 < policy.max_node_failures <= count and _can_do_without(cause.node, candidates, register, policy):
             rounds = "1 round" if count == 1 else f"{count} rounds"
-            reason = f"it has ended {rounds}; last, {ledger.failures[-1].reason}"
-            # Without its failures: after `rdzv drain --undo` it starts at zero.
-            return replace(
-                register, drained={**register.drained, name: reason}, ledger=replace(ledger, failures=others)
+            reason = f"{FOR_FAILURES}{rounds}; last, {ledger.failures[-1].reason}"
+            ledger = replace(
+                ledger,
+                failures=others,  # after `rdzv drain --undo` it starts at zero
+                futile=min(ledger.futile, max(0, policy.max_futile_rounds - count)),  # time to find a second bad host
+                drain=drain_for(cause, cause.node, view),
             )
+            return replace(register, drained={**kept, name: reason}, ledger=ledger)
     gave_up = cause is not None and 0 < policy.max_futile_rounds <= ledger.futile
     return replace(register, ledger=replace(ledger, gave_up=gave_up) if ledger != Ledger() else None)
 
 
+def room_to_drain(register: Register, view: View) -> dict[str, str] | None:
+    """Return the drained names with room for one more; None if there is none.
+
+    A full list forgets the oldest host that a leader has drained, and that has left.
+    """
+    drained = dict(register.drained)
+    if len(drained) < MOST_NAMES:
+        return drained
+    present = {name for record in view.records for name in (record.addr, record.node_id)}
+    for name, reason in register.drained.items():
+        if reason.startswith((FOR_FAILURES, FOR_SLOWNESS)) and name not in present:
+            del drained[name]
+            return drained
+    return None
+
+
 def _can_do_without(node: Record, nodes: Sequence[Record], register: Register, policy: Policy) -> bool:
     rest = choose([record for record in nodes if record is not node], register.rules.max_nodes, policy.segment)
-    return len(rest) >= register.rules.min_nodes and len(register.drained) < MOST_NAMES
+    return len(rest) >= register.rules.min_nodes
 
 
 def _restarted(register: Register, members: Sequence[Record], reason: str) -> Register:

@@ -122,6 +122,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._after_join: list[Callable[[str, str, JoinedRound], str | None]] = []
         self._placements: tuple[PlacementHook, ...] = ()
         self.round = 0
+        self._own_notice: Deadline | None = None
         self._joined_well = False
         self._finalizer = weakref.finalize(self, _withdraw_at_exit, runner)
         self._finalizer.atexit = False
@@ -381,13 +382,19 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """
         return self._session.follower.outcome
 
-    def report_end(self, step: int | None, failure: str = "") -> None:
-        """Before the next join: say how far the workers got, and why they failed; no reason if they were stopped."""
-        self._runner.post(WorkersEnded(step, failure))
+    def report_end(self, step: int | None, failure: str = "", *, advanced: bool = False) -> None:
+        """Before the next join: say how far the workers got, and why they failed; no reason if they were stopped.
 
-    def report_stall(self, stall: Stall | None) -> None:
-        """Say that the workers do not progress; None when they do again. The round restarts when all nodes say so."""
-        self._runner.post(WorkersStalled(stall))
+        With ``advanced``, the round counts as progress even if ``step`` is not the highest so far.
+        """
+        self._runner.post(WorkersEnded(step, failure, advanced))
+
+    def report_stall(self, stall: Stall | None, *, silent: bool = False) -> None:
+        """Say that the workers do not progress; None when they do again, or are ``silent`` about their progress.
+
+        The round restarts when some nodes have stalled, and all others are silent.
+        """
+        self._runner.post(WorkersStalled(stall, silent))
 
     def report_pace(self, seconds: float) -> None:
         """Say how long this node's own work in a step usually takes. Each new value costs a write."""
@@ -403,12 +410,15 @@ class DynamicRendezvousHandler(RendezvousHandler):
         The round restarts when all members have saved, or when the time is over. The next join of this node then
         raises ``RendezvousGracefulExitError``; with ``fail_when_drained``, ``RendezvousVetoError``.
         """
-        self._runner.post(Notice(seconds=min(max(0.0, seconds), LONGEST), reason=reason))
+        seconds = min(max(0.0, seconds), LONGEST)
+        own = Deadline(f"this node leaves: {reason}", time.monotonic() + seconds)
+        self._own_notice = _earlier(self._own_notice, own)  # the session may be waiting for a store that is away
+        self._runner.post(Notice(seconds=seconds, reason=reason))
 
     @property
     def notice(self) -> Deadline | None:
         """Why the round restarts soon, and by which ``time.monotonic()``; None if no node has given notice."""
-        return self._session.follower.workers.notice
+        return _earlier(self._session.follower.workers.notice, self._own_notice)
 
     @property
     def round_is_current(self) -> bool:
@@ -604,6 +614,11 @@ def _doubts_on_reach(params: RendezvousParameters, endpoint: Endpoint | None) ->
 # --- the end of the process -----------------------------------------------------------------------------------
 
 _runners: weakref.WeakSet[Runner] = weakref.WeakSet()
+
+
+def _earlier(first: Deadline | None, second: Deadline | None) -> Deadline | None:
+    """The first of two notices, with the earlier of their deadlines."""
+    return Deadline(first.reason, min(first.deadline, second.deadline)) if first and second else first or second
 
 
 def _withdraw_at_exit(runner: Runner) -> None:

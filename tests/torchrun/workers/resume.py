@@ -22,7 +22,7 @@ def main() -> None:
     options = parser()
     options.add_argument("--broken", action="store_true", help="fail in the third step of each life")
     options.add_argument("--hang-at", type=int, help="in the first life, hang in this step, and ignore SIGTERM")
-    options.add_argument("--work", type=float, default=0.01, help="the seconds of its own work that it reports")
+    options.add_argument("--work", type=float, default=0.1, help="the seconds of its own work that it reports")
     arguments = options.parse_args()
     progress = Progress()
     checkpoint = arguments.until.with_name("checkpoint")

@@ -4,29 +4,43 @@ from __future__ import annotations
 
 import importlib
 import os
+import signal
 import sys
 import time
 from pathlib import Path
 
 import torch
+
+sys.path.insert(0, str(Path(__file__).parent))
 from progress import Progress
 
-PACKAGE, FOLDER, FIRST_EVALUATION_SECONDS = sys.argv[1], Path(sys.argv[2]), float(sys.argv[3])
-DATA = [{"labels": torch.ones(1)}] * 20_000
-EVALUATE_EVERY = 5
-FORWARD_SECONDS = float(os.environ.get("FORWARD_SECONDS", 0.05))
-HANG_AFTER = int(os.environ.get("HANG_AFTER", 12))
+PACKAGE, FOLDER, TRAITS = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
+EVALUATE_EVERY, HANG_AFTER, LONG_SECONDS = 5, 13, 8
 progress = Progress()
+
+
+def at_first(trait: str) -> bool:
+    """Whether this worker has the trait, and is in its first life."""
+    return trait in TRAITS and progress.life == 0
+
+
+DATA = [{"labels": torch.ones(1)}] * 20_000
+EVALUATION = DATA if at_first("endless evaluation") else DATA[: 5 if "more to evaluate" in TRAITS else 2]
+
+
+def collate(samples: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    """Load a batch."""
+    time.sleep(0.6 * at_first("slow loading"))
+    return torch.utils.data.default_collate(samples)
 
 
 def compute(layer: torch.nn.Module, labels: torch.Tensor, steps_done: int) -> torch.Tensor:
     """Return the loss of a batch."""
+    progress.say("step" if layer.training else "evaluation", step=steps_done + 1)
     if layer.training:
-        progress.say("step", step=steps_done + 1)
-    is_slow = not layer.training and steps_done == EVALUATE_EVERY and progress.life == 0
-    time.sleep(FIRST_EVALUATION_SECONDS if is_slow else FORWARD_SECONDS)
-    while layer.training and steps_done == HANG_AFTER and progress.life == 0 and os.environ["RANK"] == "1":
-        time.sleep(1)  # hangs
+        time.sleep(3600 if at_first("hangs") and steps_done == HANG_AFTER else 0.6 if at_first("slow") else 0.1)
+    else:
+        time.sleep(LONG_SECONDS if at_first("long pauses") and steps_done == EVALUATE_EVERY else 0.1)
     return layer(labels).sum()
 
 
@@ -39,6 +53,7 @@ def with_lightning() -> None:
         def __init__(self):
             super().__init__()
             self.layer = torch.nn.Linear(1, 1)
+            self.register_buffer("for_ddp_to_broadcast", torch.ones(1))
 
         def training_step(self, batch):
             return compute(self.layer, batch["labels"], self.global_step)
@@ -48,24 +63,35 @@ def with_lightning() -> None:
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=0.01)
 
-    checkpoint = FOLDER / "notice.ckpt"
+        def on_save_checkpoint(self, checkpoint):
+            time.sleep(LONG_SECONDS * (at_first("long pauses") and self.global_step == 7))
+            progress.say("saved", step=self.global_step)
+
+    saver = getattr(lightning, "pytorch", lightning).callbacks.ModelCheckpoint
+    savers = [
+        saver(FOLDER / "weights", every_n_train_steps=7, save_weights_only=True),
+        saver(FOLDER, every_n_train_steps=4, save_last=True),
+    ]
+    ours = (
+        [] if "no callback" in TRAITS else [RendezvousCallback(None if "no file" in TRAITS else FOLDER / "notice.ckpt")]
+    )
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
         num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        callbacks=[RendezvousCallback(checkpoint)],
+        callbacks=[*savers, *ours],
         val_check_interval=EVALUATE_EVERY,
         default_root_dir=FOLDER,
         enable_progress_bar=False,
     )
-    loaders = torch.utils.data.DataLoader(DATA), torch.utils.data.DataLoader(DATA[:2])
-    trainer.fit(Model(), *loaders, ckpt_path=checkpoint if checkpoint.exists() else None)
+    loaders = torch.utils.data.DataLoader(DATA, collate_fn=collate), torch.utils.data.DataLoader(EVALUATION)
+    trainer.fit(Model(), *loaders, ckpt_path=max(FOLDER.glob("*.ckpt"), key=os.path.getmtime, default=None))
 
 
 def with_transformers() -> None:
     """Train until this process is stopped."""
-    from transformers import Trainer, TrainingArguments
+    from transformers import Trainer, TrainerCallback, TrainingArguments
 
     from rdzv_core.worker.huggingface import RendezvousCallback
 
@@ -77,12 +103,17 @@ def with_transformers() -> None:
         def forward(self, labels):
             return {"loss": compute(self.layer, labels, trainer.state.global_step)}
 
+    class Later(TrainerCallback):
+        def on_save(self, args, state, control, **_):
+            progress.say("saved", step=state.global_step)
+
     arguments = TrainingArguments(
         str(FOLDER), use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, report_to=[]
     )
-    trainer = Trainer(Model(), arguments, train_dataset=DATA, eval_dataset=DATA[:2], callbacks=[RendezvousCallback()])
+    trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[RendezvousCallback(), Later()])
     trainer.train(resume_from_checkpoint=any(FOLDER.glob("checkpoint-*")))
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the launcher has handlers of its own
     with_transformers() if PACKAGE == "transformers" else with_lightning()

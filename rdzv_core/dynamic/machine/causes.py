@@ -1,0 +1,128 @@
+"""Why a round has failed or stalled, and whether one host is the cause (rules 17 and 18).
+
+When one worker fails or hangs, all others do so too, in any order. So only their errors and their stacks count as
+evidence, and never who was first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.report import MOST_PLACES, Place, Stall, merged
+
+FAILED, STALLED = "the workers on ", "no worker progresses"
+"""How the reasons for these restarts begin, in all releases. A member that reads one collects its evidence."""
+
+_LOST_PEER = re.compile(
+    r"\bpeer\b|gloo/transport|connectFullMesh|monitoredBarrier|Dist(Network|Store)Error|Socket Timeout|Broken pipe"
+    r"|Connection (was likely )?(closed|reset)|remote process exit|nccl(RemoteError|SystemError|UniqueId)"
+    r"|communicator was aborted|collective operation timeout",
+    re.IGNORECASE,
+)
+# NCCL's watchdog aborts a worker that waits. A shell turns SIGBUS to SIGSEGV into the statuses 135 to 139.
+_UNEXPLAINED = re.compile(r"(exited with status (?!13[5-9])\d+|killed by SIG(ABRT|TERM|PIPE))$")
+
+
+class Evidence(IntEnum):
+    """What the failure of a worker says about it, weakest first."""
+
+    LOST_PEER = 0
+    UNEXPLAINED = 1
+    OWN_ERROR = 2
+
+
+def evidence(failure: str) -> Evidence:
+    """Judge the text of a failure."""
+    if _LOST_PEER.search(failure):
+        return Evidence.LOST_PEER
+    return Evidence.UNEXPLAINED if _UNEXPLAINED.search(failure) else Evidence.OWN_ERROR
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cause:
+    """Why a round has failed."""
+
+    reason: str
+    node: Record | None = None
+    """The member to blame; None if no single one can be named."""
+    symptom: str = ""
+    """Its error, or where it hangs."""
+    suspects: int = 1
+    """Against how many members there is such evidence."""
+
+    @property
+    def host(self) -> str:
+        """The address of ``node``; empty without one."""
+        return self.node.addr if self.node else ""
+
+
+def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
+    """Say whose workers have failed by themselves in the round. Of a few such members, it always names the same."""
+    failed = [(record, evidence(text)) for record in members if (text := record.report_on(number).failure)]
+    if not failed:
+        return None
+    strongest = max(kind for _, kind in failed)
+    suspects = [record for record, kind in failed if kind is strongest]
+    node, count = min(suspects, key=lambda record: record.addr), len(suspects)
+    failure = node.report.failure
+    who = FAILED + (node.addr if count == 1 else f"{node.addr} and {count - 1} more")
+    if strongest is Evidence.LOST_PEER:
+        return Cause(reason=f"{who} lost a peer: {failure}")
+    if count > 1 and strongest is Evidence.UNEXPLAINED:
+        return Cause(reason=f"{who} failed, and recorded no error (torch's @record does): {failure}")
+    if not _are_few(suspects, members):
+        return Cause(reason=f"{who} failed, so the program is the likely cause: {failure}")
+    return Cause(reason=f"{who} failed: {failure}", node=node, symptom=failure, suspects=count)
+
+
+def stall_cause(members: Sequence[Record], number: int) -> Cause | None:
+    """Say where the workers are, if some of these members have stalled in the round and the others are silent."""
+    stalls = [(record, stall) for record in members if (stall := record.report_on(number).stall)]
+    reports = (record.report_on(number) for record in members)
+    if not stalls or not all(report.stall or report.silent for report in reports):
+        return None
+    reason = _whereabouts(stalls) or f"the job stopped at step {max(stall.step for _, stall in stalls):,}"
+    suspects = [(record, stall) for record, stall in stalls if stall.state and not _only_waits(stall)]
+    if not suspects and len(stalls) == len(members):
+        suspects = [(record, stall) for record, stall in stalls if not _only_waits(stall)]
+    symptoms = [stall.state or _elsewhere(stall) for _, stall in suspects]
+    if not suspects or not all(symptoms) or len(set(symptoms)) > 1 or not _are_few(suspects, members):
+        return Cause(reason=reason)
+    node, stall = min(suspects, key=lambda pair: pair[0].addr)
+    if stall.state:
+        reason = f"rank {stall.rank} on {node.addr} is {stall.state}; {reason}"
+    return Cause(reason=reason, node=node, symptom=symptoms[0], suspects=len(suspects))
+
+
+def _are_few(suspects: Sequence[object], members: Sequence[Record]) -> bool:
+    return len(suspects) == 1 or 2 * len(suspects) < len(members)
+
+
+def _only_waits(stall: Stall) -> bool:
+    return bool(stall.places) and all(place.waits for place in stall.places)
+
+
+def _elsewhere(stall: Stall) -> str:
+    return next((place.where for place in stall.places if place.where and not place.waits), "")
+
+
+def _whereabouts(stalls: Sequence[tuple[Record, Stall]]) -> str:
+    """Say in one line of limited length where all workers are."""
+    hosts = {place.rank: record.addr for record, stall in stalls for place in stall.places}
+    places = merged(place for _, stall in stalls for place in stall.places)
+    parts = [_describe(place, hosts[place.rank]) for place in places[:MOST_PLACES]]
+    if rest := sum(place.count for place in places[MOST_PLACES:]):
+        parts.append(f"{rest:,} more elsewhere")
+    return "; ".join(parts)
+
+
+def _describe(place: Place, host: str) -> str:
+    one, many = ("waits", "wait") if place.waits else ("is", "are")
+    who, verb = (f"rank {place.rank} on {host}", one) if place.count == 1 else (f"{place.count:,} ranks", many)
+    if place.count > 1 and not place.waits:
+        who += f", such as rank {place.rank} on {host},"
+    return f"{who} {verb} in {place.where}" if place.where else f"{who} gave no stack"

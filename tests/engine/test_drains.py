@@ -1,0 +1,82 @@
+"""Which hosts are drained over many rounds."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.dynamic.engine.orders import WorkersEnded
+from rdzv_core.dynamic.machine.register import MOST_NAMES
+from tests.engine.test_stories import Play
+
+
+class Run(Play):
+    """A run with ``drain_bad_nodes`` whose hosts have ranks in the order of their names."""
+
+    def __init__(self, names, options="max_node_failures=3 max_futile_rounds=5") -> None:
+        super().__init__()
+        self.do(f"run 1:{len(names)} {options}", f"{' '.join(names)}: join")
+
+    def do(self, *lines: str) -> None:
+        for line in lines:
+            list(self.line(line))
+
+    @property
+    def members(self) -> list[str]:
+        return [name for name, node in self.nodes.items() if node.session.follower.stage.member_of]
+
+    @property
+    def drained(self) -> list[str]:
+        return [host.removeprefix("host-") for host in self.hall.register.drained]
+
+    def end_round(self, failing, step=3, error="KeyError", advanced=False) -> None:
+        members = self.members
+        for name in members:
+            self.nodes[name].tell(WorkersEnded(step, error if name in failing else "lost its peer", advanced))
+        self.do(f"{' '.join(members)}: join", "wait 2")
+
+
+@pytest.mark.parametrize(("ranks", "drained"), [([0], ["a"]), ([-1], ["g"]), ([0, 1], ["a"]), (range(7), [])])
+def test_a_bug_costs_one_host_at_most_and_ends_the_job(ranks, drained):
+    run = Run("abcdefg")
+    for _ in range(6):
+        run.end_round([run.members[rank] for rank in ranks])
+    assert run.drained == drained
+    assert "the program is the likely cause" in run.hall.register.closed.reason
+
+
+@pytest.mark.parametrize("rank", [0, -1])
+def test_a_job_that_progresses_in_spite_of_its_bug_goes_on_beyond_the_window(rank):
+    run = Run("abcd", "max_node_failures=3 max_futile_rounds=5 failure_window=12")
+    for step in range(20):
+        run.end_round([run.members[rank]], step)
+    assert len(run.members) == 3
+
+
+def test_two_bad_hosts_are_both_drained():
+    run = Run("abcde")
+    for _ in range(6):
+        run.end_round("bc", step=None)
+    assert run.members == [*"ade"]
+
+
+def test_a_round_that_has_advanced_is_progress_at_any_step():
+    run = Run("ab")
+    for _ in range(8):
+        run.end_round("ab", advanced=True)
+    assert run.members == [*"ab"]
+
+
+def test_hosts_that_have_left_make_room_in_the_list():
+    run = Run(["a", "b0"], "max_node_failures=1")
+    for number in range(MOST_NAMES + 2):
+        run.end_round([f"b{number}"], number)
+        run.do(f"b{number}: leave", f"b{number + 1}: join", "a: join")
+    assert run.drained == [f"b{number + 2}" for number in range(MOST_NAMES)]
+
+
+def test_a_rank_with_more_to_do_costs_one_host():
+    run = Run("abcde", "drain_stragglers=1")
+    for _ in range(2):
+        first, *others = members = run.members
+        run.do(f"{first}: pace 2", f"{' '.join(others)}: pace 1", "wait 181", f"{' '.join(members)}: join", "wait 2")
+    assert run.drained == ["a"]

@@ -1,0 +1,76 @@
+"""Who is blamed for one round, by the errors and the stacks of its members."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.dynamic.machine.causes import failure_cause, stall_cause
+from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.report import Place, Report, Stall
+
+OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
+BARE, ABORTED, KILLED = "rank 1 exited with status 1", "rank 1 was killed by SIGABRT", "rank 1 was killed by SIGKILL"
+VICTIMS = [
+    "RuntimeError: [../gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711",
+    "RuntimeError: [../gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 1800000ms for recv operation",
+    "DistBackendError: NCCL error: remote process exited or there was a network error",
+    "DistNetworkError: Failed to recv, got 0 bytes.",
+    "DistStoreError: wait timeout after 600000ms",
+]
+WAITS, LOADS = {"where": "all_reduce (train.py:88)", "waits": True}, {"where": "__next__ (data.py:41)"}
+
+
+def members(reports) -> list[Record]:
+    """The hosts h0, h1 and so on. They have ended in this order."""
+    same = {"seq": 1, "pid": 1, "local_id": 0, "min_nodes": 1, "max_nodes": 9}
+    return [
+        Record(node_id=f"n{n}", addr=f"h{n}", report=Report(round=1, lasted=10.0 * n, **report), **same)
+        for n, report in enumerate(reports)
+    ]
+
+
+def stalled(*places) -> list[Record]:
+    return members(
+        {"stall": Stall(rank=n, step=n, seconds=9, places=(Place(rank=n, **place),))} for n, place in enumerate(places)
+    )
+
+
+@pytest.mark.parametrize(
+    ("failures", "host"),
+    [
+        *(([victim, BARE], "h1") for victim in VICTIMS),
+        ([VICTIMS[0], ""], ""),
+        ([BARE, ABORTED, OWN], "h2"),
+        ([BARE, KILLED], "h1"),
+        ([BARE, "rank 1 exited with status 139"], "h1"),
+        (["", BARE], "h1"),
+        ([BARE, ABORTED, "", "", ""], ""),
+        ([OWN, OWN], ""),
+        ([OWN, OWN, ""], ""),
+        (["", OWN, OWN, "", ""], "h1"),
+    ],
+)
+def test_the_errors_decide_and_not_their_order(failures, host):
+    assert failure_cause(members({"failure": text} for text in failures), 1).host == host
+
+
+@pytest.mark.parametrize(
+    ("places", "host"),
+    [
+        ([WAITS, WAITS, LOADS], "h2"),
+        ([WAITS, LOADS], "h1"),
+        ([WAITS, LOADS, LOADS], ""),
+        ([WAITS, WAITS, {**WAITS, "where": "barrier (train.py:90)"}], ""),
+        ([WAITS, WAITS, {}], ""),
+        ([WAITS, WAITS, WAITS, LOADS, {}], ""),
+    ],
+)
+def test_a_host_that_waits_or_gives_no_stack_is_not_blamed(places, host):
+    assert stall_cause(stalled(*places), 1).host == host
+
+
+def test_one_short_line_says_where_all_workers_are():
+    line = stall_cause(stalled(*[WAITS] * 13, LOADS, *[WAITS] * 10), 1).reason
+    assert line == "rank 13 on h13 is in __next__ (data.py:41); 23 ranks wait in all_reduce (train.py:88)"
+    line = stall_cause(stalled(*({"where": f"f (train.py:{n})"} for n in range(1000))), 1).reason
+    assert line.endswith("(train.py:3); 996 more elsewhere")
