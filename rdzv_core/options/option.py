@@ -219,6 +219,7 @@ def option_table(options: Sequence[Option]) -> str:
             notes.append("If it is not set: " + ", ".join(f"`{name}`" for name in option.also_from) + ".")
         if option.secret:
             notes.append("Secret: never shown.")
-        cells = [f"`{option.name}`<br>`{option.environment_name}`", default, option.expected, " ".join(notes)]
+        expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
+        cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, " ".join(notes)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(lines) + "\n"

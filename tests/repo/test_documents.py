@@ -26,7 +26,7 @@ PAGES = sorted(
     [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("plugins/*/README.md")]
 )
 TABLE = re.compile(r"<!-- table of (\S+) -->\n(.*?)<!-- end -->", flags=re.DOTALL)
-TABLES = dict(TABLE.findall(OPTIONS))
+TABLES = [where for page in PAGES for where, _ in TABLE.findall(page.read_text())]
 
 
 def declared(where: str) -> tuple[Option, ...]:
@@ -69,8 +69,8 @@ def test_all_declarations_have_a_table():
         assert names, f"{path.relative_to(ROOT)} declares no tuple of options"
         found |= {f"{path.parent.name}.options:{name}" for name in names}
     missing = [f"<!-- table of {where} -->\n<!-- end -->" for where in sorted(found - set(TABLES))]
-    assert not missing, "\n".join(["docs/options.md needs a section with each of these lines:", *missing])
-    assert set(TABLES) <= found
+    assert not missing, "\n".join(["docs/options.md or the plugin's README needs each of these lines:", *missing])
+    assert sorted(TABLES) == sorted(found), "a table stands twice, or has no declaration"
 
 
 def test_options_that_a_text_speaks_of_exist():
