@@ -13,6 +13,7 @@ import json
 import math
 import os
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -72,6 +73,8 @@ class Job:
             "GLOO_SOCKET_IFNAME": "lo",
             "LOGLEVEL": "INFO",
         }
+        if variant == "c10d":  # otherwise its new workers find the keys of the last round, and often fail
+            self._environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
 
     def start(self, node: str) -> None:
         with (self._folder / node).open("w") as log:
@@ -173,20 +176,26 @@ def main() -> None:
     parser.add_argument("--patience", type=float, default=120, help="seconds after which a job is given up")
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--chart", type=Path, metavar="SVG", help="draw the phases into this file")
+    parser.add_argument("--keep", type=Path, metavar="JSON", help="add each run to this file, and show all in it")
     parser.add_argument("--json", action="store_true", help="print all runs")
     given = parser.parse_args()
     if given.before and not (given.before / "rdzv_core").is_dir():
         parser.error(f"{given.before} is no checkout of rdzv-core")
-    runs: dict[str, list[Row]] = {name: [] for name in ["before"] * bool(given.before) + given.variants}
+    runs: dict[str, list[Row]] = json.loads(given.keep.read_text()) if given.keep and given.keep.exists() else {}
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     for _ in range(given.runs):
-        for variant, rows in runs.items():
-            rows.append(measure(variant, given))
-            print(f"{variant}: {rows[-1][TOTAL]:.2f} s", file=sys.stderr)
+        for variant in ["before"] * bool(given.before) + given.variants:
+            row = measure(variant, given)
+            print(f"{variant}: {row[TOTAL]:.2f} s", file=sys.stderr)
+            runs.setdefault(variant, []).append(row)
+            if given.keep:
+                given.keep.write_text(json.dumps(runs))
     medians = {VARIANTS[name]: sorted(rows, key=lambda row: row[TOTAL])[len(rows) // 2] for name, rows in runs.items()}
     if given.chart:
         title = "From SIGKILL of one node of three to the next optimizer step"
+        bars = {name: row for name, row in medians.items() if name != VARIANTS["before"]}
         missing = f"no step within {given.patience:g} s"
-        given.chart.write_text(stacked_bars(title, medians, list(PHASES.values()), missing))
+        given.chart.write_text(stacked_bars(title, bars, list(PHASES.values()), missing))
     if given.json:
         print(json.dumps(runs).replace("Infinity", "null"))
         return
