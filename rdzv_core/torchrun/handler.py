@@ -28,6 +28,7 @@ from rdzv_core.torchrun import agent, assumptions
 from rdzv_core.torchrun.arguments import check_without_agent, tag_job
 from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told
+from rdzv_core.torchrun.downtime import Downtime
 from rdzv_core.torchrun.environment import pass_variables
 from rdzv_core.torchrun.failures import ending_with, torch_errors
 from rdzv_core.torchrun.finish import Finish, doubt_success
@@ -108,6 +109,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._agent: Any = None
         self._workers: WorkerMonitor | None = None
         self._first_step: float | None = None
+        self._downtime = Downtime()
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
         self._finish: Finish | None = None
@@ -139,6 +141,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if self._workers is not None:
             self._workers.report_end()
             self._first_step = self._workers.first_step
+            self._downtime.begin(self._workers.slots())
         self._forget_workers()
         if self._got_sigterm():
             self._handler.leave(TERMINATED)
@@ -233,6 +236,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             waiting = max(waiting, 1)
         if self._workers is not None:
             self._workers.check(self._clock())
+            if (seconds := self._downtime.end(self._workers.slots())) is not None:
+                self._handler.report_resumed(self._agent.get_worker_group().group_rank, seconds)
             if waiting:
                 self._workers.collect_evidence()
         if waiting and self._store is not None and self._handler.restart_is_planned:

@@ -103,7 +103,7 @@ class WorkerMonitor:
 
     def report_end(self) -> None:
         """Say how far the workers got, and why they failed, after the agent has stopped them."""
-        slots, before = self._slots(), self.first_step
+        slots, before = self.slots(), self.first_step
         first = min((slot.first for slot in slots if slot.step >= 0), default=None)
         advanced = first == RECOUNTED or (None not in (first, before) and first != before)
         self.first_step = before if first is None else first
@@ -144,7 +144,7 @@ class WorkerMonitor:
 
     def _report_failure(self, failures: list[str]) -> None:
         if failures and not self._are_stopped.is_set():
-            self._handler.report_end(furthest_step(self._slots()), max(failures, key=evidence))
+            self._handler.report_end(furthest_step(self.slots()), max(failures, key=evidence))
             self._are_stopped.set()
 
     def _report_stacks(self) -> None:
@@ -197,7 +197,8 @@ class WorkerMonitor:
         """The process that trains; 0 if it has not said so. The agent may only know a shell around it."""
         return int(self._board.read(rank).pid)
 
-    def _slots(self) -> list[Slot]:
+    def slots(self) -> list[Slot]:
+        """What each worker has said last."""
         return [self._board.read(rank) for rank in range(self._group.spec.local_world_size)]
 
 

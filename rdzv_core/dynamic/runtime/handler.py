@@ -60,7 +60,7 @@ from rdzv_core.dynamic.runtime.runner import Runner
 from rdzv_core.dynamic.runtime.signed import SignedBackend
 from rdzv_core.endpoint import Endpoint, read_local_addr
 from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
-from rdzv_core.events import JoinVetoed
+from rdzv_core.events import JoinVetoed, ProgressResumed
 from rdzv_core.options import (
     HANDLER_OPTIONS,
     Option,
@@ -399,6 +399,10 @@ class DynamicRendezvousHandler(RendezvousHandler):
     def report_pace(self, seconds: float) -> None:
         """Say how long this node's own work in a step usually takes. Each new value costs a write."""
         self._runner.post(WorkersPaced(seconds))
+
+    def report_resumed(self, rank: int, seconds: float) -> None:
+        """Say that the workers of this node, which has ``rank``, progress again after a restart of so many seconds."""
+        self._session.reporter.tell(ProgressResumed, round=self.round, rank=rank, outage=seconds)
 
     def report_saved(self) -> None:
         """Say that the workers have saved their work after a :attr:`notice`."""

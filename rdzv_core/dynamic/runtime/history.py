@@ -64,6 +64,7 @@ class History:
         self._has_led = False
         """This node led the run when it last said what it waits for."""
         self._events: SimpleQueue[Event | None] = SimpleQueue()
+        self._first_entry = threading.Lock()
         self._writer = threading.Thread(target=self._write, name="rdzv-history", daemon=True)
 
     def __call__(self, event: Event) -> None:
@@ -72,7 +73,7 @@ class History:
             self._has_led = bool(event.present)  # only the leader knows them
         if type(event) in KINDS and _is_author(event, has_led=self._has_led):
             self._events.put(event)
-            if not self._writer.ident:
+            if self._first_entry.acquire(blocking=False):  # events come from several threads
                 self._writer.start()
 
     def _write(self) -> None:

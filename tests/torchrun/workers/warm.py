@@ -1,0 +1,24 @@
+"""A worker that says what it was given. It fails when it finds the file ``fail-LOCAL_RANK`` in its node's folder."""
+
+import os
+import signal
+import sys
+import time
+import zlib
+from pathlib import Path
+
+from progress import Progress
+
+from rdzv_core import worker
+
+progress, rank = Progress(), os.environ["LOCAL_RANK"]
+print(f"stdout of {rank}\n", end="")
+print(f"stderr of {rank}\n", end="", file=sys.stderr)
+variables = {name: zlib.crc32(os.fsencode(value)) for name, value in os.environ.items()}  # they may hold secrets
+progress.say("given", variables=variables, arguments=sys.argv, signals=str([*map(signal.getsignal, (1, 2, 3, 15))]))
+order = Path(os.environ["RDZV_TEST_PROGRESS"], f"fail-{rank}")
+while not order.exists():
+    worker.progress()
+    time.sleep(0.02)
+order.unlink()
+sys.exit(42)
