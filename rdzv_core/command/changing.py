@@ -12,7 +12,6 @@ from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.command.parser import Action, add_store_arguments
-from rdzv_core.dynamic.machine.attendance import count_nodes
 from rdzv_core.dynamic.machine.overview import overview
 from rdzv_core.dynamic.machine.record import common_minor
 from rdzv_core.dynamic.machine.register import MOST_NAMES, Register
@@ -21,7 +20,7 @@ from rdzv_core.dynamic.machine.verdicts import room_to_drain
 from rdzv_core.options import Option
 from rdzv_core.runs import NodeOverview, Overview, look, open_run, rewrite, visible
 from rdzv_core.runs.present import read_view
-from rdzv_core.text import clean
+from rdzv_core.text import clean, count_nodes
 
 NOTICE = Option(
     name="notice",

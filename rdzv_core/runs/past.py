@@ -11,7 +11,7 @@ from dataclasses import replace
 import msgspec
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.dynamic.machine.attendance import NAMED, count_nodes, some
+from rdzv_core.dynamic.machine.attendance import NAMED
 from rdzv_core.dynamic.machine.overview import GAVE_UP, NodeOverview, Past
 from rdzv_core.dynamic.machine.register import Closed
 from rdzv_core.dynamic.runtime.history import KINDS
@@ -27,6 +27,7 @@ from rdzv_core.events import (
     RoundStalled,
     RunClosed,
 )
+from rdzv_core.text import count_nodes, some
 
 _KINDS = {kind.__name__: kind for kind in KINDS}
 

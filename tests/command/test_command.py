@@ -209,6 +209,7 @@ def test_it_helps_without_loading_what_it_does_not_need():
 @pytest.mark.parametrize(
     ("line", "words"), [("rdzv serve ", {"c10d", "etcd", "redis"}), ("rdzv doctor --n", {"--nodes"})]
 )
+@pytest.mark.needs_torch
 def test_the_shell_completes_it(line: str, words: set[str], tmp_path: Path):
     answer = tmp_path / "answer"
     asked = {"_ARGCOMPLETE": "1", "_ARGCOMPLETE_IFS": " ", "_ARGCOMPLETE_STDOUT_FILENAME": str(answer)}
@@ -235,6 +236,7 @@ def test_the_command_is_installed():
     assert said.stdout.startswith("usage: rdzv")
 
 
+@pytest.mark.needs_torch
 def test_a_development_server(capsys: pytest.CaptureFixture[str]):
     with pytest.raises(SystemExit):
         main(["serve", "--help"])

@@ -99,7 +99,7 @@ def test_a_plugin_comes_from_where_the_core_came(origin: dict, arguments: str):
 
 def test_no_name_of_a_plugin_is_in_the_core():
     """Except in forwards for old names. ``c10d`` alone and ``etcd_prefix`` are names of torch."""
-    plugins = [path.name.replace("_", "[-_]") for path in (ROOT / "plugins").glob("rdzv_*")]
+    plugins = [path.name.replace("_", "[-_]") + r"\b" for path in (ROOT / "plugins").glob("rdzv_*")]
     name = re.compile(
         "|".join([*plugins, r"redis|valkey|etcd(?!_prefix)|k8s|dashboard|\botel|c10d://|[\"']c10d"]), re.I
     )

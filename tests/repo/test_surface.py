@@ -32,6 +32,7 @@ def signature(thing: Any) -> str:
         text = str(inspect.signature(thing))
     except (TypeError, ValueError):
         return ""
+    text = re.sub(r"ForwardRef\(('[^']*')\)", r"\1", text)  # of a NamedTuple, before Python 3.14
     text = re.sub(r"(: |-> )'([^']*)'", r"\1\2", text)  # annotations are strings, and read better without quotes
     text = re.sub(r"<class '[\w.]+\.(\w+)'>", r"\1", text)
     return re.sub(r"<(?:built-in )?function (\w+)(?: at 0x[0-9a-f]+)?>", r"\1", text)

@@ -15,12 +15,13 @@ from rdzv_core.dynamic.engine.orders import Steps, ask
 from rdzv_core.dynamic.engine.replica import Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
-from rdzv_core.dynamic.machine.attendance import NAMED, attendance, some
+from rdzv_core.dynamic.machine.attendance import NAMED, attendance
 from rdzv_core.dynamic.machine.reach import UNREACHABLE
 from rdzv_core.dynamic.machine.record import split_by_nnodes
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.errors import RendezvousError, visible
 from rdzv_core.events import FinishAwaited, RoundAwaited
+from rdzv_core.text import some
 
 COUNTED_WORLD = 100
 """The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""

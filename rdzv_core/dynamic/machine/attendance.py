@@ -8,8 +8,7 @@ from rdzv_core.dynamic.machine.placement import choose, incomplete_domains
 from rdzv_core.dynamic.machine.record import Record, split_by_nnodes
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View, next_life, stand
-from rdzv_core.text import count_nodes as count_nodes
-from rdzv_core.text import some as some
+from rdzv_core.text import some
 
 NAMED = 8
 """The most nodes to list by name; the rest are counted."""

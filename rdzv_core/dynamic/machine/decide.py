@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from rdzv_core.dynamic.machine.attendance import some
 from rdzv_core.dynamic.machine.causes import failure_cause
 from rdzv_core.dynamic.machine.fitness import futility
 from rdzv_core.dynamic.machine.jobs import of_one_job
@@ -27,6 +26,7 @@ from rdzv_core.dynamic.machine.register import LISTED_RANKS, WITH_TLS, Closed, R
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import Standing, View, next_life, stand
 from rdzv_core.dynamic.machine.verdicts import intervention, settle_round
+from rdzv_core.text import some
 
 HOLD_INTERVALS = 2.0
 """Keep-alive intervals that a leader waits after a loss of data, so that nodes can write what they know (rule 13)."""

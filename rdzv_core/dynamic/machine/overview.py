@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes, count_nodes, some
+from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes
 from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import stragglers
 from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_by_nnodes
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View, next_life, stand
+from rdzv_core.text import count_nodes, some
 
 GAVE_UP = "gave up"
 """The outcome of a run whose nodes stopped waiting for a round."""

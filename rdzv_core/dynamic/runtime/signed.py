@@ -17,9 +17,9 @@ from rdzv_core.backend import (
     Token,
     Unpicklable,
 )
-from rdzv_core.dynamic.machine.attendance import count_nodes
 from rdzv_core.dynamic.wire import SIGNATURE_LENGTH
 from rdzv_core.errors import RendezvousStateError, visible
+from rdzv_core.text import count_nodes
 
 logger = logging.getLogger(__name__)
 
