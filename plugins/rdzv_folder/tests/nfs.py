@@ -46,7 +46,8 @@ def run_python(*arguments: str) -> int:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "command").write_text(f"cd {shlex.quote(str(ROOT))} && {shlex.join([sys.executable, *arguments])}")
-        subprocess.run(["/sbin/mkfs.ext4", "-q", "-I", "256", folder / "disk", "256M"], check=True)
+        # Small inodes have time stamps of whole seconds: the worst case for the caches of NFS 3.
+        subprocess.run(["/sbin/mkfs.ext4", "-q", "-I", "128", folder / "disk", "256M"], check=True)
         boot = ["linux.uml", "mem=1G", "quiet", "rootfstype=hostfs", "ro", "con=null", "con0=null,fd:1"]
         boot += [f"init={Path(__file__).with_name('nfs_init.sh')}", f"ubd0={folder}/disk", f"uml_dir={folder}"]
         with subprocess.Popen(
