@@ -39,7 +39,7 @@ def test_an_error_counts_although_its_worker_is_slow_to_exit(make, end, error, b
 
     wait_for_history(job, "round 2 with")
     events = history(job.endpoint, job.run_id, job.backend)
-    assert {event["host"] for event in events if event["event"] in ("NodeFailed", "HostDrained")} == {blamed}
+    assert {event["host"] for event in events if event["event"] in ("node_failed", "host_drained")} == {blamed}
 
 
 def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):
