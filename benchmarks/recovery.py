@@ -190,6 +190,7 @@ def main() -> None:
             runs.setdefault(variant, []).append(row)
             if given.keep:
                 given.keep.write_text(json.dumps(runs))
+    runs = {name: runs[name] for name in VARIANTS if name in runs}
     medians = {VARIANTS[name]: sorted(rows, key=lambda row: row[TOTAL])[len(rows) // 2] for name, rows in runs.items()}
     if given.chart:
         title = "From SIGKILL of one node of three to the next optimizer step"
