@@ -22,6 +22,7 @@ from typing import Any
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.register import Bootstrap
 from rdzv_core.dynamic.runtime.forks import keep_from_children, may_be_inherited
+from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.limits import MORE_FILES, files_of_rank_0, raise_file_limit
 from rdzv_core.kit.tcp_store import BACKLOG, listen_at
 
@@ -252,6 +253,7 @@ class Peers:
         """Hold a connection to rank 0, and make it again when it ends."""
         rank_0, pause, where = "", 0.0, (address.addr, address.peer_port)
         hurry_until = 0.0
+        backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
         while True:
             began = monotonic()
             hurries = began < hurry_until
@@ -278,6 +280,7 @@ class Peers:
                     return
                 if peer:
                     rank_0, pause = peer, 0.0
+                    backoff.reset()
                 if peer and end is not _End.BROKEN:  # rank 0 may ask about this node, too
                     self._suspect(peer, reports=self._rank <= REPORTERS and end is _End.SILENT)
                     hurry_until = monotonic() + HURRY_SECONDS
@@ -285,7 +288,7 @@ class Peers:
                 await asyncio.sleep(began + HURRIED_ATTEMPT - monotonic())
             else:
                 await asyncio.sleep(pause)
-                pause = min(max(2 * pause, FIRST_PAUSE), LONGEST_PAUSE)
+                pause = backoff.next()
 
     async def _hold(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, _End]:
         """Exchange ids, and wait for the end. Returns the id of the other node, if it gave one, and the end."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from time import monotonic
 
 from rdzv_core.errors import RendezvousConnectionError, visible
+from rdzv_core.kit.forks import PerProcess
 
 from .attempt import Attempt
 from .link import Link
@@ -85,6 +85,12 @@ class Channels:
         return self.link.call(Attempt(where=self.link, what=_SUBSCRIBE), exchange, listens=True)
 
 
+class _Held:
+    """The connection on which this process has subscribed."""
+
+    stream: Stream | None = None
+
+
 class Subscription:
     """Receives the messages of some channels. For one thread at a time.
 
@@ -96,8 +102,7 @@ class Subscription:
         self._link = channels.link
         self._names = names
         self._inbox = Inbox(names)
-        self._stream: Stream | None = None
-        self._pid = os.getpid()
+        self._held = PerProcess(_Held)
 
     @property
     def newest(self) -> bytes:
@@ -112,18 +117,16 @@ class Subscription:
         """Subscribe, unless it is subscribed. Return whether it may have missed messages since the last call."""
         if self._link.closed:
             raise Closed
-        if self._pid != os.getpid():
-            self._stream, self._pid = None, os.getpid()
         if self._channels.polls:
             return True
         if len(self._inbox.channels) < len(self._names):
             self.release()
-        if self._stream is not None:
+        if self._held.get().stream is not None:
             has_missed, self._inbox.has_overflowed = self._inbox.has_overflowed, False
             return has_missed
         self._inbox = Inbox(self._names)
         try:
-            self._stream = self._channels.subscribe(self._inbox)
+            self._held.get().stream = self._channels.subscribe(self._inbox)
         except RendezvousConnectionError:
             if self._link.closed:
                 raise Closed from None
@@ -144,7 +147,7 @@ class Subscription:
         yield
         with suppress(*FAILURES):  # then open() finds out why
             confirm(monotonic() + self._link.target.read_timeout)
-            self._stream = stream
+            self._held.get().stream = stream
 
     def next(self, timeout: float = 0.0, waited: float = 0.0) -> list[bytes]:
         """Return the messages that have arrived. Wait for one up to ``timeout``, or until it is time to poll.
@@ -155,15 +158,16 @@ class Subscription:
             RendezvousConnectionError: The connection is lost; :meth:`open` makes a new one.
             Closed: The link was closed.
         """
-        if self._stream is None or self._channels.polls:
+        stream = self._held.get().stream
+        if stream is None or self._channels.polls:
             timeout = min(timeout, max(waited / 4, _SHORTEST_POLL), _LONGEST_POLL)
-        if self._stream is None:
+        if stream is None:
             self._link.pause(timeout)
             return []
         try:
-            return self._stream.take(self._inbox, monotonic() + timeout)
+            return stream.take(self._inbox, monotonic() + timeout)
         except FAILURES as failure:
-            self._stream = None
+            self._held.get().stream = None
             if self._link.closed:
                 raise Closed from None
             attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", unsure=True)
@@ -171,13 +175,14 @@ class Subscription:
 
     def discard(self) -> None:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""
-        if self._pid == os.getpid():
+        if self._held.peek():
             with suppress(RendezvousConnectionError):
                 self.next()
 
     def release(self) -> None:
         """Unsubscribe."""
-        stream, self._stream = self._stream, None
+        held = self._held.get()
+        stream, held.stream = held.stream, None
         if stream is not None:
             with suppress(*FAILURES):
                 stream.unsubscribe(self._inbox, monotonic() + self._link.target.read_timeout)
