@@ -335,6 +335,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
     def _take_sigterm(self) -> bool:
         """Return whether the node stays. torch ends it with status 1, which a scheduler takes for a failed job."""
         stays = self._give_notice_at_sigterm()
+        if self._workers is not None:
+            self._workers.note_sigterm(is_notice=stays)
         if not stays and self._handler.options["fail_when_drained"]:
             self._handler.post_leave(TERMINATED)
             raise _terminated()

@@ -18,7 +18,7 @@ from rdzv_core.text import mask_secrets
 from rdzv_core.torchrun import processes, stacks
 from rdzv_core.torchrun.agent import describe_exit, last_failure
 from rdzv_core.torchrun.steps import StepTimes, furthest_step
-from rdzv_core.worker.board import RECOUNTED, LauncherBoard, Notice, Slot
+from rdzv_core.worker.board import RECOUNTED, LauncherBoard, Notice, Sigterm, Slot
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +45,7 @@ class WorkerMonitor:
         self._agent = agent
         self._group = agent.get_worker_group()
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
+        self._board.sigterm = Sigterm.MAY_BE_NOTICE if handler.options["leave_notice"] else Sigterm.ENDS
         self._steps = StepTimes(handler.options["stall_timeout"], self._group.spec.monitor_interval)
         self._pids: dict[int, int] = {}
         """The living workers, by rank."""
@@ -87,8 +88,14 @@ class WorkerMonitor:
         if self._is_stalled and self._pids:
             self._report_stacks()
 
+    def note_sigterm(self, *, is_notice: bool) -> None:
+        """The launcher got SIGTERM. Tell the workers that got it too whether they may go on."""
+        if self._board.sigterm != Sigterm.ENDS:
+            self._board.sigterm = Sigterm.IS_NOTICE if is_notice else Sigterm.ENDS
+
     def prepare_stop(self) -> None:
         """Kill the workers that may not react to the agent's SIGTERM: it would wait 30 s for them."""
+        self._board.sigterm = Sigterm.ENDS
         if self._handler.options["stall_timeout"] is None:
             return
         for rank, pid in self._pids.items():
@@ -134,6 +141,7 @@ class WorkerMonitor:
     def _watch_exit(self, rank: int, pid: int) -> None:
         """Report a failure at once. The agent stops its other workers next, and their errors then mean nothing."""
         if status := processes.await_exit(pid):
+            self._board.sigterm = Sigterm.ENDS
             error = recorded_error(self._error_files[rank])
             self._report_failure([describe_exit(rank, status) + (error and f" ({error})"), *self._raised()])
 

@@ -1,6 +1,6 @@
 """What a training program tells its launcher, and hears from it. See ``docs/bad-nodes.md``.
 
-These functions need no torch, no thread and no network. They do nothing unless torchrun with a backend of rdzv-core
+These functions need no torch and no network. They do nothing unless torchrun with a backend of rdzv-core
 has started the program.
 """
 
@@ -14,6 +14,7 @@ from time import monotonic, sleep
 
 from rdzv_core.worker import evidence
 from rdzv_core.worker.board import AT, CALLS, FIRST, PAUSE, PID, RECOUNTED, SAVED, STEP, WORK, Board, Notice, find_board
+from rdzv_core.worker.sigterm import defer_sigterm
 
 __all__ = ["Notice", "notice", "progress", "saved"]
 
@@ -50,11 +51,15 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
 def notice() -> Notice | None:
     """Return why and by when the workers are stopped; None if no node has given notice.
 
-    The workers of a job may first see a notice in different steps.
+    The workers of a job may first see a notice in different steps. With ``leave_notice``, the first call starts a
+    thread, which lets this worker outlive a SIGTERM that is sent to all processes.
     """
     _slot()  # a worker that only asks for notices offers its stacks too
     board = _board()
-    return None if board is None else board.notice()
+    if board is None:
+        return None
+    defer_sigterm(board)
+    return board.notice()
 
 
 def saved(*, wait: bool = False) -> None:

@@ -11,6 +11,7 @@ import os
 import tempfile
 import time
 from contextlib import suppress
+from enum import IntEnum
 from typing import NamedTuple
 
 VARIABLE = "RDZV_WORKER_BOARD"
@@ -24,6 +25,8 @@ RECOUNTED = -2.0
 
 _NUMBER, _SLOT, _NOTICE = 8, 64, 1024
 """Sizes in bytes. A slot fills a cache line, so that workers do not slow each other down."""
+_SIGTERM = _NOTICE - 1
+"""The place of the byte for :class:`Sigterm`."""
 
 
 class Slot(NamedTuple):
@@ -60,12 +63,29 @@ class Notice(NamedTuple):
         return max(0.0, self.deadline - time.monotonic())
 
 
+class Sigterm(IntEnum):
+    """What SIGTERM means for a worker at present."""
+
+    ENDS = 0
+    MAY_BE_NOTICE = 1
+    IS_NOTICE = 2
+
+
 class Board:
     """The shared memory in the open file ``descriptor``."""
 
     def __init__(self, descriptor: int) -> None:
         self._memory = memoryview(mmap.mmap(descriptor, 0))
         self._deadline = self._memory[:_NUMBER].cast("d")
+
+    @property
+    def sigterm(self) -> int:
+        """A value of :class:`Sigterm`. The launcher sets it."""
+        return self._memory[_SIGTERM]
+
+    @sigterm.setter
+    def sigterm(self, meaning: int) -> None:
+        self._memory[_SIGTERM] = meaning
 
     def slot(self, rank: int) -> memoryview[float]:
         """The numbers of a worker. The ranks of one node are consecutive, so each gets another slot."""
@@ -80,12 +100,12 @@ class Board:
         """Read the notice."""
         if not self._deadline[0]:
             return None
-        return Notice(bytes(self._memory[_NUMBER:_NOTICE]).rstrip(b"\0").decode(errors="ignore"), self._deadline[0])
+        return Notice(bytes(self._memory[_NUMBER:_SIGTERM]).rstrip(b"\0").decode(errors="ignore"), self._deadline[0])
 
     def post(self, notice: Notice) -> None:
         """Write the notice. The deadline comes last: it shows that the reason is complete."""
-        room = _NOTICE - _NUMBER
-        self._memory[_NUMBER:_NOTICE] = notice.reason.encode()[:room].ljust(room, b"\0")
+        room = _SIGTERM - _NUMBER
+        self._memory[_NUMBER:_SIGTERM] = notice.reason.encode()[:room].ljust(room, b"\0")
         self._deadline[0] = notice.deadline
 
 

@@ -1,0 +1,82 @@
+"""What SIGTERM does to a worker that asks for notices. The tests of Slurm's examples preempt whole jobs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from rdzv_core.worker.board import LauncherBoard, Sigterm
+
+START = """
+import ctypes, os, signal, sys, time
+from rdzv_core import worker
+
+worker.sigterm.PATIENCE = 0.0
+terminate = lambda: os.kill(os.getpid(), signal.SIGTERM)
+"""
+HANG = "lock = ctypes.create_string_buffer(64); [ctypes.CDLL(None).pthread_mutex_lock(lock) for _ in range(2)]"
+"""As a collective does, it lets no handler of Python run."""
+
+
+@pytest.fixture
+def board():
+    with closing(LauncherBoard("run", 1)) as board:
+        board.sigterm = Sigterm.IS_NOTICE
+        yield board
+
+
+@pytest.fixture
+def start():
+    started = []
+
+    def start(program):
+        environment = os.environ | {"RANK": "0", "TORCHELASTIC_RUN_ID": "run"}
+        command = [sys.executable, "-c", START + program]
+        started.append(subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
+def test_a_worker_lives_until_its_launcher_stops_it_even_if_it_hangs(board, start):
+    worker = start(f"worker.notice(); terminate(); terminate(); time.sleep(0.2); print('saved', flush=True); {HANG}")
+    assert worker.stdout.readline() == "saved\n"
+    board.sigterm = Sigterm.ENDS
+    assert worker.wait(60) == -signal.SIGTERM
+
+
+def test_a_signal_for_the_worker_alone_ends_it(board, start):
+    board.sigterm = Sigterm.MAY_BE_NOTICE
+    assert start(f"worker.notice(); terminate(); {HANG}").wait(60) == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("order", ["{}; worker.notice()", "worker.notice(); {}"])
+def test_the_programs_own_handler_counts(board, start, order):
+    program = order.format("signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))")
+    assert start(f"{program}; terminate()").wait(60) == 7
+
+
+def test_a_child_of_the_worker_can_be_terminated(board, start):
+    worker = start("worker.notice(); os.fork() or terminate(); print(os.waitstatus_to_exitcode(os.wait()[1]))")
+    assert worker.stdout.readline() == "-15\n"
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_the_processes_of_a_dataloader_can_outlive_it_too(board, start):
+    program = """
+from torch.utils.data import DataLoader
+os.setsid()
+for batch in DataLoader(range(10), num_workers=1, worker_init_fn=lambda _: worker.notice()):
+    worker.notice()
+    os.killpg(0, signal.SIGTERM)
+"""
+    assert start(program).wait(100) == 0
