@@ -1,25 +1,45 @@
 #!/bin/bash
-# A job that goes on smaller when a node fails, or when Slurm drains one.
+# A job that goes on smaller when a node fails, or when Slurm drains one. With too few, it returns to the queue.
 #   sbatch elastic.sbatch train.py ARGUMENTS
 #SBATCH --nodes=2-3
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
 #SBATCH --no-kill
-set -eu
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -u
 
-# The store has its own process, so that the launcher of this node may leave too.
-rdzv serve c10d --host 0.0.0.0 --port 29400 &
+folder=$PWD/rdzv  # where the nodes meet
+export RDZV_JOIN_TIMEOUT=${RDZV_JOIN_TIMEOUT:-5m}
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # one task, not its whole array
+run=slurm-$SLURM_CLUSTER_NAME-$job
+minimum=${MIN_NODES:-2}
 
-# Slurm does not tell a job that it drains a node. One process asks, and all launchers read its file.
-export DRAINED="$PWD/slurm-$SLURM_JOB_ID.drained"
-export RDZV_NOTICE_COMMAND='grep -sqxF "$SLURMD_NODENAME" "$DRAINED"'
+# Slurm does not tell a job that it drains a node. One process asks, and writes which nodes must leave: * means all.
+export LEAVING="$PWD/slurm-$job.leaving"
+export RDZV_NOTICE_COMMAND='grep -sqxF -e "$SLURMD_NODENAME" -e "*" "$LEAVING"'
+: >"$LEAVING"
 while true; do
-    sinfo --noheader --Node --format=%N --states=drain --nodes="$SLURM_JOB_NODELIST" >"$DRAINED" || true
+    sinfo --noheader --Node --format=%N --states=drain,down --nodes="$SLURM_JOB_NODELIST" | sort -uo "$LEAVING" "$LEAVING" -
+    if ((SLURM_JOB_NUM_NODES - $(wc -l <"$LEAVING") < minimum)); then echo "*" >>"$LEAVING"; fi
     sleep 30
 done &
-trap 'kill $(jobs -p) || true; rm -f "$DRAINED"' EXIT
+trap 'kill $!; rm -f "$LEAVING"' EXIT
 
-srun --no-kill --kill-on-bad-exit=0 --wait=0 torchrun \
-    --nnodes="${MIN_NODES:-2}:$SLURM_JOB_NUM_NODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=100 \
-    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" --rdzv-conf=is_host=false \
+launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
+srun --no-kill --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
+    --nnodes="$minimum:$SLURM_JOB_NUM_NODES" --max-restarts=100 \
+    --rdzv-backend=folder --rdzv-endpoint="$folder" --rdzv-id="$run" \
+    --rdzv-conf=fail_when_drained=true,leave_notice=25s,max_rounds_without_progress=5 \
     "$@"
+status=$?
+
+# srun's status may be that of a node that the job could do without, and is 0 for a failed node. So ask the run.
+ended_as() { rdzv show "$run" --backend=folder --endpoint="$folder" --json | grep -qE "\"outcome\": \"($1)\""; }
+if ended_as success; then exit 0; fi
+if ((SLURM_JOB_NUM_NODES >= minimum)) && grep -qxF "*" "$LEAVING" && ! ended_as "failed|closed"; then
+    scontrol requeue "$job"
+fi
+# Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+exit $((status ? status : 75))

@@ -4,10 +4,21 @@
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
-set -eu
+#SBATCH --open-mode=append
+set -u
 
-# This script runs on the job's first node, whose launcher hosts the store.
-srun --kill-on-bad-exit=1 torchrun \
-    --nnodes="$SLURM_JOB_NUM_NODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=3 \
-    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" \
+folder=$PWD/rdzv  # where the nodes meet
+export RDZV_JOIN_TIMEOUT=${RDZV_JOIN_TIMEOUT:-5m}
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # one task, not its whole array
+
+launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
+srun --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
+    --nnodes="$SLURM_JOB_NUM_NODES" --max-restarts=10 \
+    --rdzv-backend=folder --rdzv-endpoint="$folder" \
+    --rdzv-conf=fail_when_drained=true,leave_notice=25s,max_rounds_without_progress=3 \
     "$@"
+status=$?
+
+# Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+exit $status

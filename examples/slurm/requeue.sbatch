@@ -8,29 +8,30 @@
 #SBATCH --signal=B:USR1@180
 #SBATCH --requeue
 #SBATCH --open-mode=append
-set -eu
+set -u
 
-# A file gives the notice, because a signal from Slurm would reach the workers too.
-export TIME_IS_UP="$PWD/slurm-$SLURM_JOB_ID.time-is-up"
+folder=$PWD/rdzv  # where the nodes meet
+export RDZV_JOIN_TIMEOUT=${RDZV_JOIN_TIMEOUT:-5m}
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # one task, not its whole array
+
+# A file gives the notice, because SIGUSR1 would end the workers.
+export TIME_IS_UP="$PWD/slurm-$job.time-is-up"
 export RDZV_NOTICE_COMMAND='test -e "$TIME_IS_UP"'
 rm -f "$TIME_IS_UP"
 trap 'touch "$TIME_IS_UP"' USR1
 
-# The store has its own process, so that it outlives all launchers.
-rdzv serve c10d --host 0.0.0.0 --port 29400 &
-trap 'kill $(jobs -p) || true' EXIT
-
-# A launcher that was late for the notice would wait for the others: --wait ends it.
-srun --kill-on-bad-exit=1 --wait=30 torchrun \
-    --nnodes="$SLURM_JOB_NUM_NODES" --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=3 \
-    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" \
-    --rdzv-conf=is_host=false,leave_notice=60s \
+launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
+srun --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
+    --nnodes="$SLURM_JOB_NUM_NODES" --max-restarts=10 \
+    --rdzv-backend=folder --rdzv-endpoint="$folder" \
+    --rdzv-conf=fail_when_drained=true,leave_notice=60s,max_rounds_without_progress=3 \
     "$@" &
-status=0
-wait $! || status=$?
+while kill -0 $! 2>/dev/null; do wait $!; done  # a signal ends a wait
+wait $!
+status=$?
 
-if [ -e "$TIME_IS_UP" ]; then
-    wait $! || true  # the signal has ended the first wait
-    scontrol requeue "$SLURM_JOB_ID"
-fi
-exit "$status"
+# 69: the nodes have left, and the run has not ended.
+if rm "$TIME_IS_UP" 2>/dev/null && [ $status = 69 ]; then scontrol requeue "$job"; fi
+# Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+exit $status

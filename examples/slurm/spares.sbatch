@@ -5,14 +5,25 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
 #SBATCH --no-kill
-set -eu
+#SBATCH --open-mode=append
+set -u
 
-# The store has its own process, so that the launcher of this node may leave too.
-rdzv serve c10d --host 0.0.0.0 --port 29400 &
-trap 'kill $(jobs -p) || true' EXIT
+folder=$PWD/rdzv  # where the nodes meet
+export RDZV_JOIN_TIMEOUT=${RDZV_JOIN_TIMEOUT:-5m}
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}  # one task, not its whole array
+run=slurm-$SLURM_CLUSTER_NAME-$job
 
-srun --no-kill --kill-on-bad-exit=0 --wait=0 torchrun \
-    --nnodes=$((SLURM_JOB_NUM_NODES - ${SPARES:-1})) --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=100 \
-    --rdzv-backend=rdzv-c10d --rdzv-endpoint="$(hostname):29400" \
-    --rdzv-conf=is_host=false,placement=stable,drain_bad_nodes=true \
+launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
+srun --no-kill --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
+    --nnodes=$((SLURM_JOB_NUM_NODES - ${SPARES:-1})) --max-restarts=100 \
+    --rdzv-backend=folder --rdzv-endpoint="$folder" --rdzv-id="$run" \
+    --rdzv-conf=fail_when_drained=true,leave_notice=25s,placement=stable,drain_bad_nodes=true \
     "$@"
+status=$?
+
+# srun's status may be that of a node that the job could do without, and is 0 for a failed node. So ask the run.
+ended_as() { rdzv show "$run" --backend=folder --endpoint="$folder" --json | grep -qE "\"outcome\": \"($1)\""; }
+if ended_as success; then exit 0; fi
+# Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+exit $((status ? status : 75))

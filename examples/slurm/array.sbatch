@@ -1,0 +1,45 @@
+#!/bin/bash
+# Several jobs of one node each form one run. It survives any node, and grows when Slurm starts another of the jobs.
+#   sbatch array.sbatch train.py ARGUMENTS
+#SBATCH --array=1-3
+#SBATCH --nodes=1
+#SBATCH --ntasks-per-node=1
+#SBATCH --exclusive
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -u
+
+folder=$PWD/rdzv  # where the nodes meet
+job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+run=slurm-$SLURM_CLUSTER_NAME-$SLURM_ARRAY_JOB_ID
+
+# A job that starts after the end of the run must not train again. This file has the run's exit status.
+export ENDED="$PWD/$run.ended"
+export RDZV_NOTICE_COMMAND='test -s "$ENDED"'
+exit_if_ended() {
+    if [ -s "$ENDED" ] && read -r status <"$ENDED"; then
+        echo "The run $run has ended with status $status."
+        exit "$status"
+    fi
+}
+exit_if_ended
+
+# The task itself notes a success, because srun also returns 0 for a failed node.
+launch='trap : TERM; torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@" && echo 0 >>"$ENDED"'
+srun sh -c "$launch" - \
+    --nnodes="${MIN_NODES:-2}:$SLURM_ARRAY_TASK_COUNT" --max-restarts=100 \
+    --rdzv-backend=folder --rdzv-endpoint="$folder" --rdzv-id="$run" \
+    --rdzv-conf=fail_when_drained=true,leave_notice=25s,max_rounds_without_progress=5 \
+    "$@"
+status=$?
+
+# Status 1 may also mean that only this node is broken.
+has_failed() { rdzv show "$run" --backend=folder --endpoint="$folder" --json | grep -q '"outcome": "failed"'; }
+case $status in
+    70 | 71) echo $status >>"$ENDED" ;;
+    1) has_failed && echo 1 >>"$ENDED" ;;
+esac
+exit_if_ended
+# Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+exit $((status ? status : 75))
