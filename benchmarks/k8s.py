@@ -104,7 +104,7 @@ def rounds(namespace: Namespace, nodes: int, repeat: int, stores: NoStores | Non
         return seconds
 
     pods = [namespace.backend("run", namespace.pod(f"pod-{n}")) for n in range(nodes)]
-    with RedisServer() as redis, bare_clients(namespace, [pod.api.target.token() for pod in pods]) as floor:
+    with RedisServer() as redis, bare_clients(namespace, [pod.api.target.credentials.token() for pod in pods]) as floor:
         ours = [handler(backend) for backend in pods]
         theirs = [handler(RedisRendezvousBackend.connect(redis.endpoint, "run")) for _ in pods]
         rested(meet(ours))

@@ -9,17 +9,23 @@ spec:
   parallelism: 3
   successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
     rules: [{succeededCount: 2}]
-  backoffLimit: 100  # lost and drained pods count
+  backoffLimit: 100  # deleted, killed and drained pods count
+  podFailurePolicy:
+    rules:
+      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}  # preempted or evicted
+      - {action: FailJob, onExitCodes: {operator: In, values: [1, 70, 71]}}  # failed, no progress, closed
   ttlSecondsAfterFinished: 86400  # then the Job goes, with its pods, their logs and the last Leases
   template:
     metadata:
       labels: {app: train}
     spec:
       serviceAccountName: rdzv
-      restartPolicy: Never  # a launcher that fails or is drained gets a new pod
+      restartPolicy: Never  # a launcher that is killed or drained gets a new pod
       terminationGracePeriodSeconds: 30
       shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+      volumes:  # NCCL and DataLoader need more than a container's 64 MB
+        - {name: shm, emptyDir: {medium: Memory}}
       containers:
         - name: train
           image: IMAGE
@@ -40,10 +46,11 @@ spec:
             - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
             - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it if your program does not call worker.saved()
             - {name: RDZV_STALL_TIMEOUT, value: 5m}  # instead of a liveness probe
-            - {name: RDZV_REGROUP_TIMEOUT, value: 0s}  # go on at once: a new pod takes many seconds
+            - {name: RDZV_MAX_ROUNDS_WITHOUT_PROGRESS, value: "5"}
+            - {name: RDZV_READY_FILE, value: /dev/shm/rdzv-ready}
           readinessProbe:  # ready while it trains: the disruption budget counts ready pods
-            exec:
-              command: [sh, -c, 'find "${TMPDIR:-/tmp}/checkpoint.pt" -mmin -2 | grep -q .']
+            exec: {command: [test, -e, /dev/shm/rdzv-ready]}
+          volumeMounts: [{name: shm, mountPath: /dev/shm}]
           resources:
             requests: {cpu: 500m, memory: 1Gi}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

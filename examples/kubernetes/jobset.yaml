@@ -4,7 +4,10 @@ kind: JobSet
 metadata:
   name: train-set
 spec:
-  failurePolicy: {maxRestarts: 3}  # of the whole set, when the Job has reached its backoffLimit
+  successPolicy: {operator: Any}  # all Jobs are one run
+  failurePolicy:
+    maxRestarts: 3  # of the whole set, when a Job has reached its backoffLimit
+    rules: [{name: ended, action: FailJobSet, onJobFailureReasons: [PodFailurePolicy]}]
   replicatedJobs:
     - name: node
       replicas: 1
@@ -15,16 +18,22 @@ spec:
           parallelism: 3
           successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
             rules: [{succeededCount: 2}]
-          backoffLimit: 100  # lost and drained pods count
+          backoffLimit: 100  # deleted, killed and drained pods count
+          podFailurePolicy:
+            rules:
+              - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}  # preempted or evicted
+              - {action: FailJob, onExitCodes: {operator: In, values: [1, 70, 71]}}  # failed, no progress, closed
           template:
             metadata:
               labels: {app: train-set}
             spec:
               serviceAccountName: rdzv
-              restartPolicy: Never  # a launcher that fails or is drained gets a new pod
+              restartPolicy: Never  # a launcher that is killed or drained gets a new pod
               terminationGracePeriodSeconds: 30
               shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
               securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+              volumes:  # NCCL and DataLoader need more than a container's 64 MB
+                - {name: shm, emptyDir: {medium: Memory}}
               containers:
                 - name: train
                   image: IMAGE
@@ -39,6 +48,8 @@ spec:
                   env:
                     - name: JOBSET_NAME
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+                    - name: JOB_GLOBAL_INDEX  # with more replicas, the pods of each Job get consecutive ranks
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/job-global-index']"}}
                     # With these two, the run's Leases are deleted with the Job.
                     - name: JOB_NAME
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
@@ -47,10 +58,11 @@ spec:
                     - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
                     - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it if your program does not call worker.saved()
                     - {name: RDZV_STALL_TIMEOUT, value: 5m}  # instead of a liveness probe
-                    - {name: RDZV_REGROUP_TIMEOUT, value: 0s}  # go on at once: a new pod takes many seconds
+                    - {name: RDZV_MAX_ROUNDS_WITHOUT_PROGRESS, value: "5"}
+                    - {name: RDZV_READY_FILE, value: /dev/shm/rdzv-ready}
                   readinessProbe:  # ready while it trains: the disruption budget counts ready pods
-                    exec:
-                      command: [sh, -c, 'find "${TMPDIR:-/tmp}/checkpoint.pt" -mmin -2 | grep -q .']
+                    exec: {command: [test, -e, /dev/shm/rdzv-ready]}
+                  volumeMounts: [{name: shm, mountPath: /dev/shm}]
                   resources:
                     requests: {cpu: 500m, memory: 1Gi}
                   securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

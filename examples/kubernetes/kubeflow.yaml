@@ -1,6 +1,6 @@
 # A runtime for Kubeflow Trainer v2, and a job that uses it. Needs role.yaml.
 # Trainer sets PET_NNODES to numNodes, so the pods wait until a lost one is replaced. To go on without it, add
-# --nnodes=2:3 to the command.
+# --nnodes=2:3 to the command, and the successPolicy of job.yaml.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
@@ -16,16 +16,22 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
-              backoffLimit: 100  # lost and drained pods count
+              backoffLimit: 100  # deleted, killed and drained pods count
+              podFailurePolicy:
+                rules:
+                  - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}  # preempted or evicted
+                  - {action: FailJob, onExitCodes: {operator: In, values: [1, 70, 71]}}  # failed, no progress, closed
               template:
                 metadata:
                   labels: {app: torch-rdzv}
                 spec:
                   serviceAccountName: rdzv
-                  restartPolicy: Never  # a launcher that fails or is drained gets a new pod
+                  restartPolicy: Never  # a launcher that is killed or drained gets a new pod
                   terminationGracePeriodSeconds: 30
                   shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
                   securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+                  volumes:  # NCCL and DataLoader need more than a container's 64 MB
+                    - {name: shm, emptyDir: {medium: Memory}}
                   containers:
                     - name: node
                       image: IMAGE
@@ -45,9 +51,11 @@ spec:
                         - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
                         - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it if your program does not call worker.saved()
                         - {name: RDZV_STALL_TIMEOUT, value: 5m}  # instead of a liveness probe
+                        - {name: RDZV_MAX_ROUNDS_WITHOUT_PROGRESS, value: "5"}
+                        - {name: RDZV_READY_FILE, value: /dev/shm/rdzv-ready}
                       readinessProbe:  # ready while it trains
-                        exec:
-                          command: [sh, -c, 'find "${TMPDIR:-/tmp}/checkpoint.pt" -mmin -2 | grep -q .']
+                        exec: {command: [test, -e, /dev/shm/rdzv-ready]}
+                      volumeMounts: [{name: shm, mountPath: /dev/shm}]
                       resources:
                         requests: {cpu: 500m, memory: 1Gi}
                       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -232,6 +232,11 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         sentence="Whether torchrun's next workers run their imports ahead, to restart sooner; needs the extra `warm`.",
     ),
     Option(
+        name="ready_file",
+        kind="text",
+        sentence="A file that exists while this torchrun is a member of a round, for a readiness probe.",
+    ),
+    Option(
         name="lock_files",
         kind="flag",
         default=True,

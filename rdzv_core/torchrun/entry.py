@@ -60,10 +60,13 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
     arguments.refuse_default_run_id(handler)
     arguments.warn_of_few_restarts(handler)
     from rdzv_core.torchrun.handler import TorchrunHandler
+    from rdzv_core.torchrun.ready_file import keep_ready_file
     from rdzv_core.torchrun.recorder import TorchRecorder
 
     handler.observe(Observers(events=log_events(logging.getLogger("rdzv_core"))))
     handler.observe(Observers(events=TorchRecorder()))
+    if ready_file := handler.options["ready_file"]:
+        handler.observe(Observers(events=keep_ready_file(ready_file)))
     return TorchrunHandler(handler, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
 
 

@@ -73,6 +73,7 @@ def test_defaults():
         "fail_when_drained": False,
         "leave_notice": 0.0,
         "notice_command": None,
+        "ready_file": None,
         "store_tls": "auto",
         "warm_workers": False,
         "lock_files": True,

@@ -6,6 +6,7 @@ import base64
 import os
 import re
 import signal
+import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,9 @@ from rdzv_testing.conformance import eventually
 from plugins.rdzv_k8s.tests.cluster import EXAMPLES, Namespace
 from tests.torchrun.fork_server import ForkServer
 
+PATIENT = {"RDZV_KEEP_ALIVE_MAX_ATTEMPT": "100", "RDZV_LAST_CALL_TIMEOUT": "300", "RDZV_SCALE_UP_DELAY": "0"}
+"""No test waits for a TTL or a last call, so none can pass by them."""
+
 AS_NEW_PROCESS = """
 import runpy, signal, tempfile
 signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -27,10 +31,17 @@ runpy.run_path({script!r}, run_name="__main__")
 """Runs a program in a fork, without what that has inherited from its launcher."""
 
 
+def mounted(text: str, container: Any, folder: Path) -> str:
+    """The pod's folder stands for its volume."""
+    (mount,) = [each for each in container["volumeMounts"] if not each.get("readOnly")]
+    return text.replace(mount["mountPath"], str(folder))
+
+
 class Container:
     def __init__(self, pod: Any, process: Any, folder: Path) -> None:
         self.name, self.spec = pod["metadata"]["name"], pod["spec"]["containers"][0]
         self.process, self.folder = process, folder
+        self.is_terminated = False
 
     @property
     def log(self) -> str:
@@ -42,6 +53,15 @@ class Container:
         except pytest.fail.Exception as failure:
             pytest.fail(f"{failure}\n{self.log}")
 
+    def is_ready(self) -> bool:
+        probe = [mounted(word, self.spec, self.folder) for word in self.spec["readinessProbe"]["exec"]["command"]]
+        return subprocess.run(probe).returncode == 0
+
+    def terminate(self) -> None:
+        if not self.is_terminated:
+            self.is_terminated = True
+            self.process.send_signal(signal.SIGTERM)
+
     def signal_all(self, number: int) -> None:
         if self.process.poll() is None:
             with suppress(psutil.NoSuchProcess):
@@ -51,12 +71,13 @@ class Container:
 
 
 class Kubelet:
-    """``services`` maps the address of a Service to that of a server on loopback."""
+    """``services`` maps the address of a Service to that of a server on loopback. ``program`` replaces train.py."""
 
     def __init__(self, namespace: Namespace, forks: ForkServer, folder: Path) -> None:
         self.namespace, self.forks, self.folder = namespace, forks, folder
         self.containers: dict[str, Container] = {}
         self.services: dict[str, str] = {}
+        self.program: Path | None = None
 
     def start(self, count: int, **variables: str) -> list[Container]:
         """Wait for so many new pods, and start them in the order of their names."""
@@ -69,15 +90,35 @@ class Kubelet:
             self._run(pod, variables) for pod in eventually("pods", new, every=0.2, until=lambda p: len(p) == count)
         ]
 
+    def sync(self, **variables: str) -> None:
+        """Start new pods, stop deleted ones, and report those that have ended."""
+        for pod in self.namespace.ask("GET", self.namespace.pods)["items"]:
+            name, is_deleted = pod["metadata"]["name"], "deletionTimestamp" in pod["metadata"]
+            if name not in self.containers and is_deleted:
+                continue
+            container = self.containers.get(name) or self._run(pod, variables)
+            path, code = f"{self.namespace.pods}/{name}", container.process.poll()
+            if code is None:
+                if is_deleted:
+                    container.terminate()
+            elif pod["status"]["phase"] not in ("Failed", "Succeeded"):
+                state = {"terminated": {"exitCode": code if code >= 0 else 128 - code}}
+                ended = [{"name": container.spec["name"], "state": state}]
+                status = {"phase": "Failed" if code else "Succeeded", "containerStatuses": ended}
+                self.namespace.ask("PATCH", f"{path}/status", {"status": status})
+            elif pod["metadata"].get("deletionGracePeriodSeconds"):
+                self.namespace.ask("DELETE", f"{path}?gracePeriodSeconds=0")
+
     def delete(self, container: Container, *, machine_is_dead: bool = False) -> None:
-        """Delete a pod: in the usual way, or by force after its machine has stopped."""
+        """Delete a pod: in the usual way, or as the cluster does when the Node of a stopped machine is deleted."""
         path = f"{self.namespace.pods}/{container.name}"
         if machine_is_dead:
             container.signal_all(signal.SIGSTOP)
+            self.namespace.ask("PATCH", f"{path}/status", {"status": {"phase": "Failed"}})
             self.namespace.ask("DELETE", f"{path}?gracePeriodSeconds=0")
         else:
             self.namespace.ask("DELETE", path)
-            container.process.send_signal(signal.SIGTERM)
+            container.terminate()
 
     def close(self) -> None:
         for container in self.containers.values():
@@ -101,7 +142,7 @@ class Kubelet:
             "RDZV_SERVICE_ACCOUNT": str(namespace.account(name, pod["spec"]["serviceAccountName"])),
             "PET_RUN_PATH": "1",  # workers are forks that have imported torch already
             "PET_START_METHOD": "fork",
-            **{each["name"]: self._value(each, pod) for each in spec["env"]},
+            **{each["name"]: mounted(self._value(each, pod), spec, folder) for each in spec["env"]},
             **variables,
         }
         words = [re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], word) for word in spec["command"]]
@@ -109,7 +150,7 @@ class Kubelet:
             words = [word.replace(service, address) for word in words]
         program, *options, script = words
         assert program == "torchrun"
-        (folder / script).write_text(AS_NEW_PROCESS.format(script=str(EXAMPLES / script)))
+        (folder / script).write_text(AS_NEW_PROCESS.format(script=str(self.program or EXAMPLES / script)))
         process = self.forks.start([*options, str(folder / script)], environment, folder / "log")
         self.containers[name] = Container(pod, process, folder)
         return self.containers[name]

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,36 +12,10 @@ import yaml
 from rdzv_redis import RedisServer
 from rdzv_testing.conformance import eventually
 
-from plugins.rdzv_k8s.tests.cluster import manifest, readme_commands
-from plugins.rdzv_k8s.tests.kubelet import Kubelet
-from tests.torchrun.fork_server import ForkServer
+from plugins.rdzv_k8s.tests.cluster import job_of, manifest, readme_commands
+from plugins.rdzv_k8s.tests.kubelet import PATIENT
 
 pytestmark = pytest.mark.needs_torch
-
-PATIENT = {"RDZV_KEEP_ALIVE_MAX_ATTEMPT": "100", "RDZV_LAST_CALL_TIMEOUT": "300", "RDZV_SCALE_UP_DELAY": "0"}
-"""No test waits for a TTL or a last call, so none can pass by them."""
-
-
-@pytest.fixture(scope="module")
-def forks():
-    with ForkServer() as forks:
-        yield forks
-
-
-@pytest.fixture
-def kubelet(namespace, forks, tmp_path):
-    strictest = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}
-    namespace.ask("PATCH", f"/api/v1/namespaces/{namespace.name}", strictest)
-    with closing(Kubelet(namespace, forks, tmp_path)) as kubelet:
-        yield kubelet
-
-
-def job_of(jobset, name, **spec):
-    """Do the work of the JobSet controller."""
-    (replicated,) = jobset["replicatedJobs"]
-    spec |= replicated["template"]["spec"]
-    spec["template"]["metadata"]["labels"]["jobset.sigs.k8s.io/jobset-name"] = name
-    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": f"{name}-node-0"}, "spec": spec}
 
 
 def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
@@ -53,15 +25,15 @@ def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
     for index, pod in enumerate(pods):
         pod.says(f"rank {index} of 3 starts after step 0")
     first.says("step 10 on 3 workers")
-    probe = first.spec["readinessProbe"]["exec"]["command"]
-    for folder, status in ((first.folder, 0), (kubelet.folder, 1)):
-        assert subprocess.run(probe, env={"PATH": os.defpath, "TMPDIR": folder}).returncode == status
+    assert first.is_ready()
 
     assert first.name in namespace.server.shell(f"{delete_pod} --wait=false")
     first.process.send_signal(signal.SIGTERM)
     saved = second.says(r"rank 0 of 2 starts after step (\d+)")[1]
     assert f"step {saved} on 3 workers" in first.log
-    assert first.process.wait(60) != 0
+    assert first.process.wait(60) == 143
+    assert not first.is_ready()
+    kubelet.sync(**PATIENT)
     (replacement,) = kubelet.start(1, **PATIENT)
     replacement.says(r"rank 0 of 3 starts after step [1-9]")
 
@@ -73,25 +45,30 @@ def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
 
 
 def test_a_jobset_survives_the_death_of_the_leaders_machine(namespace, kubelet):
-    jobset, *others = manifest("jobset.yaml")
-    namespace.kubectl("apply", "-f", "-", given=yaml.dump_all([job_of(jobset["spec"], "set"), *others]))
+    _, *others = manifest("jobset.yaml")
+    namespace.kubectl("apply", "-f", "-", given=yaml.dump_all([job_of("jobset.yaml"), *others]))
     pods = kubelet.start(3, **PATIENT, RDZV_PEER_CONNECTIONS="false")
     pods[0].says("step 10 on 3 workers")
     (run,) = namespace.ask("GET", f"{namespace.leases}?labelSelector=rdzv-kind%3Drun")["items"]
-    assert run["metadata"]["annotations"]["run"] == "set"
+    assert run["metadata"]["annotations"]["run"] == "train-set"
     (leader,) = [pod for pod in pods if run["spec"]["holderIdentity"].startswith(pod.name)]
     kubelet.delete(leader, machine_is_dead=True)
     for pod in {*pods} - {leader}:
         pod.says("on 2 workers")
 
 
+def test_the_pods_of_each_job_of_a_jobset_have_consecutive_ranks(namespace, kubelet):
+    for number in range(2):
+        job = job_of("jobset.yaml", number)
+        job["spec"] |= {"completions": 2, "parallelism": 2}
+        job["spec"]["template"]["spec"]["containers"][0]["command"].insert(-1, "--nnodes=4")
+        namespace.create(job)
+    assert [pod.says(r"rank (\d) of 4 starts")[1] for pod in kubelet.start(4, **PATIENT)] == [*"0123"]
+
+
 def test_the_runtime_for_kubeflow_trains(namespace, kubelet):
-    runtime, job = manifest("kubeflow.yaml")
-    assert job["spec"]["runtimeRef"] == {"name": runtime["metadata"]["name"], "kind": runtime["kind"]}
-    nodes = job["spec"]["trainer"]["numNodes"]
-    size = {"completionMode": "Indexed", "completions": nodes, "parallelism": nodes}
-    namespace.create(job_of(runtime["spec"]["template"]["spec"], job["metadata"]["name"], **size))
-    for pod in kubelet.start(nodes, **PATIENT, PET_NNODES=str(nodes), PET_MASTER_ADDR="127.0.0.1", PET_MASTER_PORT="1"):
+    namespace.create(job_of("kubeflow.yaml"))
+    for pod in kubelet.start(3, **PATIENT):
         pod.says("step 10 on 3 workers")
 
 

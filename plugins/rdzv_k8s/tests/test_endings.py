@@ -1,0 +1,121 @@
+"""Each manifest with each ending: the real Job controller must say what happened."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from rdzv_redis import RedisServer
+from rdzv_testing.conformance import eventually
+
+from plugins.rdzv_k8s.tests.cluster import job_of, manifest
+from plugins.rdzv_k8s.tests.kubelet import PATIENT
+from tests.examples.scene import ENDINGS, PROGRAM, Scene
+
+pytestmark = pytest.mark.needs_torch
+
+RECIPES = ("job.yaml", "jobset.yaml", "kubeflow.yaml", "redis.yaml")
+
+
+def each_recipe(*values, in_ci=False):
+    return [
+        pytest.param(name, *values, marks=() if in_ci and name == "job.yaml" else pytest.mark.exhaustive)
+        for name in RECIPES
+    ]
+
+
+class Job:
+    def __init__(self, kubelet, recipe, store):
+        self.kubelet, self.namespace, self.store, self.scene = kubelet, kubelet.namespace, store, Scene(kubelet.folder)
+        self.variables = PATIENT | self.scene.environment | {"RDZV_LAST_CALL_TIMEOUT": "2"}
+        self.name = self.namespace.create(job_of(recipe))["metadata"]["name"]
+        self.run = self.name.removesuffix("-node-0")
+        kubelet.program = PROGRAM
+
+    def status(self):
+        return self.namespace.ask("GET", f"/apis/batch/v1/namespaces/{self.namespace.name}/jobs/{self.name}")["status"]
+
+    def until(self, what, condition):
+        return eventually(what, lambda: self.kubelet.sync(**self.variables) or condition(), every=0.5, within=200)
+
+    def trains(self):
+        self.until("three pods train", lambda: self.scene.trains_on(3))
+        self.scene.forget()
+        return [pod for pod in self.kubelet.containers.values() if pod.process.poll() is None]
+
+    def rdzv(self, verb, *arguments):
+        command = [Path(sys.executable).with_name("rdzv"), verb, self.run, *arguments, "--yes"]
+        subprocess.run(command, env=self.store, check=True)
+
+    def ends_with(self, status):
+        def condition(*kinds):
+            return next((each for each in self.status().get("conditions", ()) if each["type"] in kinds), None)
+
+        pods = len(self.kubelet.containers)
+        self.until("the Job is decided", lambda: condition("SuccessCriteriaMet", "FailureTarget"))
+        assert self.scene.count("model written") == (status == 0)
+        end = self.until("the Job ends", lambda: condition("Complete", "Failed"))
+        assert end["type"] == ("Failed" if status else "Complete")
+        assert len(self.kubelet.containers) == pods, "no pod starts after the end"
+        if status:
+            assert f"exit code {status} " in end["message"]
+            (rule,) = manifest("jobset.yaml")[0]["spec"]["failurePolicy"]["rules"]
+            assert (rule["action"], rule["onJobFailureReasons"]) == ("FailJobSet", [end["reason"]])
+
+
+@pytest.fixture
+def job(recipe, server, namespace, kubelet):
+    store = {"RDZV_ENDPOINT": f"k8s://{server.endpoint}", "RDZV_SERVICE_ACCOUNT": str(namespace.account())}
+    with ExitStack() as stack:
+        if recipe == "redis.yaml":
+            namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
+            redis = stack.enter_context(RedisServer(password="sesame"))
+            address = kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
+            store = {"RDZV_ENDPOINT": f"redis://{address}", "RDZV_REDIS_PASSWORD": "sesame"}
+        yield Job(kubelet, recipe, store)
+    for pod in kubelet.containers.values():
+        print(pod.name, pod.process.poll(), pod.log, sep="\n")
+
+
+@pytest.mark.parametrize(
+    ("recipe", "ending"), [each for ending in ENDINGS for each in each_recipe(ending, in_ci=ending == "failed save")]
+)
+def test_the_job_ends_as_its_workers_do(job, ending):
+    job.trains()
+    job.scene.end(ending)
+    job.ends_with(ENDINGS[ending])
+
+
+@pytest.mark.parametrize("recipe", each_recipe(in_ci=True))
+def test_a_run_that_is_closed_by_hand_stays_ended(job):
+    job.trains()
+    job.rdzv("close")
+    job.ends_with(71)
+
+
+@pytest.mark.parametrize("recipe", each_recipe())
+def test_preempted_pods_save_and_are_replaced_without_counting_as_failed(job, namespace):
+    for pod in job.trains():
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name}}
+        namespace.ask("POST", f"{namespace.pods}/{pod.name}/eviction", eviction)
+    job.until("all have saved", lambda: job.scene.count("saved") == 3)
+    job.trains()
+    assert not job.status().get("failed")
+    job.scene.end("finish")
+    job.ends_with(0)
+
+
+@pytest.mark.parametrize("recipe", each_recipe())
+def test_a_job_that_is_drained_below_its_minimum_waits_for_new_pods(job):
+    waits, *drained = job.trains()
+    for pod in drained:
+        job.rdzv("drain", pod.says(r"node (\S+) has rank")[1])
+        assert pod.process.wait(120) == 69
+    eventually("it is not ready", lambda: not waits.is_ready(), every=0.2)
+    job.kubelet.delete(waits)  # must not end the Job
+    job.trains()
+    job.scene.end("finish")
+    job.ends_with(0)

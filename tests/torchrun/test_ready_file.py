@@ -1,0 +1,22 @@
+"""What the option ``ready_file`` does at the start. The tests of the Kubernetes examples probe it in real jobs."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.options import OptionError
+from rdzv_core.torchrun.ready_file import keep_ready_file
+
+
+def test_the_file_of_a_killed_launcher_is_deleted(tmp_path):
+    (tmp_path / "ready").touch()
+    keep_ready_file(str(tmp_path / "ready"))
+    assert not (tmp_path / "ready").exists()
+
+
+@pytest.mark.parametrize(("name", "said"), [("model", "exists"), (".", "exists"), ("no/ready", "is missing")])
+def test_a_wrong_name_is_refused_and_loses_nothing(tmp_path, name, said):
+    (tmp_path / "model").write_text("weights")
+    with pytest.raises(OptionError, match=said):
+        keep_ready_file(str(tmp_path / name))
+    assert (tmp_path / "model").read_text() == "weights"
