@@ -3,7 +3,7 @@
 A host looks at the other addresses now and then. If another store has more nodes of the run, it stops its own, and its
 nodes find the other. This is no consensus: if both hosts give way, the next one in the list hosts a new store.
 
-A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.3. It
+A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.4. It
 wins against any other. Its nodes look by themselves, since they may have to move to a second fixed store.
 """
 
