@@ -20,6 +20,9 @@ VERSION ?= 2.6.0
 RUNS ?= 10
 EXAMPLES ?= 1000000
 
+# The tests start hundreds of processes. Without cached bytecode, each would compile the project again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-cluster chaos bench servers conda trainers docs dist clean FORCE

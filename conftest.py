@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import importlib.util
 import os
 import shutil
@@ -16,6 +17,7 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests import conda
 from tests.compat import releases
@@ -32,6 +34,9 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("rdzv")
+if not EXAMPLES:
+    # Hypothesis mixes in the constants of all loaded modules. The inputs would then depend on the order of the tests.
+    providers.is_local_module_file = lambda _: False
 
 parse, lock = ast.parse, threading.RLock()
 
@@ -185,6 +190,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.stash[left_out] = sentences
     if hasattr(config, "workeroutput"):  # under xdist only the workers collect
         config.workeroutput["left_out"] = sentences
+
+
+def pytest_collection_finish() -> None:
+    """Spare each garbage collection the objects of torch and of all test modules."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(optionalhook=True)
