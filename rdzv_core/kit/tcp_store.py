@@ -167,7 +167,8 @@ def serve_tcp_store(
             if "libuv" not in str(error) or use_libuv is False:
                 raise
             _libuv_refused.set()
-            logger.warning("torch cannot use libuv for the store, so it runs without: %s", error)
+            # As text: a log record that holds the error would hold this frame, and so the store and its port.
+            logger.warning("torch cannot use libuv for the store, so it runs without: %s", str(error))
             options["use_libuv"] = False
             store = tcp_store(host, port, master_listen_fd=spare.detach(), **options)
     return keep_in_forks(store)
