@@ -59,6 +59,13 @@ def web_server() -> Iterator[int]:
 
 
 @pytest.fixture
+def silent_server() -> Iterator[int]:
+    """The port of a program that never answers. A web server may answer torch's ping, which holds a process id."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server.getsockname()[1]
+
+
+@pytest.fixture
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])
@@ -146,16 +153,19 @@ def test_one_address_of_several_is_enough(free_port: int, examine, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("scheme", "said"),
+    ("scheme", "other", "said"),
     [
-        ("redis", "this is not a Redis server"),
-        ("etcd", "this is not etcd (HTTP status 501)"),
-        pytest.param("c10d", "another program has the port", marks=pytest.mark.needs_torch),
+        ("redis", "web_server", "this is not a Redis server"),
+        ("etcd", "web_server", "this is not etcd (HTTP status 501)"),
+        pytest.param(
+            "c10d", "silent_server", "another program has the port", marks=[pytest.mark.needs_torch, pytest.mark.slow]
+        ),
     ],
 )
-def test_another_program_listens(scheme: str, said: str, web_server: int):
+def test_another_program_listens(scheme: str, other: str, said: str, request: pytest.FixtureRequest):
     """In a process of its own: torch goes on trying to connect, which would delay other tests."""
-    program = [Path(sys.executable).with_name("rdzv"), "doctor", "--endpoint", f"{scheme}://127.0.0.1:{web_server}"]
+    endpoint = f"{scheme}://127.0.0.1:{request.getfixturevalue(other)}"
+    program = [Path(sys.executable).with_name("rdzv"), "doctor", "--endpoint", endpoint]
     ended = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
     assert (ended.returncode, ended.stderr) == (1, "")
     *_, last, _, verdict = ended.stdout.splitlines()
