@@ -11,9 +11,14 @@ MOVED = {
     "compat": "_old.names",
     "dialling": "kit.dialling",
     "doctor": "command.doctor",
+    "engine": "dynamic.engine",
     "interfaces": "kit.interfaces",
     "lazy": "kit.lazy",
     "limits": "kit.limits",
+    "machine": "dynamic.machine",
+    "runtime": "dynamic.runtime",
+    "runtime.key_value": "kit.key_value",
+    "runtime.register_coordination": "kit.register_coordination",
     "server_store": "kit.server_store",
     "servers": "kit.servers",
     "store_tls": "kit.store_tls",
@@ -22,10 +27,18 @@ MOVED = {
     "testing": "_old.testing",
     "tls": "kit.tls",
     "torchrun.store_call": "kit.store_call",
+    "wire": "dynamic.wire",
 }
-"""The earlier and the present name of each module, below ``rdzv_core``."""
+"""The earlier and the present name of each module or package, below ``rdzv_core``."""
 
 _PRESENT = {f"rdzv_core.{old}": f"rdzv_core.{new}" for old, new in MOVED.items()}
+
+
+def _present_name(name: str) -> str | None:
+    package, _, module = name.rpartition(".")
+    if package in _PRESENT and package != "rdzv_core.testing":  # `python -m` must find the files of this one
+        return _PRESENT.get(name, f"{_PRESENT[package]}.{module}")
+    return _PRESENT.get(name)
 
 
 class MovedModules:
@@ -34,11 +47,11 @@ class MovedModules:
     def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
         """Take the earlier names, and leave all others to Python."""
         # importlib.abc.Loader would take longer to import than this package.
-        return ModuleSpec(name, self) if name in _PRESENT else None  # type: ignore[arg-type]
+        return ModuleSpec(name, self) if _present_name(name) else None  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:
         """Let Python create an empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Replace the empty module."""
-        sys.modules[module.__name__] = import_module(_PRESENT[module.__name__])
+        sys.modules[module.__name__] = import_module(str(_present_name(module.__name__)))

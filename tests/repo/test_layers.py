@@ -34,7 +34,6 @@ PURE = {
 
 LIBRARIES = {
     "argcomplete": ("command",),
-    "h11": ("kit.http",),
     "httptools": ("kit.http",),
     "importlib_metadata": ("discovery", "_old.commands"),
     "lightning": ("worker.lightning",),
