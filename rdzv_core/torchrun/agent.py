@@ -12,12 +12,12 @@ from types import FrameType
 from typing import Any
 
 from rdzv_core.text import mask_secrets
-from rdzv_core.torchrun.assumptions import MADE_UP_ID, torch_module
+from rdzv_core.torchrun.assumptions import LAUNCHER, MADE_UP_ID, torch_module
 
 
 def under_the_launcher() -> bool:
     """Return whether torchrun calls us, and not a library with torch's agent."""
-    return any(_module_of(frame) == "torch.distributed.run" for frame in _callers())
+    return any(_module_of(frame) == LAUNCHER for frame in _callers())
 
 
 def max_restarts() -> int | None:

@@ -1,12 +1,13 @@
 """What we assume about torch beyond its public interface, each with a check.
 
-A launcher runs the checks when it starts, and so does ``rdzv doctor``. To rely on one more private thing, add it here.
+A launcher runs ``AT_START``, and ``rdzv doctor`` runs ``ALL``. To rely on one more private thing, add it here.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
+import itertools
 import json
 import logging
 import os
@@ -35,6 +36,9 @@ TERMINAL = "torchelastic/agent/terminal_state"
 
 MADE_UP_ID = "run_id"
 """The variable of ``launch_agent`` that is set only if torch has chosen the run id."""
+
+LAUNCHER = "torch.distributed.run"
+"""The module whose frames show that torchrun calls us."""
 
 ADVICE = "Upgrade rdzv-core, or use another version of torch."
 
@@ -120,6 +124,18 @@ def _sets(kind: type, attribute: str) -> bool:
 
 def _agent() -> Any:
     return torch_module("elastic.agent.server.local_elastic_agent").LocalElasticAgent
+
+
+def _check_launcher() -> bool:
+    return bool(inspect.unwrap(torch_module("run").main).__globals__["__name__"] == LAUNCHER)
+
+
+def _check_result() -> bool:
+    """``launch_agent`` keeps what the agent's ``run()`` returns in a variable, and calls ``shutdown()`` itself."""
+    code = inspect.unwrap(torch_module("launcher").launch_agent).__code__
+    steps = itertools.dropwhile(lambda step: step.argval != "run", dis.get_instructions(code))
+    after_call = next(step for before, step in itertools.pairwise(steps) if before.opname.startswith("CALL"))
+    return after_call.opname.startswith("STORE_") and "shutdown" in code.co_names
 
 
 def _check_made_up_id() -> bool:
@@ -213,6 +229,13 @@ AT_START = (
         "a node that has finished may wait 300 s for a lost one",
         ("finish_timeout",),
     ),
+    Assumption(
+        _check_launcher,
+        "the module of torchrun",
+        "it exits with 1 in place of other statuses, and with 0 if a worker is stuck",
+        ("fail_when_drained",),
+    ),
+    Assumption(_check_result, "how the launcher ends", "it may exit with 0 if a worker is stuck"),
     Assumption(_check_made_up_id, "how the launcher makes up a run id", "an empty --rdzv-id is not refused"),
     Assumption(_check_error_files, "where workers record their errors", "reports of failures lack the exception"),
     Assumption(_check_subprocess, "how the agent starts a worker", "warm_workers has no effect"),

@@ -24,6 +24,8 @@ NOTICED = {
     r"base_global_rank,\s+global_world_size,>global_world_size,base_global_rank,": "how agents exchange their roles",
     r"signal\.signal\(.*>pass": "the agent's signal handler",
     "terminal_state>last_state": "the agent's exit barrier",
+    r"result.=.agent\.run\(\)>agent.run()": "how the launcher ends",
+    r"rdzv_handler\.shutdown>rdzv_handler.close": "how the launcher ends",
     r"\brun_id\b>job_id": "how the launcher makes up a run id",
     "_pcontext>_processes": "where workers record their errors",
     "_popen>_spawn": "how the agent starts a worker",
@@ -64,6 +66,12 @@ def test_changes_of_the_tcp_store_are_noticed(monkeypatch):
         "the TLS of TCPStore",
         "the connections of TCPStore",
     ]
+
+
+def test_a_torchrun_that_has_moved_is_noticed(monkeypatch):
+    monkeypatch.setattr("torch.distributed.run.main", lambda: None)
+    (changed,) = [one for one in map(replace, assumptions.AT_START) if not one.holds]
+    assert "Option 'fail_when_drained' cannot work" in changed.refusals({"fail_when_drained": True})[0]
 
 
 @pytest.mark.slow
