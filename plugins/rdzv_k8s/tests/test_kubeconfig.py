@@ -82,6 +82,8 @@ def test_the_first_current_context_counts_unless_another_is_chosen(write, text, 
         ({"cluster": {"server": None}}, {}, "has no server"),
         ({"cluster": {"proxy-url": "http://sesame@127.0.0.1:1"}}, {}, "kubectl proxy"),
         ({"cluster": {"certificate-authority": "gone.crt"}}, {}, "gone.crt"),
+        ({"cluster": {"certificate-authority-data": "LS0tL"}}, {}, "is not base64"),
+        ({"user": ["sesame"]}, {}, "does not have the form of one"),
         ({"user": {"token": "sesame", "as": "guest"}}, {}, "'as' is not supported"),
         ({"user": {"token": None, "client-key-data": "sesame"}}, {}, "Expected key token"),
         ({"user": plugin("echo log in first >&2; exit 3")}, {}, "the login failed.*log in first"),
@@ -91,6 +93,12 @@ def test_a_mistake_is_named_without_the_secrets(write, written, asked, said):
     with pytest.raises(ValueError, match=said) as caught:
         target_of(write("it", **written), **asked)
     assert "sesame" not in str(caught.value)
+
+
+def test_a_file_that_is_not_yaml_is_named_with_the_line(tmp_path):
+    (tmp_path / "it").write_text("users:\n- user:\n\ttoken: sesame\n")
+    with pytest.raises(ValueError, match=r"not valid YAML \(.* line 3, column 1\)"):
+        target_of(str(tmp_path / "it"))
 
 
 def test_without_the_extra_it_says_what_to_install(write, monkeypatch):

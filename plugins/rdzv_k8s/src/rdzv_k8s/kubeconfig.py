@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import binascii
 import logging
 import os
 import re
@@ -134,6 +135,10 @@ class Kubeconfig(Credentials):
             reason = re.sub(r"/\{.*", "", " ".join(str(error).split()))  # it quotes whole entries, with their secrets
             if isinstance(error, UnicodeError):
                 reason = "it is not text in UTF-8. Save it as UTF-8"
+            elif isinstance(error, binascii.Error):
+                reason = "a field whose name ends in '-data' is not base64, or was cut short"
+            elif isinstance(error, kube_config.yaml.YAMLError):
+                reason = f"it is not valid YAML ({reason})"
             elif isinstance(error, TypeError | AttributeError | KeyError):
                 reason = f"it does not have the form of one ({reason})"
             raise ValueError(f"Cannot use the kubeconfig {self._paths}: {reason.rstrip('.')}.") from None
@@ -151,7 +156,7 @@ def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
     entries = {each["name"]: each.value for each in files.config.value[f"{kind}s"]}
     if name not in entries:
         raise ValueError(f"it has no {kind} {show(str(name))}. Its {kind}s: {', '.join(entries) or 'none'}")
-    return dict(entries[name].get(kind) or {})
+    return {**(entries[name].get(kind) or {})}
 
 
 @contextmanager
