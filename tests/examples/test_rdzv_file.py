@@ -95,6 +95,7 @@ class LiftedBackDoor(FileBackDoor):
 class OnAFolder:
     powers = frozenset({Power.ROLL_BACK, Power.CUT})
     connections = 0
+    forks = True
 
     @pytest.fixture
     def folder(self, tmp_path: Path) -> Path:
