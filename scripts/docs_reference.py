@@ -15,6 +15,7 @@ from mkdocs.structure.pages import Page
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = "docs/reference"
 SPHINX_ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):(?=<code>)")
+EARLIER_NAMES = {"ends", "holds_for", "stands"}
 ENTRY = re.compile(r'<h\d id="(rdzv_[\w.]+)"')
 
 
@@ -27,9 +28,11 @@ class Tidy(griffe.Extension):
             func.public = "abstractmethod" in func.labels
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
-        """Drop a value that tells a reader nothing."""
+        """Drop a value, or a whole attribute, that tells a reader nothing."""
         if str(attr.value) == attr.name or (attr.name.isupper() and len(str(attr.value)) > 100):
             attr.value = None
+        if attr.name.startswith("__") or attr.name in EARLIER_NAMES:
+            attr.public = False
 
 
 def on_page_content(html: str, page: Page, **_: Any) -> str:

@@ -37,9 +37,8 @@ def test_no_section_speaks_of_a_hook_that_is_not_there():
     assert set(re.findall(r"^## `(rdzv_\w+)`$", TEXT, flags=re.MULTILINE)) == set(SPECS)
 
 
-@pytest.mark.parametrize("switch", ["RDZV_HOOKS", "RDZV_TRACE_HOOKS", "RDZV_STRICT_PLUGINS", HOOKS])
-def test_the_switches_are_documented(switch: str):
-    assert switch in TEXT
+def test_the_entry_point_of_the_example_is_in_the_group_that_is_loaded():
+    assert f'[project.entry-points."{HOOKS}"]' in TEXT
 
 
 def test_every_field_of_a_member_is_documented():

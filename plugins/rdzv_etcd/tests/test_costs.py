@@ -188,7 +188,7 @@ def test_a_round_costs_a_node_six_requests(connect, proxy, etcd35):
             assert node.page("a-round-id-12", 0) is not None
             assert node.get_state()[1] == token
         assert counting.calls <= allowed
-        assert counting.bytes <= 12_000, "JSON, base64 and HTTP's headers: see the README"
+        assert counting.bytes <= 12_000, "JSON, base64 and HTTP's headers"
 
 
 def test_the_counter_counts(etcd35):
