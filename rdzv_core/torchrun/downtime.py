@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rdzv_core.events import Event, RankAssigned
 from rdzv_core.worker.board import Slot
 
 
@@ -12,6 +13,14 @@ class Downtime:
 
     def __init__(self) -> None:
         self._since: float | None = None
+        self._round = 0
+
+    def note(self, event: Event) -> None:
+        """Take an event of this node. If it has missed a round, the job may have progressed without it."""
+        if isinstance(event, RankAssigned):
+            if event.round > self._round + 1:
+                self._since = None
+            self._round = event.round
 
     def begin(self, slots: Iterable[Slot]) -> None:
         """The workers of a round are stopped, and have left these slots."""

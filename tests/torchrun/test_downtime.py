@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 
-from rdzv_core.events import ProgressResumed
+import pytest
+
+from rdzv_core.events import ProgressResumed, RankAssigned
 from rdzv_core.runs.past import read_events
 from rdzv_core.torchrun.downtime import Downtime
 from rdzv_core.worker.board import Slot
@@ -18,6 +20,15 @@ def test_it_runs_from_the_last_progress_to_the_next_over_rounds_without_any():
     downtime.begin([Slot(), Slot(at=11, pause=60)])
     assert downtime.end([Slot(), Slot(at=14, calls=1)]) == 4
     assert downtime.end([Slot(), Slot(at=15, calls=2)]) is None
+
+
+@pytest.mark.parametrize(("rounds", "seconds"), [((2, 3), 600), ((3,), None)])
+def test_a_node_that_has_missed_a_round_does_not_know_the_cost(rounds: tuple[int, ...], seconds: float | None):
+    downtime = Downtime()
+    downtime.begin([Slot(at=1, calls=1)])
+    for number in (1, *rounds):
+        downtime.note(RankAssigned(run_id="job", node_id="a", backend="redis", round=number, rank=1, world=2))
+    assert downtime.end([Slot(at=601, calls=1)]) == seconds
 
 
 def test_a_history_shows_each_restart_once():

@@ -38,6 +38,7 @@ def await_standbys(job: Job, node: Node, *, lives: int) -> None:
 
 def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Path):
     job = make("2", workers_per_node=2, max_restarts=1, arguments=["--device=${local_rank}", "two words"])
+    job.conf = {"leave_notice": 30}
     job.environment = {"PET_TEE": "0:3", "PET_REDIRECTS": "1:1"}
     warm = job.start("warm", PET_LOG_DIR=str(tmp_path / "warm"), **WARM)
     cold = job.start("cold", PET_LOG_DIR=str(tmp_path / "cold"))
@@ -55,7 +56,7 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
     job.wait(lambda: not list(job.processes()), "the end of the standbys")
     given = [sorted(node.progress("given")[2:], key=lambda line: line["arguments"]) for node in (warm, cold)]
     for ours, theirs in zip(*given, strict=True):
-        assert (ours["arguments"], ours["signals"]) == (theirs["arguments"], theirs["signals"])
+        assert all(ours[what] == theirs[what] for what in ("arguments", "signals", "threads"))
         assert ours["variables"].keys() ^ theirs["variables"].keys() == {*WARM}
         assert {name for name, _ in theirs["variables"].items() - ours["variables"].items()} == {
             *("RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RESTART_COUNT"),
@@ -107,6 +108,16 @@ def test_a_data_loader_and_the_error_file_are_as_in_a_cold_worker(make: MakeJob,
     first, second = (json.loads(path.read_text())["message"] for path in tmp_path.glob("logs/**/error.json"))
     assert first["message"] == second["message"] == "ValueError: ['[7] on rank 0 with policy 0']"
     assert first["extraInfo"]["py_callstack"] == second["extraInfo"]["py_callstack"]
+
+
+def test_a_standby_has_the_gpu_of_a_virtual_local_rank(make: MakeJob):
+    if "virtual_local_rank" not in pytest.importorskip("torch.distributed.launcher").LaunchConfig.__annotations__:
+        pytest.skip("this torch has no --virtual-local-rank")
+    job = make("1", workers_per_node=2, worker="alone", arguments=["--steps=1"])
+    node = job.start("a", PET_VIRTUAL_LOCAL_RANK="1", CUDA_VISIBLE_DEVICES="4, 6", **WARM)
+    job.expect_to_end_well()
+    assert "Local rank 1 starts" in node.log()
+    assert "cold:" not in node.log()
 
 
 ANOTHER_TORCH = """

@@ -136,17 +136,67 @@ def test_a_warm_worker_sees_and_prints_what_a_cold_one_does(start, program: list
                 (write, "'checkpoint' in os.listdir()", "calls os.listdir"),
                 (write, "os.system('echo $RANK')", "calls os.system"),
                 (write, "socket.socket().close()", "calls socket.__new__"),
+                (write, "os.access('checkpoint', os.R_OK)", "calls os.access"),
+                (write, "signal.signal(signal.SIGUSR1, print)", "calls signal.signal"),
+                (install, "os.rename('train.py', 'train.py')", "calls os.rename"),
+                (install, "socket.socket(socket.AF_UNIX).bind(f'\\0{os.getcwd()[-90:]}')", "calls socket.bind"),
             ]
         ),
     ],
 )
 def test_an_import_that_needs_the_round_waits_for_it(start, put, source: str, why: str):
     write(train="import os, sys, module\nprint(module.SAW, os.environ['RANK'], sys.gettrace())")
-    put(module=f"import os, pathlib, socket; from concurrent import futures\nSAW = {source}")
+    put(module=f"import os, pathlib, signal, socket; from concurrent import futures\nSAW = {source}")
     standby = start(command())
     assert until(standby.news).endswith(f"module.py:2, which {why}")
     Path("checkpoint").write_text("step 7")
     assert warm(standby, command()) == (0, *cold(command())[1:])
+
+
+@slow
+def test_a_thread_of_a_library_waits_before_it_writes(start):
+    write(train="import library\nprint(open('log').read())", log="")
+    thread = "threading.Thread(target=lambda: print('new', file=open('log', 'w'), flush=True))"
+    install(library=f"import threading\nthread = {thread}\nthread.start(), thread.join()")
+    standby = start(command())
+    assert until(standby.news).endswith("library.py:2, which calls open")
+    assert not Path("log").exists()
+    assert warm(standby, command()) == (0, "new\n\n", "")
+
+
+def test_a_library_may_have_files_of_its_own_and_print_much(start):
+    write(train="import library\nid(0)")
+    install(
+        library="import os, tempfile\nos.path.exists('cache') or os.makedirs('cache/below')\nprint('x' * 100_000)\n"
+        "with tempfile.TemporaryDirectory() as folder: open(folder + '/probe', 'w').close()\nos.listdir()"
+    )
+    standby = start(command())
+    assert until(standby.news).endswith("train.py:2")
+    Path("library").mkdir()  # as the folder wandb, it hides no module
+    assert warm(standby, command()) == cold(command())
+
+
+@slow
+@pytest.mark.parametrize(
+    ("source", "added", "changed"),
+    [
+        ("os.path.exists('runs/last')", "runs/last", "runs/last"),
+        ("os.path.lexists('runs/last')", "runs/last", "runs/last"),
+        ("os.listdir('runs')", "runs/last", "runs"),
+        ("importlib.util.find_spec('optional')", "site-packages/optional.py", "site-packages/optional.py"),
+        ("try: import runs.optional\nexcept ImportError: pass", "runs/optional.py", "runs/optional.py"),
+        ("sys.path.append('later'); importlib.util.find_spec('optional')", "later/optional.py", "later"),
+    ],
+)
+def test_it_declines_if_a_library_would_now_find_something_else(start, source: str, added: str, changed: str):
+    write(**{"train": "import library\nid(0)", "runs/__init__": ""})
+    install(library=f"import importlib.util, os, sys\n{source}")
+    standby = start(command())
+    assert until(standby.news).endswith("train.py:2")
+    Path(added).parent.mkdir(exist_ok=True)
+    Path(added).touch()
+    with pytest.raises(Unusable, match=f"{changed} has changed"):
+        warm(standby, command())
 
 
 @slow
@@ -201,11 +251,12 @@ def test_it_says_why_it_cannot_be_the_worker(start, modules, later, why: str):
 
 
 @slow
-def test_it_declines_if_an_import_was_told_of_a_terminal_that_the_worker_lacks(start):
-    write(train="import colours", colours="import sys; assert sys.stderr.isatty()")
+@pytest.mark.parametrize("question", ["sys.stderr.isatty()", "os.isatty(1)"])
+def test_it_declines_if_an_import_was_told_of_a_terminal_that_the_worker_lacks(start, question: str):
+    write(train="import colours", colours=f"import os, sys; assert {question}")
     standby = start(command()._replace(terminals=(True, True)))
     until(standby.news)
-    with pytest.raises(Unusable, match="terminal"):
+    with pytest.raises(Unusable, match="whether the output is a terminal"):
         warm(standby, command())
 
 
@@ -227,6 +278,17 @@ def test_a_standby_that_hangs_is_given_up(start, monkeypatch: pytest.MonkeyPatch
     standbys()[0].suspend()
     with pytest.raises(Unusable, match="has not answered"):
         warm(standby, command())
+
+
+@slow
+def test_the_standbys_of_a_node_check_their_files_at_the_same_time(caplog):
+    write(train="", other="")
+    with closing(pool.Pool([command(), command("other.py")])) as kept:
+        until(lambda: all(f"local rank {rank} is ready" in caplog.text for rank in (0, 1)))
+        second = next(one for one in standbys() if "other.py" in one.cmdline())
+        assert kept.take(0, command(), (1, 2)).wait(100) == 0
+        until(lambda: os.sched_getscheduler(second.pid) == os.SCHED_OTHER)
+        assert kept.take(1, command("other.py"), (1, 2)).wait(100) == 0
 
 
 def standbys() -> list[psutil.Process]:

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 import time
 import zlib
 from pathlib import Path
@@ -15,7 +16,8 @@ progress, rank = Progress(), os.environ["LOCAL_RANK"]
 print(f"stdout of {rank}\n", end="")
 print(f"stderr of {rank}\n", end="", file=sys.stderr)
 variables = {name: zlib.crc32(os.fsencode(value)) for name, value in os.environ.items()}  # they may hold secrets
-progress.say("given", variables=variables, arguments=sys.argv, signals=str([*map(signal.getsignal, (1, 2, 3, 15))]))
+signals, threads = str([*map(signal.getsignal, (1, 2, 3, 15))]), [thread.name for thread in threading.enumerate()]
+progress.say("given", variables=variables, arguments=sys.argv, signals=signals, threads=threads)
 order = Path(os.environ["RDZV_TEST_PROGRESS"], f"fail-{rank}")
 while not order.exists():
     worker.progress()

@@ -67,5 +67,8 @@ def _predict_command(spec: Any, local_rank: int) -> Command:
         "TORCHELASTIC_RUN_ID": spec.rdzv_handler.get_run_id(),
         "TORCHELASTIC_USE_AGENT_STORE": str(spec.rdzv_handler.use_agent_store),
     }
+    if getattr(spec, "virtual_local_rank", False):  # each worker sees one GPU
+        devices = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")[local_rank:]
+        environment |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "".join(devices[:1]).strip() or str(local_rank)}
     arguments = import_module("torch.distributed.elastic.utils").macros.substitute(list(spec.args), str(local_rank))
     return Command((spec.entrypoint, *map(str, arguments)), environment, (os.isatty(1), os.isatty(2)))

@@ -1,7 +1,8 @@
 """What a launcher and a standby say to each other: JSON messages on a socket that keeps them apart.
 
-The standby says WAITS when it has imported what it can. The launcher sends the round's variables at any time. The
-standby answers STARTS, and is the worker from then on. It can always say DECLINES or HAS_CUDA instead, and exit.
+The standby says WAITS when it has imported what it can. The launcher says CHECK at any time, and the standby answers
+CHECKED if its files are unchanged. The launcher then sends the round's variables. The standby answers STARTS, and is
+the worker from then on. It can always say DECLINES or HAS_CUDA instead, and exit.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
-WAITS, STARTS, DECLINES, HAS_CUDA = "waits", "starts", "declines", "has CUDA"
+WAITS, CHECK, CHECKED, STARTS, DECLINES, HAS_CUDA = "waits", "check", "checked", "starts", "declines", "has CUDA"
 
 VARIABLE = "RDZV_WARM_STANDBY"
 """Has the arguments of a standby, as JSON. The program never sees it."""
+
+MOST_PRINTED = 1 << 20
+"""Bytes that imports may write to stdout, and to stderr. Linux gives everybody a pipe of this size."""
 
 _OF_THE_ROUND = frozenset(
     {"RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE", "RDZV_ROUND"}

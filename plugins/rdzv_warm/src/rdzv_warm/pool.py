@@ -40,6 +40,9 @@ class Pool:
         with self._lock:
             if self._is_closed.is_set():
                 return None
+            if rank == 0:  # torch starts the workers one by one, but their checks may be slow, or hang
+                for standby in self._standbys.values():
+                    standby.begin_check()
             was_planned = rank in self._planned
             self._planned[rank] = monotonic() + DELAY, command
             if rank not in self._standbys:

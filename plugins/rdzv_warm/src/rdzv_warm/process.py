@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from time import monotonic
 from typing import NamedTuple
 
 from rdzv_core.text import mask_secrets
@@ -63,6 +64,7 @@ class StandbyProcess:
 
     def __init__(self, command: Command) -> None:
         self.is_ready = False
+        self._checked_by: float | None = None
         self._command, self._inherited = command, _inherited()
         with ExitStack() as ours, ExitStack() as theirs:
             self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -72,6 +74,8 @@ class StandbyProcess:
             self._printed, outputs = zip(_pipe(ours, theirs), _pipe(ours, theirs), strict=True)
             for pipe in self._printed:
                 os.set_blocking(pipe, False)
+                with suppress(OSError):
+                    fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, channel.MOST_PRINTED)
             settings = [command.environment.get("PYTHONPATH"), other_end.fileno(), lifeline, command.terminals]
             self._process = subprocess.Popen(
                 command.arguments,
@@ -90,7 +94,13 @@ class StandbyProcess:
         Raises:
             Unusable: It has ended.
         """
-        return self._receive()[1] if channel.has_message(self._channel, 0) else ""
+        return self._receive()[1] if self._checked_by is None and channel.has_message(self._channel, 0) else ""
+
+    def begin_check(self) -> None:
+        """Let the standby check its files. Call :meth:`become` next."""
+        if self._checked_by is None:
+            self._checked_by = monotonic() + ANSWER_SECONDS
+            self._send(channel.CHECK)
 
     def become(self, command: Command, outputs: Sequence[int]) -> subprocess.Popen[bytes]:
         """Turn the standby into the worker of ``command``, with these stdout and stderr.
@@ -105,13 +115,13 @@ class StandbyProcess:
         if changed := _inherited().items() ^ self._inherited.items():
             raise Unusable(f"the launcher has changed its {min(changed)[0]}")
         variables = {name: value for name, value in command.environment.items() if channel.is_of_the_round(name)}
-        with suppress(OSError):  # it has ended, and may have said why
-            channel.send(self._channel, variables, [*self._printed, *outputs])
-        while channel.has_message(self._channel, ANSWER_SECONDS):
-            if self._receive()[0] == channel.STARTS:
-                self._files.close()
-                return self._process
-        raise Unusable(f"its standby has not answered for {ANSWER_SECONDS:g} s")
+        self.begin_check()
+        assert self._checked_by is not None
+        self._await(channel.CHECKED, self._checked_by)
+        self._send(variables, [*self._printed, *outputs])
+        self._await(channel.STARTS, monotonic() + ANSWER_SECONDS)
+        self._files.close()
+        return self._process
 
     def kill(self) -> None:
         """End the standby, and the processes that its imports have started."""
@@ -119,6 +129,16 @@ class StandbyProcess:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._await_exit()
         self._files.close()
+
+    def _send(self, message: object, files: Sequence[int] = ()) -> None:
+        with suppress(OSError):  # it has ended, and may have said why
+            channel.send(self._channel, message, files)
+
+    def _await(self, kind: str, deadline: float) -> None:
+        while channel.has_message(self._channel, max(0.0, deadline - monotonic())):
+            if self._receive()[0] == kind:
+                return
+        raise Unusable(f"its standby has not answered for {ANSWER_SECONDS:g} s")
 
     def _receive(self) -> tuple[str, str]:
         kind, text = channel.receive(self._channel)[0] or (channel.DECLINES, self._describe_exit())
@@ -135,7 +155,7 @@ class StandbyProcess:
         self._await_exit()
         text = "its standby has ended" + (f" with status {status}" if (status := self._process.returncode) else "")
         with suppress(BlockingIOError, IndexError):
-            last_line = os.read(self._printed[1], 1 << 20).decode(errors="replace").splitlines()[-1]
+            last_line = os.read(self._printed[1], channel.MOST_PRINTED).decode(errors="replace").splitlines()[-1]
             text += f" ({mask_secrets(last_line)[:200]})"
         return text
 

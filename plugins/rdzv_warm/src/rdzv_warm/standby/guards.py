@@ -1,8 +1,7 @@
 """Stops a standby before the first thing that must happen in a round.
 
-That is a line of the script after its leading imports, a use of the round's variables, or an import that reaches
-outside the process. Installed libraries may read files and run commands meanwhile. The user's own modules may not: they
-could read a checkpoint, or take a port of the running worker.
+That is a line of the script after its leading imports, a use of the round's variables, or a call that ``effects``
+does not allow.
 """
 
 from __future__ import annotations
@@ -12,30 +11,18 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
+from importlib.machinery import FileFinder
 from opcode import opname
 from pathlib import Path
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any
 
 from rdzv_warm.channel import is_of_the_round
-from rdzv_warm.standby import compiler
+from rdzv_warm.standby import compiler, effects
 from rdzv_warm.standby.leading import lines_that_wait
 from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
 from rdzv_warm.standby.waiting import WORKER_API, Standby
-
-_NEVER_AHEAD = frozenset({"builtins.input", "os.exec", "os.fork", "os.forkpty", "socket.connect", "sys.settrace"})
-"""Python's audit events before which every import waits."""
-
-_ONLY_IN_LIBRARIES = frozenset(
-    {"open", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.link", "os.symlink"}
-    | {"os.chmod", "os.truncate", "os.utime", "os.kill", "os.killpg", "os.system", "os.posix_spawn", "subprocess.Popen"}
-    | {"socket.__new__", "socket.getaddrinfo", "socket.gethostbyname", "sqlite3.connect", "ctypes.dlopen"}
-    | {"_thread.start_new_thread", "_thread.start_joinable_thread"}
-)
-"""Those before which the user's own modules wait."""
-
-_EVENTS = _NEVER_AHEAD | _ONLY_IN_LIBRARIES | {"exec", "import"}
 
 _LIST_THEIR_OWN_VARIABLES = frozenset({"tqdm.utils"})
 """Modules that go through the environment, but keep only names with their prefix. torch imports tqdm."""
@@ -58,7 +45,9 @@ class Guards:
         if sys.gettrace() is not None:
             self._standby.decline("a debugger or coverage traces the program")
         self._watch_environment()
-        self._watch_stat()
+        self._watch_searches()
+        for module, name in effects.FUNCTIONS:
+            self._watch_function(module, name)
         sys.settrace(self._find_script)
         self._standby.undo.callback(sys.settrace, None)
         # An audit hook cannot be removed. This one turns into a built-in function that does nothing.
@@ -145,7 +134,7 @@ class Guards:
         if isinstance(name, str | bytes):
             variable = os.fsdecode(name)
             self._variables_read.add(variable)
-            if not is_of_the_round(variable) or _module(_running_module()) == WORKER_API:
+            if not is_of_the_round(variable) or _module(_actor()) == WORKER_API:
                 return None
             return f"{_place(_caller())}, which uses {variable}"
         if _module(_caller()) in _LIST_THEIR_OWN_VARIABLES:
@@ -154,46 +143,51 @@ class Guards:
 
     # --- files, processes and the network ----------------------------------------------------------------
 
-    def _watch_stat(self) -> None:
-        """``os.path.exists()`` and its like raise no audit event."""
-        plain = os.stat
+    def _watch_function(self, module: ModuleType, name: str) -> None:
+        plain, event = getattr(module, name), f"{module.__name__}.{name}"
 
-        def stat(path: Any, **options: Any) -> os.stat_result:
+        @wraps(plain)
+        def watched(*arguments: Any, **options: Any) -> Any:
             if not self._standby.is_worker:
-                self._guard(self._judge_event, "os.stat", (path,))
-            return plain(path, **options)
+                self._audit(event, (*arguments, *options.values()))
+            return plain(*arguments, **options)
 
-        os.stat = staticmethod(stat)  # a class may keep it, as it may the built-in function
-        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            functions.add(os.stat)
-        self._standby.undo.callback(setattr, os, "stat", plain)
+        setattr(module, name, staticmethod(watched))  # a class may keep it, as it may a built-in function
+        self._standby.undo.callback(setattr, module, name, plain)
+        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+            if plain in functions:
+                functions.add(getattr(module, name))
+
+    def _watch_searches(self) -> None:
+        """``importlib.import_module()`` and ``find_spec()`` raise no audit event."""
+        plain = FileFinder.find_spec
+
+        def find_spec(finder: FileFinder, module: str, *arguments: Any, **options: Any) -> Any:
+            self._sources.note_search(finder.path, module)
+            return plain(finder, module, *arguments, **options)
+
+        FileFinder.find_spec = find_spec  # type: ignore[assignment]
+        self._standby.undo.callback(setattr, FileFinder, "find_spec", plain)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _EVENTS:
-            self._guard(self._note_code if event in ("exec", "import") else self._judge_event, event, arguments)
+        if event in effects.EVENTS:
+            if frame := _actor():  # a thread that looks for a module holds the import lock, and must not stop
+                self._guard(self._judge_event, frame, event, arguments)
+        elif event in ("exec", "import"):
+            self._guard(self._note_code, event, arguments)
 
     def _note_code(self, event: str, arguments: tuple[Any, ...]) -> None:
         file = getattr(arguments[0], "co_filename", None) if event == "exec" else arguments[1]
         if file and not file.startswith("<"):
             self._sources.note_file(file)
         if event == "import":
-            self._sources.note_module(arguments[0])
             self._standby.pause()
 
-    def _judge_event(self, event: str, arguments: tuple[Any, ...]) -> str | None:
-        frame = _running_module()
-        if frame is None:
+    def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
+        is_users = is_own(_module(frame), frame.f_code.co_filename)
+        if effects.may_run_ahead(event, arguments, self._sources, is_own=is_users):
             return None
-        must_wait = event in _NEVER_AHEAD or is_own(_module(frame), frame.f_code.co_filename)
-        if event in ("open", "os.stat") and isinstance(arguments[0], str | bytes | os.PathLike):
-            path, flags = os.fsdecode(arguments[0]), arguments[2] if event == "open" else os.O_RDONLY
-            is_shared = not (flags & os.O_EXCL or path.startswith(("/dev/", "/proc/", "/sys/")) or os.path.isdir(path))
-            if flags & os.O_ACCMODE != os.O_RDONLY:
-                must_wait |= is_shared
-            elif path.endswith(".py") or (event == "open" and is_shared and not must_wait):
-                self._sources.note_file(path)
-                return None
-        return f"{_place(frame)}, which calls {event}" if must_wait else None
+        return f"{_place(frame)}, which calls {event}"
 
 
 def _frames() -> Iterator[FrameType]:
@@ -209,14 +203,20 @@ def _caller() -> FrameType:
     return next(frame for frame in _frames() if _module(frame) not in between)
 
 
-def _running_module() -> FrameType | None:
-    """Return the frame of the innermost module that is being imported; None while Python looks for one."""
+def _actor() -> FrameType | None:
+    """Return the frame of the innermost module that is being imported, or else of the function that a thread runs.
+
+    None while Python looks for a module.
+    """
+    outermost = None
     for frame in _frames():
         if frame.f_code.co_filename.startswith("<frozen importlib"):
-            break
+            return None
         if frame.f_code.co_name == "<module>" and not frame.f_code.co_filename.startswith("<"):
             return frame
-    return None
+        if _module(frame) != "threading":
+            outermost = frame
+    return None if threading.current_thread() is threading.main_thread() else outermost
 
 
 def _is_importing_torch() -> bool:

@@ -7,46 +7,79 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from glob import iglob
-from importlib.machinery import PathFinder
+from importlib.machinery import all_suffixes
+from stat import S_ISDIR
 from types import ModuleType
+from typing import NamedTuple
 
 
 class Sources:
-    """The files and modules that imports have asked for."""
+    """The files, folders and modules that imports have asked for, whether or not they exist."""
 
     def __init__(self) -> None:
         self._versions: dict[str, tuple[int, ...] | None] = {}
-        self._places: dict[str, tuple[list[str], str | None]] = {}
-        """For each top-level module: the path at its import, and what was found there."""
+        self._listings: dict[str, set[str]] = {}
+        self._searches: dict[str, _Search] = {}
+        """By folder."""
+        self._made: set[str] = set()
 
     def note_file(self, path: str) -> None:
         """Remember the version of a file that is about to be used."""
-        self._versions.setdefault(os.path.abspath(path), _version(path))
+        if (path := os.path.abspath(path)) not in self._versions and not self.has_made(path):
+            self._versions[path] = _version(path)
 
-    def note_module(self, name: str) -> None:
-        """Remember where Python finds a module now, or that it finds none."""
-        if "." not in name and name not in self._places:
-            self._places[name] = sys.path.copy(), _find(name, sys.path)
+    def note_listing(self, folder: str) -> None:
+        """Remember the names in a folder. Those of ``sys.path`` are searched for libraries, and may get checkpoints."""
+        folder = os.path.abspath(folder)
+        if folder not in (os.path.abspath(entry) for entry in map(str, sys.path)) and not self.has_made(folder):
+            self._listings.setdefault(folder, _names(folder))
+
+    def note_search(self, folder: str, module: str) -> None:
+        """Remember that Python looks for a module in a folder."""
+        if folder not in self._searches:
+            self._searches[folder] = _Search(_changed_at(folder), _names(folder), set())
+        self._searches[folder].modules.add(module.rpartition(".")[2])
+
+    def note_making(self, path: str) -> None:
+        """An import creates this file or folder unless it exists. That is no change."""
+        self._versions.pop(path := os.path.abspath(path), None)
+        if not os.path.lexists(path):
+            self._made.add(path)
+
+    def has_made(self, path: str) -> bool:
+        """Whether an import has created this path, or a folder above it."""
+        path = os.path.abspath(path) + os.sep
+        return any(path.startswith(made + os.sep) for made in self._made)
 
     def find_change(self) -> str | None:
         """Return a file that a new process would see differently."""
         for path, version in self._versions.items():
             if _version(path) != version:
                 return path
-        listed = cache(_module_names)  # a search for each of hundreds of modules would delay the worker
-        for name, (folders, origin) in self._places.items():
-            nearest = next((folder for folder in folders if name in listed(folder)), None)
-            has_moved = nearest is not None and not (origin or "").startswith(os.path.join(nearest, name))
-            if has_moved and (found := _find(name, folders)) != origin:
-                return found or origin
-        return None
+        for folder, names in self._listings.items():
+            if _names(folder) != names:
+                return folder
+        for folder, search in list(self._searches.items()):
+            for name in _names(folder) ^ search.names if _changed_at(folder) != search.changed_at else ():
+                if name.partition(".")[0] in search.modules and _is_module(path := os.path.join(folder, name)):
+                    return path
+        missing = (folder for folder, finder in list(sys.path_importer_cache.items()) if finder is None)
+        return next(filter(os.path.isdir, missing), None)
+
+
+class _Search(NamedTuple):
+    changed_at: int | None
+    names: set[str]
+    modules: set[str]
 
 
 def find_hidden_module() -> str | None:
     """Return a file beside the program that would replace a module which the standby itself has imported."""
-    for name in _module_names(sys.path[0]) & sys.modules.keys() & sys.stdlib_module_names:
-        if getattr(sys.modules[name].__spec__, "has_location", False) and (found := _find(name, sys.path[:1])):
-            return found
+    for name in _names(sys.path[0]):
+        module, path = name.partition(".")[0], os.path.join(sys.path[0], name)
+        spec = getattr(sys.modules.get(module), "__spec__", None) if module in sys.stdlib_module_names else None
+        if spec and spec.has_location and _is_module(path):
+            return path
     return None
 
 
@@ -74,21 +107,30 @@ def _has_libraries(folder: str) -> bool:
     return folder.endswith("-packages") or bool(folder and any(iglob("*.dist-info/RECORD", root_dir=folder)))
 
 
-def _find(module: str, folders: list[str]) -> str | None:
-    spec = PathFinder.find_spec(module, folders)
-    return spec.origin if spec else None
+def _is_module(path: str) -> bool:
+    return path.endswith(tuple(all_suffixes())) or os.path.isfile(os.path.join(path, "__init__.py"))
 
 
-def _module_names(folder: str) -> set[str]:
+def _names(folder: str) -> set[str]:
     try:
-        return {name.partition(".")[0] for name in os.listdir(folder or ".")}
-    except OSError:
+        return set(os.listdir(folder or "."))
+    except (OSError, ValueError):
         return set()
 
 
+def _changed_at(folder: str) -> int | None:
+    try:
+        return os.stat(folder).st_ctime_ns
+    except OSError:
+        return None
+
+
 def _version(path: str) -> tuple[int, ...] | None:
+    """A folder stays the same when its files come and go."""
     try:
         status = os.stat(path)
     except (OSError, ValueError):
         return None
+    if S_ISDIR(status.st_mode):
+        return (status.st_ino,)
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

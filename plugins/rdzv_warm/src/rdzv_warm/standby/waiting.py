@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import fcntl
+import importlib
 import os
 import signal
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from rdzv_warm import channel
 from rdzv_warm.standby.priority import LowPriority
 from rdzv_warm.standby.sources import Sources
 
 WORKER_API = "rdzv_core.worker"
-"""Looks for its launcher when it is imported, and again at each call. So a standby need not wait for that."""
+"""Looks for its launcher when it is imported. A standby does not wait for that, but loads the module again."""
 
 SLICE = 0.05
 """Seconds of imports between two pauses."""
@@ -47,8 +48,10 @@ class Standby:
         self._terminals = terminals
         self._guessed: set[int] = set()
         for index, stream in enumerate((sys.stdout, sys.stderr)):
-            vars(stream)["isatty"] = partial(self._guess_terminal, index)
+            vars(stream)["isatty"] = partial(self._guess_terminal, os.isatty, 1 + index)
             self.undo.callback(vars(stream).pop, "isatty", None)
+        self.undo.callback(setattr, os, "isatty", os.isatty)
+        os.isatty = partial(self._guess_terminal, os.isatty)
         _stop_ignoring_signals()
 
     def pause(self) -> None:
@@ -74,15 +77,14 @@ class Standby:
         os._exit(0)
 
     def _become_worker(self) -> None:
-        variables, files = channel.receive(self._launcher)
-        if variables is None:
-            os._exit(0)
-        self.is_worker = True
+        self._receive()
         self.undo.close()
         self._priority.restore()
-        printed, outputs = files[:2], files[2:]
         if changed := self.sources.find_change():
             self.decline(f"{changed} has changed")
+        self._say(channel.CHECKED)
+        variables, files = self._receive()
+        printed, outputs = files[:2], files[2:]
         if any(os.isatty(outputs[index]) != self._terminals[index] for index in self._guessed):
             self.decline("an import has asked whether the output is a terminal, and that has changed")
         if _has_children():
@@ -90,13 +92,20 @@ class Standby:
         os.environ.update(variables)
         for pipe, output in zip(printed, outputs, strict=True):
             _redirect(pipe, output)
+        if (api := sys.modules.get(WORKER_API)) and hasattr(api, "progress"):  # else its import has not ended
+            importlib.reload(api)
         fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)
         self._say(channel.STARTS)
         self._launcher.close()
         for descriptor in (*files, self._lifeline):
             os.close(descriptor)
-        if look_for_launcher := getattr(sys.modules.get(WORKER_API), "notice", None):
-            look_for_launcher()
+        self.is_worker = True
+
+    def _receive(self) -> tuple[Any, list[int]]:
+        message, files = channel.receive(self._launcher)
+        if message is None:  # the launcher has ended
+            os._exit(0)
+        return message, files
 
     def _say(self, kind: str, text: str = "") -> None:
         try:
@@ -104,9 +113,11 @@ class Standby:
         except OSError:  # the launcher has ended
             os._exit(0)
 
-    def _guess_terminal(self, index: int) -> bool:
-        self._guessed.add(index)
-        return os.isatty(1 + index) if self.is_worker else self._terminals[index]
+    def _guess_terminal(self, is_terminal: Callable[[int], bool], descriptor: int) -> bool:
+        if self.is_worker or descriptor not in (1, 2):
+            return is_terminal(descriptor)
+        self._guessed.add(descriptor - 1)
+        return self._terminals[descriptor - 1]
 
     def _refuse_cuda(self) -> None:
         """A CUDA context takes GPU memory from the running worker. Other libraries than torch show in the mappings."""
@@ -137,4 +148,4 @@ def _redirect(pipe: int, output: int) -> None:
             if descriptor != pipe and os.path.sameopenfile(descriptor, pipe):
                 os.dup2(output, descriptor, inheritable=os.get_inheritable(descriptor))
     with suppress(OSError), open(output, "wb", closefd=False) as file:
-        file.write(os.read(pipe, 1 << 20))
+        file.write(os.read(pipe, channel.MOST_PRINTED))
