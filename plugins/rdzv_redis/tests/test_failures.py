@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
+import select
 import socket
 import threading
 import time
@@ -227,6 +228,21 @@ def test_an_answer_in_time_counts_although_the_thread_that_reads_is_late(connect
     assert call.result() == [b"list", b"answer"]
 
 
+def test_a_write_that_finds_its_connection_reset_is_sent_on_a_new_one(connect, proxy):
+    backend, busy, free = connect(proxy.endpoint), threading.Event(), threading.Event()
+    backend.count()
+    stream = backend._link._connections.get().stream
+    LOOP.get().call_soon_threadsafe(lambda: busy.set() or free.wait(LONG))
+    assert busy.wait(LONG)
+    proxy.cut()
+    assert select.select([stream.tap.transport.get_extra_info("socket")], [], [], LONG)[0]
+    call = Waiting(lambda: backend.remember(b"once", LONG))
+    eventually("it is queued", lambda: stream._unsent)
+    free.set()
+    call.result()
+    assert backend.history() == (b"once",)
+
+
 # --- the server
 
 
@@ -405,21 +421,22 @@ def test_a_server_that_does_not_know_a_command_is_refused_with_advice(backend):
     assert error.permanent
 
 
-def test_another_kind_of_server_fails_at_once(connect):
+@pytest.mark.parametrize("said", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"<!DOCTYPE HTML>\n<html>\n", b"login: "])
+def test_another_kind_of_server_fails_at_once(connect, said):
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def answer_as_a_web_server() -> None:
             client, _ = listener.accept()
             with client:
                 client.recv(1024)
-                client.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                client.sendall(said)
 
         answering = Waiting(answer_as_a_web_server)
         backend = connect(f"127.0.0.1:{listener.getsockname()[1]}")
         error = fails(backend.get_state)
         answering.result()
     assert "not a Redis server" in str(error)
-    assert ('got "H"' if redis.utils.HIREDIS_AVAILABLE else "It said: b'HTTP/1.1 400") in str(error)
+    assert f"It said: {said!r}" in str(error)
     assert error.permanent
 
 

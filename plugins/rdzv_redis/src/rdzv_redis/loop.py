@@ -12,7 +12,7 @@ from typing import Any
 from rdzv_core.kit.dialling import LARGEST_ANSWER, keep_alive
 from rdzv_core.kit.forks import PerProcess
 
-from .refusals import TooLarge
+from .refusals import NotRedis, TooLarge
 
 __all__ = ["LOOP", "TAP", "Tap"]
 
@@ -27,6 +27,7 @@ class Tap(asyncio.BufferedProtocol):
     def __init__(self, tls_name: str | None) -> None:
         self.tls_name = tls_name
         self.size = 0  # of what has arrived since the last whole answer
+        self.has_heard = False
         self.failure: Exception | None = None
         self.transport: asyncio.Transport | None = None
 
@@ -45,13 +46,17 @@ class Tap(asyncio.BufferedProtocol):
         return _BUFFER
 
     def buffer_updated(self, size: int) -> None:
-        """End the connection if an answer is too large."""
+        """End the connection if an answer is too large, or if the first one does not begin as RESP does."""
+        data, was_first, self.has_heard = bytes(_BUFFER[:size]), not self.has_heard, True
         self.size += size
-        if self.size > LARGEST_ANSWER and self.transport:
+        if self.size > LARGEST_ANSWER:
             self.failure = TooLarge(f"more than {LARGEST_ANSWER} bytes")
+        elif was_first and data[:1] not in b"+-:$*_,#!=(%~>|":
+            self.failure = NotRedis(repr(data[:40]))
+        if self.failure and self.transport:
             self.transport.abort()
         else:
-            self._protocol.data_received(bytes(_BUFFER[:size]))
+            self._protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
         """Note the end."""

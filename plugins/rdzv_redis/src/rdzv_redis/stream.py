@@ -194,7 +194,8 @@ class Stream:
         try:
             while await self._has_work.wait() and self._failure is None:
                 self._has_work.clear()
-                if self.tap.failure is None and self.connection.is_connected:  # else redis-py would connect again
+                is_open = self.tap.failure is None and self.tap.transport and not self.tap.transport.is_closing()
+                if is_open and self.connection.is_connected:  # else redis-py would connect again
                     with self._lock:
                         requests, self._unsent = self._unsent, []
                         self._sent += requests
