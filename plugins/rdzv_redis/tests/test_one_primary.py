@@ -125,6 +125,20 @@ def test_one_sentinel_dissents(start, sentinel_of, connect):
     assert not ask(other, "DBSIZE")
 
 
+def test_a_stranger_at_the_address_of_a_sentinel_neither_ends_nor_moves_a_job(start, sentinel_of, connect):
+    ours, other = start(), start()
+    first, second, stranger = sentinel_of(ours), sentinel_of(ours), sentinel_of(other)
+    with FaultProxy(first.host, first.port) as address:
+        of_two, of_one = connect(url(address, second)), connect(url(address))
+        of_two.announce("n1", 1, b"", LONG)
+        assert of_one.count() == 1
+        address.lead_to(stranger.host, stranger.port)
+        disconnect(of_two)
+        assert of_two.count() == 1
+        disconnect(of_one)
+        assert f"{ours.endpoint} is a primary too" in outage(of_one.count)
+
+
 def test_each_address_of_a_name_is_asked(start, sentinel_of, connect, dns):
     ours, first = start(), sentinel_of(start())
     dns["all.test"] = ["127.0.0.1", "127.0.0.2", "127.0.0.3", "::1"]

@@ -88,11 +88,12 @@ class Sentinels:
         if views := elect(answers):
             return views
         views = [one for one in answers.values() if isinstance(one, View)]
-        # Too many are silent. A node may go back to its primary, or believe those that reach a majority themselves.
+        why = "the Sentinels disagree" if len({view.primary for view in views}) > 1 else "too few Sentinels answer"
+        # A node may go back to its primary, or believe those that reach a majority themselves. It ignores strangers.
+        views = [view for view in views if self._primary in (None, view.primary, *view.replicas)]
         named, is_half = {view.primary for view in views}, 2 * len(views) >= len(answers)
         if named == {self._primary} or (len(named) == 1 and is_half and all(view.has_quorum for view in views)):
             return views
-        why = "the Sentinels disagree" if len(named) > 1 else "too few Sentinels answer"
         raise no_agreement(answers, f"{why}, so no primary has a majority")
 
     def shards(self, target: Target, deadline: float) -> list[Shard]:
@@ -103,8 +104,8 @@ class Sentinels:
         """Connect to the primary. Nodes stay with an earlier one while it takes writes, so a new node must wait."""
         views = self._majority(target, deadline)
         primary = views[0].primary
-        rivals = set() if primary == self._primary else {one for view in views for one in view.rivals} - {primary}
-        trials = {in_thread(self._write, target, rival, key): rival for rival in rivals}
+        rivals = {self._primary or primary, *(one for view in views for one in view.rivals)} - {primary}
+        trials = {in_thread(self._write, target, rival, key): rival for rival in rivals if primary != self._primary}
         with ExitStack() as unless_alone:
             stream = unless_alone.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
             if wait(trials, deadline - monotonic()).not_done:
