@@ -65,6 +65,7 @@ def test_a_call_to_a_server_that_answers_byte_by_byte_ends_in_time(connect, prox
     backend.set_state(b"x" * 1000)
     if not connected:
         proxy.cut()
+        eventually("the node notices", lambda: not backend._link._connections.get().stream.is_usable())
     backend._link.target = dataclasses.replace(backend._link.target, read_timeout=0.2)
     proxy.drip = 0.02
     assert ("did not answer" if connected else "was not reached") in refused(backend.get_state)
@@ -207,7 +208,7 @@ def test_a_connection_whose_answers_are_out_of_step_is_closed(connect, proxy, ca
 def test_a_write_of_a_store_must_be_answered_with_a_number(liar, run_id, call):
     from torch.distributed import DistNetworkError
 
-    with closing(rdzv_redis.RedisStore(liar.endpoint, run_id, options={"read_timeout": LONG})) as store:
+    with closing(rdzv_redis.RedisStore(liar.endpoint, run_id, timeout=0, options={"read_timeout": LONG})) as store:
         liar.answer = (b":1\r\n",)
         call(store)
         stream = store._link._connections.get().stream

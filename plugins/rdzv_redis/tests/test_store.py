@@ -400,10 +400,19 @@ def test_no_write_is_confirmed_without_its_replicas(make_store, store, call, mon
     plain = link._wait_for_replicas
     monkeypatch.setattr(link, "_wait_for_replicas", lambda stream, end, n: plain(Hasty(stream), end, n))
     store.queue_push("k", "v")
-    careful = make_store(options={"wait_replicas": 1})
+    careful = make_store(options={"wait_replicas": 1}, timeout=SHORT)
     assert careful.check(["k"])
     with pytest.raises(dist.DistNetworkError, match="0 replicas confirmed"):
         getattr(careful, call[0])("k", *call[1:])
+
+
+def test_a_set_outlasts_missing_replicas(make_store, monkeypatch, caplog):
+    """After a failover, the other replicas need a moment to follow the new primary."""
+    plain, wanted = link._wait_for_replicas, iter([1, 1, 0])
+    monkeypatch.setattr(link, "_wait_for_replicas", lambda stream, end, _: plain(Hasty(stream), end, next(wanted)))
+    make_store(options={"wait_replicas": 1}).set("k", "v")
+    assert not [*wanted]
+    assert "0 replicas confirmed" in caplog.text
 
 
 class Hasty:

@@ -21,7 +21,6 @@ from .answers import data_in, data_or_none, names_in
 from .connection import Server, Target, target_of
 from .keys import RunKeys
 from .link import Link
-from .refusals import Then, next_step
 from .subscription import Channels, Closed, Subscription
 
 __all__ = ["RedisStore"]
@@ -224,10 +223,9 @@ class RedisStore(ServerStore):
                 return self._asked(call)
             except dist.DistNetworkError as raised:
                 error, left = cast("RendezvousConnectionError", raised.__cause__), end - monotonic()
-                is_safe = not error.maybe_applied or (is_repeatable and next_step(error.__cause__) is Then.RECONNECT)
-                if error.permanent or not is_safe or left <= 0 or self._link.closed:
+                if error.permanent or (error.maybe_applied and not is_repeatable) or left <= 0 or self._link.closed:
                     raise
-                logger.log(level, "%s The store retries for up to %.0f s.", error, left)
+                logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
             level = logging.DEBUG
             self._link.pause(min(pauses.next(), left))
 
