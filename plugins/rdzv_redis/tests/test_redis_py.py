@@ -73,6 +73,7 @@ def test_a_client_of_a_cluster_remaps_addresses(connect, cluster, run_id):
         (lambda: redis.Redis(redis_connect_func=print), {}, "setting redis_connect_func"),
         (redis.Redis, {"redis_password": "word"}, "Set it on the client"),
         (object, {}, "Expected an endpoint"),
+        (lambda: "rediss://db?ssl_password=word", {}, "ssl_password, which only a client"),
         (str, {"credential_provider": "no_such_module:Tokens"}, "No module named"),
         (str, {"credential_provider": "builtins:object"}, "get_credentials"),
         (str, {"credential_provider": f"{__name__}:Tokens", "redis_password": "word"}, "Remove one"),
@@ -116,6 +117,7 @@ def test_a_url_of_redis_py_and_a_backend_that_is_dropped(valkey, raw, run_id):
         return run_id in [client["name"] for client in raw.client_list()]
 
     query = f"socket_timeout=59&socket_connect_timeout=5&health_check_interval=30&client_name={run_id}"
+    query += "&timeout=3&lib_name=mine&encoding_errors=strict"
     backend = RedisRendezvousBackend.connect(f"redis://{valkey.endpoint}?{query}", run_id)
     assert (backend.count(), backend._link.target.read_timeout, is_connected()) == (0, 59, True)
     del backend

@@ -203,7 +203,7 @@ def _with_client(target: Target, client: Any) -> Target:
         target = replace(target, mode="cluster", address_remap=client.nodes_manager.address_remap)
         return _with_pool(target, client.get_redis_connection(nodes[0]).connection_pool, addresses)
     if not isinstance(client, redis.Redis):
-        raise TypeError(f"Expected an endpoint, a redis.Redis or a redis.RedisCluster, not {type(client)}.")
+        raise TypeError(f"Expected an endpoint, Redis, RedisCluster or Sentinel.master_for(), not {type(client)}.")
     pool: Any = client.connection_pool
     if not isinstance(pool, redis.SentinelConnectionPool):
         return _with_pool(target, pool, ())

@@ -61,8 +61,6 @@ class Meaning:
 
     code: str
     """The first word of the reply. In lower case if it is our name for a reply that begins with ERR."""
-    since: str
-    """The first version of Redis that sends it, or of Valkey."""
     then: Then
     advice: str
     words: str = ""
@@ -80,93 +78,89 @@ _MOVING = "the cluster is moving the slot of this run. If that does not end, run
 # fmt: off
 MEANINGS = (
     # -- the login
-    Meaning("DENIED", "3.2", Then.GIVE_UP,
+    Meaning("DENIED", Then.GIVE_UP,
             "the server has no password, and so refuses other machines (protected mode). Set a password on the "
             "server; the README of rdzv-redis shows how"),
-    Meaning("WRONGPASS", "6.0", Then.GIVE_UP,
+    Meaning("WRONGPASS", Then.GIVE_UP,
             "user name or password is wrong. Check RDZV_REDIS_USERNAME, RDZV_REDIS_PASSWORD, the option password_file, "
             "and the endpoint, where a colon comes before the password even without a user",
             "invalid password|invalid username-password"),
-    Meaning("NOAUTH", "2.8", Then.RECONNECT,
+    Meaning("NOAUTH", Then.RECONNECT,
             "the server requires a password. Set RDZV_REDIS_PASSWORD, or the option password_file",
             "protocol error: unauthenticated"),
-    Meaning("no password", "2.4", Then.GIVE_UP,
+    Meaning("no password", Then.GIVE_UP,
             "a password was given, but the server has none. Set one on the server, or remove it from endpoint and "
             "environment",
             "without any password configured|no password is set"),
-    Meaning("no database", "4.0", Then.GIVE_UP,
+    Meaning("no database", Then.GIVE_UP,
             "the server has no database with this number. Check the /db of the endpoint",
             "db index is out of range|select is not allowed in cluster mode"),
-    Meaning("maxclients", "1.0", Then.REPORT_AND_RECONNECT,
+    Meaning("maxclients", Then.REPORT_AND_RECONNECT,
             "the server has reached its limit of connections. Raise maxclients: each node needs one, with RESP2 two",
             "max number of clients"),
-    Meaning("NOPROTO", "6.0", Then.GIVE_UP, "the server does not speak RESP3. Set redis_protocol=2"),
+    Meaning("NOPROTO", Then.GIVE_UP, "the server does not speak RESP3. Set redis_protocol=2"),
     # -- rights and commands
-    Meaning("no function", "7.0", Then.GIVE_UP, _INSTALL, "function not found|run the 'fcall'"),
-    Meaning("no administrator", "7.0", Then.GIVE_UP,
+    Meaning("no function", Then.GIVE_UP, _INSTALL, "function not found|run the 'fcall'"),
+    Meaning("no administrator", Then.GIVE_UP,
             "only an administrator may install functions. Set the administrator's name and password in the endpoint, "
             "or in RDZV_REDIS_USERNAME and RDZV_REDIS_PASSWORD",
             "run the 'function"),
-    Meaning("no functions", "5.0", Then.GIVE_UP,
+    Meaning("no functions", Then.GIVE_UP,
             "the server has no functions: they need Redis 7 or Valkey. An administrator must let the user run scripts "
             "instead, with 'ACL SETUSER NAME +eval +evalsha'",
             "unknown command .(fcall|function)"),
-    Meaning("NOPERM", "6.0", Then.GIVE_UP,
+    Meaning("NOPERM", Then.GIVE_UP,
             "this user may not run the command, or not use the run's keys or channels. The README of rdzv-redis shows "
             "the rule that it needs ('~rdzv:{*', '&rdzv:{*' and a few commands)",
             "no permissions|user executing the script can't"),
-    Meaning("no sentinel", "2.8", Then.GIVE_UP,
+    Meaning("no sentinel", Then.GIVE_UP,
             "this is not a Sentinel. Give the addresses of the Sentinels (usually port 26379), or write redis://",
             "unknown command .sentinel"),
-    Meaning("no cluster", "3.0", Then.GIVE_UP,
+    Meaning("no cluster", Then.GIVE_UP,
             "the server is not part of a Redis Cluster. Leave '+cluster' out of the endpoint",
             "cluster support disabled|unknown command .cluster"),
-    Meaning("no command", "1.0", Then.GIVE_UP,
+    Meaning("no command", Then.GIVE_UP,
             "the server does not know the command: it was renamed, a proxy blocks it, or this is the port of a "
             "Sentinel. The README of rdzv-redis lists the commands that it needs",
             r"unknown (\w+ )?command"),
-    Meaning("NOSCRIPT", "2.6", Then.RETRY, "the server has forgotten a script"),
+    Meaning("NOSCRIPT", Then.RETRY, "the server has forgotten a script"),
     # -- a failover
-    Meaning("READONLY", "2.6", Then.RECONNECT, _REPLICA, "read ?only replica"),
-    Meaning("REDIRECT", "Valkey 8.0", Then.RECONNECT, _REPLICA),
-    Meaning("UNBLOCKED", "3.0", Then.RECONNECT, "the server has become a replica during the call"),
-    Meaning("no primary", "4.0", Then.RECONNECT, _REPLICA, "cannot be used with replica"),
-    Meaning("MASTERDOWN", "2.6", Then.RECONNECT, "the server is a replica that has lost its primary"),
-    Meaning("NOREPLICAS", "2.8", Then.RECONNECT,
-            "the server has too few replicas to accept writes (min-replicas-to-write)"),
-    Meaning("LOADING", "2.2", Then.RECONNECT, "the server is still loading its data. Wait, then try again"),
+    Meaning("READONLY", Then.RECONNECT, _REPLICA, "read ?only replica"),
+    Meaning("REDIRECT", Then.RECONNECT, _REPLICA),
+    Meaning("UNBLOCKED", Then.RECONNECT, "the server has become a replica during the call"),
+    Meaning("no primary", Then.RECONNECT, _REPLICA, "cannot be used with replica"),
+    Meaning("MASTERDOWN", Then.RECONNECT, "the server is a replica that has lost its primary"),
+    Meaning("NOREPLICAS", Then.RECONNECT, "the server has too few replicas to accept writes (min-replicas-to-write)"),
+    Meaning("LOADING", Then.RECONNECT, "the server is still loading its data. Wait, then try again"),
     # -- a cluster
-    Meaning("MOVED", "3.0", Then.RECONNECT,
+    Meaning("MOVED", Then.RECONNECT,
             "another node of this Redis Cluster has the run. An endpoint that begins with redis+cluster:// or "
             "rediss+cluster:// follows it there"),
-    Meaning("CLUSTERDOWN", "3.0", Then.RECONNECT, "the cluster is down, or this server is cut off from it",
+    Meaning("CLUSTERDOWN", Then.RECONNECT, "the cluster is down, or this server is cut off from it",
             "while the cluster is down"),
     # A script needs all keys of the run on one server, so most calls wait for the end of the move.
-    Meaning("ASK", "3.0", Then.RETRY, _MOVING),
-    Meaning("TRYAGAIN", "3.0", Then.RETRY, _MOVING, "non local key|slot currently being migrated"),
-    Meaning("CROSSSLOT", "3.0", Then.GIVE_UP,
+    Meaning("ASK", Then.RETRY, _MOVING),
+    Meaning("TRYAGAIN", Then.RETRY, _MOVING, "non local key|slot currently being migrated"),
+    Meaning("CROSSSLOT", Then.GIVE_UP,
             "the server or its proxy does not keep the keys of a run together. Let it use the hash tag '{}'"),
     # -- the state of the server
-    Meaning("BUSY", "2.6", Then.RETRY, "a long script blocks the server. Wait, or stop it with SCRIPT KILL"),
-    Meaning("OOM", "2.6", Then.REPORT,
+    Meaning("BUSY", Then.RETRY, "a long script blocks the server. Wait, or stop it with SCRIPT KILL"),
+    Meaning("OOM", Then.REPORT,
             "the server is out of memory (maxmemory). Raise maxmemory, or use a server that is not a cache"),
-    Meaning("MISCONF", "2.6", Then.REPORT_AND_RECONNECT,
+    Meaning("MISCONF", Then.REPORT_AND_RECONNECT,
             "the server refuses writes because it cannot save to disk. See its log"),
     # -- the data
-    Meaning("WRONGTYPE", "2.8", Then.BLAME_DATA,
+    Meaning("WRONGTYPE", Then.BLAME_DATA,
             "a key of this run has the wrong type: another program has written it. Delete the key, or choose another "
             "run id, database or key_prefix"),
-    Meaning("no number", "2.0", Then.BLAME_DATA,
+    Meaning("no number", Then.BLAME_DATA,
             "the stored value is not a number, or the sum needs more than 64 bits",
             "not an integer|increment or decrement would overflow"),
 )
 # fmt: on
 
 _UNKNOWN = Meaning(
-    "unknown",
-    "",
-    Then.REPORT_AND_RECONNECT,
-    "the error is not a known one. See the log of the server, or of its proxy",
+    "unknown", Then.REPORT_AND_RECONNECT, "the error is not a known one. See the log of the server, or of its proxy"
 )
 _BEFORE_FIRST_WRITE = frozenset({"OOM", "READONLY", "NOREPLICAS", "MISCONF", "NOSCRIPT", "BUSY", "no function"})
 _CODES = {  # redis-py takes these out of the text, and older versions do not keep them

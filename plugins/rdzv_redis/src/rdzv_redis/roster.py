@@ -57,11 +57,9 @@ class RosterReader:
 
     def _read_roster(self, seen: Hashable | None) -> tuple[Roster | None, float | None]:
         """The roster unless its version is ``seen``, and the seconds until a record may expire."""
-        version_seen = seen if isinstance(seen, str) and seen.isdecimal() else ""
-        read = partial(_roster_in, version_seen)
-        return self._link.run("read the roster", "roster", self._keys.roster, [version_seen], read=read, writes=False)[
-            0
-        ]
+        version = seen if isinstance(seen, str) and seen.isdecimal() else ""
+        read = partial(_roster_in, version)
+        return self._link.run("read the roster", "roster", self._keys.roster, [version], read=read, writes=False)[0]
 
 
 def _roster_in(seen: str, reply: Any) -> tuple[Roster | None, float | None]:

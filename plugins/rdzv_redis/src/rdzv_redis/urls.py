@@ -41,7 +41,8 @@ _OTHER_KEYS = {
 }
 _PASSED_ON = ("client_name", "ssl_ciphers", "ssl_min_version")
 _NOT_NEEDED = re.compile(  # redis-py's options for what rdzv-redis always does, or for replies that users never see
-    "socket_(connect_timeout|keepalive|read_size)|retry_on_(timeout|error)|health_check_interval|decode_responses|encoding"
+    "socket_(connect_timeout|keepalive|read_size)|timeout|retry_on_(timeout|error)|health_check_interval"
+    "|(decode|legacy)_responses|encoding(_errors)?|lib_(name|version)"
 )
 _LARGEST_DATABASE = 2**31 - 1
 
@@ -78,6 +79,8 @@ def read_url(text: str) -> Url:
     passed_on = {key: options.pop(key) for key in _PASSED_ON if key in options}
     if "credential_provider" in options:
         _refuse(text, "names code to run. Set credential_provider as an option, or RDZV_CREDENTIAL_PROVIDER")
+    if unusable := [key for key in options if re.fullmatch("ssl_(ca_path|ca_data|password|.*_flags)", key)]:
+        _refuse(text, f"has the option {unusable[0]}, which only a client of redis-py can bring. Pass such a client")
     if options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_") not in ("required", "optional"):
         _refuse(
             text,
