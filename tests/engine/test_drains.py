@@ -52,6 +52,14 @@ def test_a_job_that_progresses_in_spite_of_its_bug_goes_on_beyond_the_window(ran
     assert len(run.members) == 3
 
 
+@pytest.mark.parametrize(("steps", "drained"), [([40, 40, 40], ["b"]), ([40, None, None], ["b", "d"])])
+def test_the_same_error_on_a_second_host_is_a_bad_sample_if_it_comes_in_one_step(steps, drained):
+    run = Run("abcde")
+    for host, step in zip("bbbddd", [30, 30, 30, *steps], strict=True):
+        run.end_round(host, step)
+    assert run.drained == drained
+
+
 def test_two_bad_hosts_are_both_drained():
     run = Run("abcde")
     for _ in range(6):

@@ -34,18 +34,21 @@ def cause_of_end(view: View, policy: Policy) -> Cause | None:
     members = [record for record in view.live_members if not record.done]
     cause = stall_cause(members, register.round) or failure_cause(members, register.round)
     drain = _aged(register, view, policy).drain
-    if cause is not None and drain is not None and _has_come_back(cause, drain, view):
+    if cause is not None and drain is not None and _has_come_back(cause, drain, register, view):
         reason = f"draining {drain.name} has not helped, so the program is the likely cause: {cause.reason}"
         return replace(cause, node=None, reason=reason)
     return cause
 
 
-def _has_come_back(cause: Cause, drain: Drain, view: View) -> bool:
+def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -> bool:
     """Whether a failure has outlived the drain of its host. One sign alone is likely with a second bad host too."""
     if cause.node is None or cause.suspects < drain.suspects:
         return False
     new = drain_for(cause, cause.node, view)
-    return (new.rank == drain.rank) + (new.symptom == drain.symptom) + (not drain.progressed) >= 2
+    # With fewer nodes, a bad sample comes to another rank in a later step, which looks like progress.
+    step, last = _step(view), (register.ledger or Ledger()).step
+    is_stuck = not drain.progressed or (step is not None and step == last)
+    return (new.rank == drain.rank) + (new.symptom == drain.symptom) + is_stuck >= 2
 
 
 def drain_for(cause: Cause, node: Record, view: View) -> Drain:
