@@ -23,7 +23,7 @@ _HELPER = re.compile(r"_[^_]")
 
 # With NCCL a collective returns at once, and the worker waits where it next needs a result of the GPU.
 _WAITING_FILE = re.compile(r"/torch/(distributed/|nn/parallel/|autograd/|cuda/|accelerator/|_tensor|_ops\.py)")
-_WAITING_LINE = re.compile(r"\.(item|cpu|cuda|to|tolist|wait|synchronize)\(")
+_WAITING_LINE = re.compile(r"\.(item|cpu|cuda|to|tolist|copy_|wait|synchronize)\(|\bdevice=|\b(float|int|bool)\(")
 
 
 class _Frame(NamedTuple):

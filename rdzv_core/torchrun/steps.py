@@ -25,9 +25,15 @@ PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
 
 
 class StepTimes:
-    """The steps of one node's workers in one round, as a check sees them every ``check_interval`` seconds."""
+    """The steps of one node's workers in one round, as a check sees them every ``check_interval`` seconds.
 
-    def __init__(self, stall_timeout: float | Literal["auto"] | None, check_interval: float = 0.1) -> None:
+    ``first_steps`` is what the property of that name gave at the end of the last round.
+    """
+
+    def __init__(
+        self, stall_timeout: float | Literal["auto"] | None, check_interval: float = 0.1, first_steps: float = 0.0
+    ) -> None:
+        self._first_steps = first_steps
         self._check_interval = check_interval
         self._stall_timeout = stall_timeout
         self._slots: Mapping[int, Slot] = {}
@@ -36,11 +42,19 @@ class StepTimes:
         self._work: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._pace, self._pace_due = 0.0, 0.0
         self._excused_at = 0.0
+        self._says_work = False
+        self._last_pause = 0.0
+
+    @property
+    def first_steps(self) -> float:
+        """Seconds that are enough for each of the first steps of a round; 0 until a round has got beyond them."""
+        return max(self._first_steps, 2 * self._first, self._timeout() or 0.0) if self._intervals else self._first_steps
 
     def see(self, slots: Mapping[int, Slot]) -> None:
         """Take in what the living workers have said last, by rank."""
         for rank, slot in slots.items():
             before = self._slots.get(rank, Slot())
+            self._last_pause = slot.pause or self._last_pause
             is_timed = slot.at > before.at > self._excused_at and not before.pause
             if is_timed and before.calls == 1:
                 self._first = max(self._first, slot.at - before.at)
@@ -49,7 +63,13 @@ class StepTimes:
             if is_timed and slot.calls > before.calls > 1:
                 interval = (slot.at - before.at) / (slot.calls - before.calls)
                 self._intervals.append(interval)
-                self._work[rank].append(max(slot.work, LEAST_WORK * interval) if 0 < slot.work < math.inf else interval)
+                if 0 < slot.work < math.inf:
+                    if not self._says_work:
+                        self._work.clear()
+                    self._says_work = True
+                    self._work[rank].append(max(slot.work, LEAST_WORK * interval))
+                elif not self._says_work and (slot.step != before.step or slot.step < 0):  # else it may evaluate alone
+                    self._work[rank].append(interval)
             elif slot.calls > 2 > before.calls:  # whole steps since the last check, which took at most so long
                 self._intervals.append(self._check_interval / (slot.calls - 2))
         self._slots = slots
@@ -61,12 +81,12 @@ class StepTimes:
     def is_silent(self, seconds: float) -> bool:
         """Whether the time of no worker counts yet, although they have run for so many ``seconds``."""
         timeout = self._timeout()
-        return seconds > (timeout or AUTO_SHORTEST) and not any(_counts(slot, timeout) for slot in self._slots.values())
+        return seconds > (timeout or AUTO_SHORTEST) and not any(_counts(slot, timeout) for slot in self._limited())
 
     def stall(self, now: float, state_of: Callable[[int], str]) -> Stall | None:
         """If no worker progresses, describe one. ``state_of`` says what is odd about a rank."""
         timeout = self._timeout()
-        slots, allowed = self._slots.values(), timeout or AUTO_SHORTEST
+        slots, allowed = self._limited(), timeout or AUTO_SHORTEST
         if not any(_counts(slot, timeout) for slot in slots):
             return None
         if any(now - max(slot.at, self._excused_at) <= max(allowed, slot.pause) for slot in slots if slot.at):
@@ -93,6 +113,15 @@ class StepTimes:
             return None
         self._pace, self._pace_due = pace, now + PACE_SECONDS
         return pace
+
+    def _limited(self) -> list[Slot]:
+        """The slots. A bad host may hang in the first steps of each round: a pause before them holds for them too."""
+        timeout = self._timeout()
+        pause = max(self._last_pause, self._first_steps) if self._last_pause and self._first_steps else 0.0
+        return [
+            slot._replace(pause=pause) if slot.at and not _counts(slot, timeout) else slot
+            for slot in self._slots.values()
+        ]
 
     def _timeout(self) -> float | None:
         if self._stall_timeout != "auto":

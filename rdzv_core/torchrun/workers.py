@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from rdzv_core.dynamic.machine.causes import FAILED, STALLED, Evidence, evidence
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
@@ -31,6 +32,9 @@ EARLY_SAVE_SECONDS = 1.0
 FAILURE_PATIENCE = 3.0
 """With ``max_node_failures``: seconds after another node's failure in which these workers may still fail too."""
 
+_first_steps: WeakKeyDictionary[DynamicRendezvousHandler, float] = WeakKeyDictionary()
+"""What the earlier rounds of a job have shown; see :attr:`StepTimes.first_steps`."""
+
 
 class WorkerMonitor:
     """Watches the workers that torch's ``agent`` starts next. ``first_step`` is where those of the last round began.
@@ -46,7 +50,9 @@ class WorkerMonitor:
         self._group = agent.get_worker_group()
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
         self._board.sigterm = Sigterm.MAY_BE_NOTICE if handler.options["leave_notice"] else Sigterm.ENDS
-        self._steps = StepTimes(handler.options["stall_timeout"], self._group.spec.monitor_interval)
+        self._steps = StepTimes(
+            handler.options["stall_timeout"], self._group.spec.monitor_interval, _first_steps.get(handler, 0.0)
+        )
         self._pids: dict[int, int] = {}
         """The living workers, by rank."""
         self._started: dict[int, int] = {}
@@ -125,6 +131,7 @@ class WorkerMonitor:
     def close(self) -> None:
         """Stop watching."""
         self._are_stopped.set()
+        _first_steps[self._handler] = self._steps.first_steps
         self._board.close()
 
     def _begin(self) -> None:

@@ -83,6 +83,15 @@ def test_a_place_is_a_public_function_and_a_line_of_the_program(tmp_path, frames
 
 
 @pytest.mark.parametrize(
+    ("source", "waits"),
+    [("flag = torch.tensor(1, device=device)", True), ("total += float(loss)", True), ("print(next(rows))", False)],
+)
+def test_a_line_that_needs_the_gpu_may_wait_for_others(tmp_path, source, waits):
+    (tmp_path / "train.py").write_text(source)
+    assert stacks.place_of(0, f'  File "{tmp_path}/train.py", line 1 in main\n').waits == waits
+
+
+@pytest.mark.parametrize(
     ("cause", "line"), [("None", "ValueError: no step"), ("OSError('reset by peer')", "OSError: reset by peer")]
 )
 def test_an_uncaught_exception_is_recorded(start, tmp_path, cause, line):

@@ -96,6 +96,33 @@ def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(slot):
     assert after(10, slot, Slot(at=100, calls=2)).stall(111, running) is not None
 
 
+@pytest.mark.parametrize(
+    ("last_round", "pause", "stalls_after"),
+    [([5, 1, 1], 90, 90), ([400, 1, 1], 90, 800), ([], 90, None), ([5, 1, 1], 0, None)],
+    ids=["usual", "it compiles", "first round", "no limit for the start"],
+)
+@pytest.mark.parametrize("calls", [1, 2])
+def test_after_a_restart_the_limit_of_the_start_holds_for_the_first_steps(last_round, pause, stalls_after, calls):
+    before = StepTimes("auto")
+    walk(before, last_round)
+    steps = StepTimes("auto", first_steps=before.first_steps)
+    steps.see({0: Slot(at=50, pause=pause)})
+    steps.see({0: Slot(at=100, calls=calls)})
+    assert steps.stall(100 + (stalls_after or 1e9), running) is None
+    assert steps.is_silent(1e9) == (stalls_after is None)
+    assert stalls_after is None or steps.stall(101 + stalls_after, running) is not None
+
+
+@pytest.mark.parametrize("work", [0.0, 0.5])
+def test_a_worker_that_evaluates_alone_does_not_seem_slow(work):
+    steps = StepTimes(None)
+    for calls in range(1, 20):
+        steps.see({0: Slot(at=calls, calls=calls, step=calls, work=work)})
+    for calls in range(20, 99):
+        steps.see({0: Slot(at=9 * calls, calls=calls, step=19)})
+    assert steps.new_pace(0) == (work or 1)
+
+
 @pytest.mark.parametrize("work", [0.001, 0.01])
 def test_work_that_is_a_tiny_part_of_the_step_shows_no_slow_node(work):
     steps = StepTimes(None)
