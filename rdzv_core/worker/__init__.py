@@ -14,7 +14,7 @@ from time import monotonic, sleep
 
 from rdzv_core.worker import evidence
 from rdzv_core.worker.board import AT, CALLS, FIRST, PAUSE, PID, RECOUNTED, SAVED, STEP, WORK, Board, Notice, find_board
-from rdzv_core.worker.sigterm import defer_sigterm
+from rdzv_core.worker.sigterm import defer_sigterm, protect_loaders
 
 __all__ = ["Notice", "notice", "progress", "saved"]
 
@@ -29,7 +29,7 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
     """Say that this worker progresses. Call it in every worker, once in each step.
 
     Args:
-        step: The number of the step, counted over the whole job. None keeps the last one.
+        step: The number of the step, best counted over the whole job. None keeps the last one.
         pause: Seconds that may pass until the next call, if that is more than ``stall_timeout``. For a checkpoint or
             an evaluation.
         work: Seconds of this step in which the worker did not wait for others. It shows which node is slow.
@@ -115,4 +115,5 @@ if _slot() is None:  # at import: a worker may fail or hang before its first cal
     _forget_launcher()  # this process may become a worker later
 
 if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=protect_loaders)
     os.register_at_fork(after_in_child=_forget_launcher)  # a worker may be a fork of its launcher

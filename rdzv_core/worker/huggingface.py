@@ -20,7 +20,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
     """Reports each step to the launcher, and lets the trainer save a checkpoint after a notice.
 
     Args:
-        pause: Seconds for a checkpoint, a batch of an evaluation, or the start of an epoch.
+        pause: Seconds for a checkpoint, a batch of an evaluation, the start of an epoch, or the first steps.
         notice_every: Steps between two checks for a notice; 0 for none. A check is two all-reduces of one number.
     """
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
 from rdzv_core import worker
+from rdzv_core.worker.sigterm import withhold_from_handler
 from rdzv_core.worker.training import PAUSE, Training
 
 # Lightning comes under two names, and each wants callbacks of its own class.
@@ -26,7 +28,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc] # Lightning has no typ
 
     Args:
         checkpoint: The file to save to after a notice; no other callback may use its name. None ignores notices.
-        pause: Seconds for a checkpoint, a batch of a validation, or the start of an epoch.
+        pause: Seconds for a checkpoint, a batch of a validation, the start of an epoch, or the first steps.
         notice_every: Steps between two checks for a notice. A check is two all-reduces of one number.
     """
 
@@ -42,6 +44,21 @@ class RendezvousCallback(Callback):  # type: ignore[misc] # Lightning has no typ
         self._training.prepare()
         if getattr(trainer.save_checkpoint, "func", None) != self._after_pause:
             trainer.save_checkpoint = partial(self._after_pause, trainer.save_checkpoint)
+
+    def on_train_start(self, trainer: Any, *_: Any) -> None:
+        """Take over a SIGTERM that is a notice. Warn if another callback needs the name of our file."""
+        if not self._checkpoint:
+            return
+        withhold_from_handler()
+        for saver in trainer.checkpoint_callbacks:
+            if getattr(saver, "save_last", None) and getattr(saver, "dirpath", None):
+                last = os.path.join(saver.dirpath, saver.CHECKPOINT_NAME_LAST + saver.FILE_EXTENSION)
+                if os.path.realpath(last) == os.path.realpath(self._checkpoint):
+                    warnings.warn(
+                        f"RendezvousCallback and save_last both write {last}, so it may stay at an old step. "
+                        "Give RendezvousCallback another file, and resume from the newest checkpoint.",
+                        stacklevel=1,
+                    )
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Begin to time the forward pass. Remember the step: with gradient accumulation, not every batch ends one."""

@@ -11,9 +11,10 @@ import torch
 import torch.distributed as dist
 
 from rdzv_core import worker
+from rdzv_core.worker.loading import Loading, time_loaders
 
 PAUSE = 1800.0
-"""The default seconds for a checkpoint, a batch of an evaluation, or the start of an epoch."""
+"""The default seconds for a checkpoint, a batch of an evaluation, the start of an epoch, or the first steps."""
 
 _trainings = itertools.count()
 
@@ -66,6 +67,7 @@ class Training:
         self._notice_every = notice_every
         self._is_running = self._all_take_part = self._checks_evaluation = False
         self._key = ""
+        self._loading = Loading()
         self.forward = Stopwatch()
         """Times the forward pass. Whole steps are equally long on all nodes, since each waits for the slowest."""
 
@@ -74,6 +76,8 @@ class Training:
 
         Others may have none, or that of release 0.1.2, whose only collective is the one after a step.
         """
+        if worker._slot() is not None:  # the first call lets a fork of the launcher offer its stacks
+            time_loaders(torch.utils.data)
         if store := _store():
             self._key = f"rdzv/callbacks/{next(_trainings)}"
             store.add(self._key, 1)
@@ -84,8 +88,11 @@ class Training:
         It may have collectives, such as DDP's broadcast of buffers. A worker would wait in them for one that has loaded
         its batch late, and seem slow itself.
         """
-        if self._is_running and self._all_take_part and self._is_due(step):
-            _sum_of_all([0], device)
+        if not self._is_running:  # another worker may hang before its first batch
+            worker.progress(pause=self._pause)
+        elif self._all_take_part and self._is_due(step):
+            workers = dist.get_world_size() if _has_peers() else 1
+            self._loading.end(workers, lambda number: _sum_of_all([number], device).item())
             self.forward.start(device)
 
     def step(self, step: int) -> None:
@@ -94,10 +101,13 @@ class Training:
             store = _store()
             self._all_take_part = store.add(self._key, 0) == dist.get_world_size() if store else not _has_peers()
         self._is_running, self._checks_evaluation = True, self._all_take_part
-        worker.progress(step, work=self.forward.read())
+        forward = self.forward.read()
+        worker.progress(step, work=forward and forward + self._loading.delay)
+        self._loading.begin()
 
     def pause(self) -> None:
         """Something begins that may take longer than a step."""
+        self._loading.skip()
         if self._is_running:
             worker.progress(pause=self._pause)
 
@@ -108,7 +118,8 @@ class Training:
 
     def must_save(self, step: int, device: Any) -> bool:
         """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""
-        return self._is_due(step) and bool(_sum_of_all([worker.notice() is not None], device).item())
+        has_notice = self._notice_every > 0 and worker.notice() is not None  # its first call defers SIGTERM
+        return self._is_due(step) and bool(_sum_of_all([has_notice], device).item())
 
     def must_save_in_evaluation(self, device: Any, *, is_last: bool = False) -> bool:
         """The same after a batch of an evaluation. The checks end with the last batch of the worker that has fewest."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 from rdzv_redis import RedisServer
 
@@ -98,11 +99,36 @@ def test_the_collectives_of_the_callback_block_no_workers_that_differ(train, tra
     job.wait(lambda: all(steps_in(node, 0) > 11 for node in job.nodes.values()), "two evaluations")
 
 
+@pytest.mark.parametrize("trait", [pytest.param("slow", marks=pytest.mark.exhaustive), "slow loading"])
 @pytest.mark.parametrize("package", ["lightning", "transformers"])
-def test_a_callback_shows_the_slow_node_and_not_one_that_waits(train, package):
-    job = train(package, [], ["slow"], ["slow loading"])
-    job.wait(lambda: last_to_say(job, "127.0.0.2 is slow"), "the leader's verdict")
+def test_a_callback_shows_the_slow_node_and_not_one_that_waits(train, package, trait):
+    job = train(package, ["loader"], ["loader"], ["loader", trait])
+    job.wait(lambda: last_to_say(job, "127.0.0.3 is slow"), "the leader's verdict")
     assert not last_to_say(job, "127.0.0.1 is slow")
+    assert not last_to_say(job, "127.0.0.2 is slow")
+
+
+@pytest.mark.parametrize("package", ["lightning", pytest.param("transformers", marks=pytest.mark.exhaustive)])
+def test_sigterm_to_all_processes_of_a_node_leads_to_a_checkpoint(train, package):
+    job = train(package, ["loader"], ["loader"])
+    staying, leaving = job.nodes.values()
+    job.wait(lambda: steps_in(leaving, 0) > 1, "the first steps")
+    launcher = psutil.Process(leaving.process.pid)
+    for process in (*launcher.children(recursive=True), launcher):
+        process.terminate()
+    wait_for_world(job, 1, "a")
+
+    steps = [line["step"] for line in staying.progress("step")]
+    assert steps == list(range(1, len(steps) + 1))
+    assert job.statuses("b") == {"b": 143}
+    assert "all workers have saved" in staying.log()
+
+
+def test_a_callback_ends_a_hang_before_the_first_step_and_warns_of_the_name_last(train):
+    job = train("lightning", ["short pause", "last.ckpt"], ["short pause", "never loads"], stall_timeout=1)
+    job.wait(lambda: last_to_say(job, "rank 1 on 127.0.0.2 is in collate (trainer.py:"), "the restart")
+    assert "save_last both write" in job.nodes["a"].log()
+    assert "save_last both write" not in job.nodes["b"].log()
 
 
 @pytest.mark.exhaustive

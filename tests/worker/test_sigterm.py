@@ -69,14 +69,27 @@ def test_a_child_of_the_worker_can_be_terminated(board, start):
     assert worker.stdout.readline() == "-15\n"
 
 
+@pytest.mark.parametrize(("meaning", "status"), [(Sigterm.IS_NOTICE, 0), (Sigterm.MAY_BE_NOTICE, 7)])
+def test_a_trainers_handler_gets_only_a_signal_that_is_no_notice(board, start, meaning, status):
+    board.sigterm = meaning
+    program = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7)); worker.sigterm.withhold_from_handler()"
+    assert start(f"{program}; terminate()").wait(60) == status
+
+
 @pytest.mark.slow
 @pytest.mark.needs_torch
-def test_the_processes_of_a_dataloader_can_outlive_it_too(board, start):
+def test_the_processes_of_a_dataloader_outlive_it_too_and_do_not_hold_up_the_exit(board, start):
     program = """
 from torch.utils.data import DataLoader
 os.setsid()
-for batch in DataLoader(range(10), num_workers=1, worker_init_fn=lambda _: worker.notice()):
-    worker.notice()
-    os.killpg(0, signal.SIGTERM)
+os.dup2(1, 2)
+signal.signal(signal.SIGTERM, lambda *_: None)
+loaders = [
+    DataLoader(range(10), num_workers=1, persistent_workers=True, worker_init_fn=first)
+    for first in (None, lambda _: worker.notice())
+]
+for batches in zip(*loaders):
+    os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")  # torch's handler tells its parent from a scheduler
 """
-    assert start(program).wait(100) == 0
+    worker = start(program)
+    assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", 0)

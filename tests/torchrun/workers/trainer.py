@@ -16,6 +16,7 @@ from progress import Progress
 
 PACKAGE, FOLDER, TRAITS = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
 EVALUATE_EVERY, HANG_AFTER, LONG_SECONDS = 5, 13, 8
+LOADERS, PAUSE = int("loader" in TRAITS), 2 if "short pause" in TRAITS else 1800
 progress = Progress()
 
 
@@ -30,7 +31,7 @@ EVALUATION = DATA if at_first("endless evaluation") else DATA[: 5 if "more to ev
 
 def collate(samples: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
     """Load a batch."""
-    time.sleep(0.6 * at_first("slow loading"))
+    time.sleep(3600 if "never loads" in TRAITS else 0.6 if at_first("slow loading") else 0.01)
     return torch.utils.data.default_collate(samples)
 
 
@@ -72,9 +73,8 @@ def with_lightning() -> None:
         saver(FOLDER / "weights", every_n_train_steps=7, save_weights_only=True),
         saver(FOLDER, every_n_train_steps=4, save_last=True),
     ]
-    ours = (
-        [] if "no callback" in TRAITS else [RendezvousCallback(None if "no file" in TRAITS else FOLDER / "notice.ckpt")]
-    )
+    file = None if "no file" in TRAITS else FOLDER / ("last.ckpt" if "last.ckpt" in TRAITS else "notice.ckpt")
+    ours = [] if "no callback" in TRAITS else [RendezvousCallback(file, pause=PAUSE)]
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
@@ -85,7 +85,10 @@ def with_lightning() -> None:
         default_root_dir=FOLDER,
         enable_progress_bar=False,
     )
-    loaders = torch.utils.data.DataLoader(DATA, collate_fn=collate), torch.utils.data.DataLoader(EVALUATION)
+    loaders = (
+        torch.utils.data.DataLoader(DATA, collate_fn=collate, num_workers=LOADERS),
+        torch.utils.data.DataLoader(EVALUATION),
+    )
     trainer.fit(Model(), *loaders, ckpt_path=max(FOLDER.glob("*.ckpt"), key=os.path.getmtime, default=None))
 
 
@@ -110,6 +113,7 @@ def with_transformers() -> None:
     arguments = TrainingArguments(
         str(FOLDER), use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, report_to=[]
     )
+    arguments.dataloader_num_workers = LOADERS
     trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[RendezvousCallback(), Later()])
     trainer.train(resume_from_checkpoint=any(FOLDER.glob("checkpoint-*")))
 
