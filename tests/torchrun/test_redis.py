@@ -105,7 +105,8 @@ def test_nobody_waits_in_the_exit_barrier_for_a_dead_member(redis_job):
     job.wait(lambda: in_exit_barrier(job.nodes["done"]), "one node in the exit barrier")
 
     job.nodes["other"].kill()
-    job.expect_to_end_well("done")  # torch's barrier would wait for 300 s
+    assert job.statuses("done") == {"done": 1}  # torch's barrier would wait for 300 s
+    assert "1 of 2 members of round 1 have finished" in job.nodes["done"].log()
 
 
 def test_a_member_that_restarts_does_not_wait_for_one_in_the_exit_barrier(redis_job, end):

@@ -6,6 +6,7 @@
 
 import os
 import threading
+from functools import wraps
 from typing import Any
 
 from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
@@ -20,6 +21,7 @@ STEPS = {
 OWNER, NAME, STEP = STEPS[os.environ["RDZV_TEST_DOOM"]]
 
 
+@wraps(getattr(OWNER, NAME))  # the checks of torch at the start call the method below all wrappers
 def never(*_: Any) -> Any:
     print(f"this node would {STEP} now", flush=True)
     threading.Event().wait()
