@@ -49,7 +49,7 @@ class _Value(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ttl: float
     """Seconds that the value lives after this write."""
     first: int = 0
-    """The version of the first write; 0 in that write itself."""
+    """The version of a node's first write. It is stored as 0 in that write itself, and in all other values."""
 
 
 class _Register(_Value, frozen=True, kw_only=True):
@@ -338,9 +338,10 @@ class KeyValueBackend(CoordinationBackend):
         register = self._read(REGISTER, _Register)
         kept, due = self._kept
         if register is None or register.ttl != seconds or pages != kept or time.monotonic() >= due:
-            self._kept = pages, time.monotonic() + seconds / 2
+            due = time.monotonic() + seconds / 2
             self._change(REGISTER, _Register, lambda held: None if held is None else replace(held, ttl=seconds))
             self._keep_pages(seconds, pages)
+            self._kept = pages, due  # after an error, the next keep-alive tries again
 
     def _keep_after_end(self, seconds: float) -> None:
         """All nodes of a job do this at once. One of them is enough to write the pages, and to renew the register."""
@@ -356,11 +357,11 @@ class KeyValueBackend(CoordinationBackend):
         for key, stored in self.watch_values(pages, lambda _: True, 0.0).items():
             page = self._decode(key, _Page, stored)
             if page is not None:
-                self._write(
-                    key, replace(page, ttl=seconds), stored[1]
-                )  # a page never changes, so a lost race is harmless
+                self._write(key, replace(page, ttl=seconds), stored[1])  # it never changes, so a lost race is harmless
 
     def _write(self, key: str, value: _Value, version: int) -> int | None:
+        if not isinstance(value, _Node):  # a renewal then has the same bytes, which a store need not write again
+            value = replace(value, first=0)
         return self.write_value(key, msgspec.msgpack.encode(value), value.ttl, version)
 
     def _decode(self, key: str, kind: type[_AnyValue], stored: Stored) -> _AnyValue | None:
