@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,10 +18,12 @@ from rdzv_folder import cells, mounts, watching
 from rdzv_folder.backend import FolderBackend
 from rdzv_folder.names import TRAIL, run_name
 from rdzv_folder.options import read_endpoint
+from rdzv_folder.sweeping import sweep
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core import RendezvousConnectionError, RendezvousParameters, get_rendezvous_handler
 from rdzv_core.command import main
+from rdzv_core.kit.key_value import REGISTER
 
 LONG = 600.0
 
@@ -69,6 +71,10 @@ def make_older(folder, seconds):
 
 def alive(backend):
     return [entry.node_id for entry in backend.roster().records]
+
+
+def no_space(_):
+    raise OSError(errno.ENOSPC, "")
 
 
 def replace_once(monkeypatch, name, instead):
@@ -136,6 +142,84 @@ def test_files_are_private_unless_the_folder_belongs_to_a_group(client, folder, 
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.rglob("*")} == expected
 
 
+def test_root_does_not_write_what_the_owner_of_a_run_cannot_read(client, folder):
+    if os.geteuid():
+        pytest.skip("needs root")
+    token = client().set_state(b"state")[1]
+    os.chown(folder / run_name("job"), 4711, 4711)
+    before = {*folder.rglob("*")}
+    with pytest.raises(RendezvousConnectionError, match="Run this as that user") as raised:
+        client().set_state(b"drained", token)
+    assert raised.value.permanent
+    assert {*folder.rglob("*")} == before
+    folder.chmod(0o2770)
+    assert client().set_state(b"drained", token)[2]
+
+
+def test_a_leader_does_not_sweep_the_runs_of_other_users(client, folder):
+    """Their links could lead to our files."""
+    if os.geteuid():
+        pytest.skip("needs root")
+    client("theirs").set_state(b"state")
+    os.chown(folder / run_name("theirs"), 4711, 4711)
+    make_older(folder, 3600)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    settle(leader)
+    assert (folder / run_name("theirs")).exists()
+
+
+# --- stray files
+
+
+def litter(folder, *names):
+    for path in [folder, *filter(Path.is_dir, folder.rglob("*"))]:
+        for name in names:
+            (path / name).touch()
+
+
+def test_stray_files_in_each_folder_harm_no_run(client, folder, clock):
+    leader, heir = client(), client()
+    leader.announce("leader", 1, b"", 15)
+    leader.set_state(b"state")
+    settle(leader)
+    heir.announce("heir", 1, b"", LONG)
+    assert alive(heir) == ["leader", "heir"]
+    litter(folder, ".DS_Store", "Thumbs.db", "notes", "node.txt", "run.log")
+    assert client().runs() == ("job",)
+    clock.now = 16
+    assert heir.keep_alive("heir", 1, LONG).leads
+    assert (alive(heir), heir.count()) == (["heir"], 1)
+    heir.withdraw("heir", 2, LONG)
+    heir.forget()
+    assert client().runs() == ()
+
+
+def test_files_behind_a_link_are_no_strays(client, folder, tmp_path):
+    (home := tmp_path / "home").mkdir()
+    (home / "thesis").touch()
+    (group := folder / run_name("job") / "run").mkdir(parents=True)
+    (group / "run.register").symlink_to(home)
+    client().runs()
+    assert (home / "thesis").exists()
+
+
+def test_a_head_of_a_later_format_is_left_alone(client, folder):
+    (cell := folder / run_name("job") / "run" / "run.register").mkdir(parents=True)
+    (cell / "v2.1").touch()
+    with pytest.raises(RendezvousConnectionError, match="a later rdzv-folder"):
+        client().get_state()
+
+
+def test_a_damaged_key_does_not_stop_a_sweep(client, folder):
+    for number in range(10):
+        client().publish(f"g{number}", [b"page"], LONG)
+        (folder / run_name("job") / "page" / f"page.x{number}" / "v2.1").mkdir(parents=True)
+    make_older(folder, 3600)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    settle(leader)
+    assert not [*folder.glob("*/page/*/value")]
+
+
 # --- errors
 
 
@@ -158,16 +242,40 @@ def test_a_full_disk_ends_a_join_but_not_a_running_job(client, monkeypatch):
     running = client()
     running.announce("n1", 1, b"", LONG)
     running.keep_alive("n1", 1, LONG)
-
-    def fail(_):
-        raise OSError(errno.ENOSPC, "")
-
-    monkeypatch.setattr(os, "fsync", fail)
+    monkeypatch.setattr(os, "fsync", no_space)
     assert running.keep_alive("n1", 1, LONG).leads
     for backend, permanent in ((client(), True), (running, False)):
         with pytest.raises(RendezvousConnectionError, match="the disk is full") as raised:
             backend.announce("n2", 1, b"", LONG)
         assert raised.value.permanent == permanent
+
+
+def test_a_leader_keeps_register_and_pages_on_a_full_disk(client, monkeypatch):
+    leader = client()
+    leader.announce("n1", 1, b"", LONG)
+    token = leader.set_state(b"first")[1]
+    leader.keep_alive("n1", 1, LONG, keep=LONG)
+    leader.publish("g", [b"page"], LONG)
+    leader.set_state(b"second", token)
+    before = leader.read_value(REGISTER)[1]
+    monkeypatch.setattr(os, "fsync", no_space)
+    assert leader.keep_alive("n1", 1, LONG, keep=LONG, group="g").leads
+    assert leader.read_value(REGISTER)[1] > before
+
+
+def test_a_leader_that_failed_to_keep_the_register_tries_again_at_once(client, monkeypatch):
+    leader = client()
+    leader.announce("n1", 1, b"", LONG)
+    leader.set_state(b"state")
+    leader.keep_alive("n1", 1, LONG, keep=LONG)
+    leader.publish("g", [b"page"], LONG)
+    before, real = leader.read_value(REGISTER)[1], os.rename
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", lambda old, new: no_space(old) if REGISTER in old else real(old, new))
+        with pytest.raises(RendezvousConnectionError):
+            leader.keep_alive("n1", 1, LONG, keep=LONG, group="g")
+    leader.keep_alive("n1", 1, LONG, keep=LONG, group="g")
+    assert leader.read_value(REGISTER)[1] > before
 
 
 def test_a_mount_that_hangs_neither_piles_threads_up_nor_keeps_the_process(folder):
@@ -227,6 +335,26 @@ def test_a_value_that_is_swept_while_it_is_written_has_lost_the_race(client, fol
     version = backend.write_value("key", b"old", LONG, 0)
     replace_once(monkeypatch, "mkdir", lambda mkdir: None)
     assert backend.write_value("key", b"new", LONG, version) is None
+
+
+@pytest.mark.parametrize("step", ["listdir", "rename", "unlink"])
+def test_a_first_writer_that_goes_on_during_a_sweep_wins_only_with_its_value(client, folder, monkeypatch, step):
+    writer, sweeper = client()._access.get().cells, client()._access.get().cells
+    value = writer.store("key", 0, "job", b"first")
+    make_older(folder, 3600)
+    real, won = getattr(os, step), []
+
+    def go_on(path, *rest):
+        if not won and "@" in (os.readlink(f"/proc/self/fd/{path}") if isinstance(path, int) else path):
+            won.append(None)
+            with suppress(OSError):
+                won.append(writer.swap("key", None, value, b"first", LONG))
+        return real(path, *rest)
+
+    monkeypatch.setattr(os, step, go_on)
+    sweep(sweeper)
+    assert won
+    assert client().read_value("key") == ((b"first", won[-1].version) if won[-1] else (None, 0))
 
 
 def test_a_value_that_somebody_deleted_is_stored_again(client, folder):

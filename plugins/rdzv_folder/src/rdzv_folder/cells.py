@@ -26,7 +26,7 @@ from .files import (
     ignoring,
     remove_if_empty,
 )
-from .names import KEY, TRAIL, Head, group_of, replaces
+from .names import ANY_HEAD, KEY, TRAIL, Head, group_of, replaces
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +57,7 @@ class Cells:
         """The last look at each key."""
         self._writer = secrets.token_hex(4)
         self._version = 0
+        self._may_write = False
         self._writers: dict[str, tuple[int, float]] = {}
         """The highest version that was seen of each writer, and its ``since``."""
 
@@ -67,7 +68,7 @@ class Cells:
     def names(self, group: str) -> list[str]:
         """List the cells and values of a group, and forget the keys that are gone."""
         before = {key for key in self.seen.copy() if group_of(key) == group}
-        names = self.files.names(f"{self.path}/{group}")
+        names = [name for name in self.files.names(f"{self.path}/{group}") if group_of(name) == group]
         for key in before.difference(names):
             self.seen.pop(key, None)
         return names
@@ -127,7 +128,7 @@ class Cells:
             heads = [head for name in names if (head := Head.parse(name))]
             if len(heads) == 1:
                 return heads[0]
-            if not names and remove_if_empty(cell):
+            if not any(map(ANY_HEAD.match, names)) and self._remove(cell, has_strays=bool(names)):
                 return None
             time.sleep(0.001 * attempt)
         if names and not heads:
@@ -162,6 +163,8 @@ class Cells:
         folder = self.path_of(key, value)
         self._make_with_parents(folder)
         try:
+            if not base:
+                self.files.make_folder(f"{folder}/cell")  # before the value: see revoke()
             self.files.write(f"{folder}/value", json.dumps(run_id).encode() + b"\n" + content)
         except OSError as error:
             if error.errno in GONE:
@@ -173,6 +176,9 @@ class Cells:
 
     def _make_with_parents(self, folder: str) -> None:
         self.files.make_root()
+        if not self._may_write:
+            self.files.check_root_user(self.path)
+            self._may_write = True
         for _ in range(ATTEMPTS):  # any node may delete an empty folder
             with ignoring(*GONE):
                 return self.files.make_folder(folder)
@@ -203,7 +209,6 @@ class Cells:
                 os.rename(f"{cell}/{old}", f"{cell}/{new}")
             else:
                 draft = f"{self.path_of(key, new.value)}/cell"
-                self.files.make_folder(draft)
                 self.files.make_folder(f"{draft}/{new}")
                 os.rename(draft, cell)
             return True
@@ -224,12 +229,45 @@ class Cells:
 
     def delete(self, key: str, head: Head) -> None:
         """Delete a key, if this is still its head. Its value stays."""
+        path = f"{self.path_of(key)}/{head}"
         with ignoring(*GONE):
-            os.rmdir(f"{self.path_of(key)}/{head}")
-        remove_if_empty(self.path_of(key))
+            with ignoring(*NOT_EMPTY):
+                os.rmdir(path)
+                remove_if_empty(self.path_of(key))
+                return
+            self.files.delete_files(path)
+            os.rmdir(path)
+
+    def _remove(self, cell: str, *, has_strays: bool) -> bool:
+        if has_strays:
+            with ignoring(*GONE, *READ_ONLY):
+                self.files.delete_files(cell)
+        return remove_if_empty(cell)
+
+    def revoke(self, key: str, value: str) -> bool:
+        """Take the cell from a first value, so that its writer can no longer win. Return whether the value may go.
+
+        The writer may only have paused, and may go on at any moment.
+        """
+        folder = self.path_of(key, value)
+        is_stored = "value" in self.files.names(folder)  # then it has had its cell, and gets no second one
+        self._delete_draft(folder)
+        if not is_stored:
+            remove_if_empty(folder)
+            return False
+        head = self._read_head(key)
+        return not head or head.value != value
+
+    def _delete_draft(self, folder: str) -> None:
+        with ignoring(*GONE):  # first: the writer must not put an emptied cell in place
+            os.rename(f"{folder}/cell", f"{folder}/unused")
+        with ignoring(*GONE):
+            for name in os.listdir(f"{folder}/unused"):
+                os.rmdir(f"{folder}/unused/{name}")
+            os.rmdir(f"{folder}/unused")
 
     def discard(self, key: str, value: str) -> None:
-        """Delete a value that is not current.
+        """Delete a value that is not current, and cannot become so.
 
         On NFS 4 this takes minutes if a host that has read it is gone, and locks the file's folder meanwhile. That is
         why each value has a folder of its own.
@@ -238,10 +276,5 @@ class Cells:
         with ignoring(*GONE):
             os.unlink(f"{folder}/value")
         if replaces(value, 0):
-            with ignoring(*GONE):  # first: a paused writer could still make it the cell
-                os.rename(f"{folder}/cell", f"{folder}/unused")
-            with ignoring(*GONE):
-                for name in os.listdir(f"{folder}/unused"):
-                    os.rmdir(f"{folder}/unused/{name}")
-                os.rmdir(f"{folder}/unused")
+            self._delete_draft(folder)
         remove_if_empty(folder)  # NFS keeps a file that another thread has open; a sweep comes later

@@ -6,6 +6,7 @@ import errno
 import math
 import os
 import stat
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -52,7 +53,7 @@ class ignoring:
 def remove_if_empty(path: str) -> bool:
     """Delete a folder, if this user may. Return False if it has entries."""
     with ignoring(*NOT_EMPTY):
-        with ignoring(*GONE, *READ_ONLY):
+        with ignoring(*GONE, *READ_ONLY, errno.ENOTDIR):
             os.rmdir(path)
         return True
     return False
@@ -74,6 +75,8 @@ class Files:
 
     def check(self) -> None:
         """Look at the user's folder, before any other call."""
+        with suppress(OSError), _opened(self.root):
+            pass  # makes autofs mount it
         self.mount = find_mount(self.root)
         if self.mount.defect:
             raise UnfitFolderError(self.mount.defect)
@@ -97,12 +100,33 @@ class Files:
                 if mode & stat.S_ISVTX:
                     raise UnfitFolderError(f"{path} belongs to another user. Use another run id")
 
+    def is_ours(self, path: str, own: str) -> bool:
+        """Return whether a folder belongs to the owner of ``own``, or to a group that may change all runs."""
+        return bool(self._mode & stat.S_IWGRP) or os.lstat(path).st_uid == os.stat(own).st_uid
+
+    def check_root_user(self, path: str) -> None:
+        """Keep root from writing into the run of a user, whose nodes could not read what it writes."""
+        with ignoring(*GONE):
+            if os.geteuid() or not (owner := os.stat(path).st_uid):
+                return
+            with tempfile.TemporaryDirectory(prefix=".", dir=path) as own:  # a file server may give root another id
+                if not self.is_ours(path, own):
+                    raise UnfitFolderError(
+                        f"{path} belongs to the user {owner}, who cannot read what root writes. Run this as that user"
+                    )
+
     def names(self, path: str) -> list[str]:
-        """List a folder as it is now. One that does not exist is empty."""
+        """List a folder as it is now. One that does not exist is empty, and so is a stray file."""
         parent, name = os.path.split(path)
         for _ in range(ATTEMPTS):
-            with ignoring(*GONE):
-                return self._list(path)
+            try:
+                with ignoring(*GONE):
+                    return self._list(path)
+            except NotADirectoryError:
+                if len(path) <= len(self.root):
+                    raise
+                self.names(parent)  # the user's folder may be the file
+                return []
             if name not in self.names(parent):
                 if path == self.root and self._has_seen_root:
                     raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
@@ -176,6 +200,14 @@ class Files:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
+
+    def delete_files(self, path: str) -> None:
+        """Delete the files in a folder that only has folders of ours. A file manager may have left some."""
+        with _opened(path) as folder:
+            if os.readlink(f"/proc/self/fd/{folder}") == os.path.realpath(self.root) + path.removeprefix(self.root):
+                for name in os.listdir(folder):  # no link has led here
+                    with ignoring(*GONE, errno.EISDIR):
+                        os.unlink(name, dir_fd=folder)
 
     def read(self, path: str) -> bytes | None:
         """Read a file; None if it does not exist."""

@@ -19,6 +19,8 @@ RUN = re.compile(r"[A-Za-z0-9_-]*\.[0-9a-f]{24}")
 GROUP = re.compile(r"[a-z]+")
 KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9.]*")
 _ENTRY = re.compile(rf"({KEY.pattern})(?:@([0-9]+-[0-9a-f]{{8}}))?")
+ANY_HEAD = re.compile(r"v[0-9]+\.")
+"""How a head begins, also in a later format."""
 _HEAD = re.compile(r"v1\.([0-9]{1,20})\.([0-9]{1,20})\.([0-9a-f]{8})\.([0-9]+-[0-9a-f]{8})\.([0-9a-f-]+)")
 
 TRAIL = 16
@@ -32,8 +34,8 @@ def run_name(run_id: str) -> str:
 
 
 def group_of(key: str) -> str:
-    """Return the group of a key, or of a prefix."""
-    return key.partition(".")[0]
+    """Return the group of a key, a prefix or a value's name."""
+    return key.partition(".")[0].partition("@")[0]
 
 
 def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:

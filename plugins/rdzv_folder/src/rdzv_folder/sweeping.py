@@ -30,9 +30,9 @@ def sweep_neighbours(own: Cells) -> None:
     """Sweep some runs that have ended: no node of theirs is left to do it."""
     others = [cells for cells in find_runs(own.files) if cells.path != own.path]
     for cells in SystemRandom().sample(others, min(NEIGHBOURS, len(others))):
-        with suppress(OSError):  # it may be another user's
+        with suppress(OSError):
             cells.files.check_owner(cells.path)
-            if not any(map(cells.look, cells.keys("run"))):
+            if cells.files.is_ours(cells.path, own.path) and not any(map(cells.look, cells.keys("run"))):
                 sweep(cells)
 
 
@@ -49,7 +49,11 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
         for key, values in values_by_key(cells.names(group)).items():
             if everything and (seen := cells.look(key)):
                 cells.delete(key, seen.head)
-            _sweep_key(cells, key, values, 0.0 if everything else ABANDONED)
+            try:
+                _sweep_key(cells, key, values, 0.0 if everything else ABANDONED)
+            except OSError:  # one damaged key must not let the others pile up
+                if everything:
+                    raise
             yield True
         remove_if_empty(f"{cells.path}/{group}")
     remove_if_empty(cells.path)
@@ -62,5 +66,5 @@ def _sweep_key(cells: Cells, key: str, values: set[str], patience: float) -> Non
             is_needed = value == seen.head.value or replaces(value, seen.head.version)
         else:
             is_needed = replaces(value, 0) and cells.files.age(cells.path_of(key, value), cells.path) < patience
-        if not is_needed:
+        if not is_needed and (not replaces(value, 0) or cells.revoke(key, value)):
             cells.discard(key, value)
