@@ -122,7 +122,8 @@ def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None
     If one side has a torch before 2.16, that client would retry for its whole timeout, and not say why.
 
     Raises:
-        RuntimeError: A client with these arguments would be refused; see :func:`describe_refusal`.
+        RuntimeError: A client with these arguments would be refused; see :func:`describe_refusal`. Or the answer is
+            that of another program.
     """
     uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_of_user())
     try:
@@ -131,6 +132,8 @@ def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None
         return
     if answer == _REFUSAL and not uses_tls:
         raise RuntimeError(_REQUIRES_TLS)
+    if len(answer) > 8:
+        raise RuntimeError("ping failed: the program there is not a TCPStore")
     if len(answer) == 8 and uses_tls:
         raise RuntimeError(_HAS_NO_TLS)
 

@@ -193,6 +193,8 @@ class AdapterLaws(CoordinationConformance):
 
 
 class OnFileStore:
+    forks = True
+
     @pytest.fixture
     def store(self, tmp_path):
         return dist.FileStore(str(tmp_path / "store"))

@@ -12,7 +12,8 @@ import sys
 import threading
 import time
 import weakref
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 from rdzv_c10d import C10dServer, create_backend, create_handler, hosted, hosting, server
@@ -135,9 +136,9 @@ def test_an_address_that_does_not_answer(open_source):
     assert isinstance(failure.__cause__, TimeoutError)
 
 
-@pytest.mark.slow  # torch retries for ten seconds
-def test_a_program_that_is_not_a_store(open_source, here):
-    with socket.create_server(("127.0.0.1", int(here.rpartition(":")[2]))) as listener:
+@contextmanager
+def web_server() -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def chat() -> None:
             with ExitStack() as connections, suppress(OSError):
@@ -148,10 +149,26 @@ def test_a_program_that_is_not_a_store(open_source, here):
 
         chatting = threading.Thread(target=chat, daemon=True)
         chatting.start()
-        failure = refusal(open_source(here, is_host=False))
-        listener.shutdown(socket.SHUT_RDWR)
-        chatting.join(10)
+        try:
+            yield f"127.0.0.1:{listener.getsockname()[1]}"
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            chatting.join(10)
+
+
+def test_a_program_that_is_not_a_store(open_source, monkeypatch, capfd):
+    monkeypatch.setattr("rdzv_c10d.hosting.PROBE_TIMEOUT", 30)
+    with web_server() as address:
+        failure = refusal(open_source(address, is_host=False))
     assert "is not a TCPStore" in str(failure)
+    assert "[c10d]" not in capfd.readouterr().err
+
+
+def test_a_list_passes_over_a_program_that_is_not_a_store(open_source, here):
+    with web_server() as address:
+        source = open_source(f"{address},{here}", failover_timeout=1e-9)
+        source.open()
+    assert source.hosts
 
 
 def test_a_service_address_works_with_is_host_true_on_one_node(open_source, here):

@@ -38,7 +38,9 @@ def probe_store(address: Address) -> OSError | None:
     try:
         with socket.create_connection((address.host, address.port), timeout=PROBE_TIMEOUT) as connection:
             with suppress(TimeoutError):
-                return None if greet_store(connection) else ConnectionResetError(errno.ECONNRESET, _CLOSES)
+                if len(answer := greet_store(connection)) > 8:
+                    return OSError("the program there is not a TCPStore")
+                return None if answer else ConnectionResetError(errno.ECONNRESET, _CLOSES)
             return OSError("the program there does not answer, because it hangs or waits for reverse DNS")
     except OSError as error:
         return error
