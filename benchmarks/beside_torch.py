@@ -1,6 +1,6 @@
 """Ours and torch's, side by side on the same kind of store: how long until all nodes are released.
 
-    python benchmarks/beside_torch.py --nodes 16 64 128 [--processes 2] [--rounds 3] [--json]
+    python benchmarks/beside_torch.py --nodes 16 64 128 [--processes 2] [--rounds 3] [--runs 1] [--json]
 
 Nodes are handlers, each in a thread and with connections of its own, in a few processes of this machine; the store is
 a TCPStore in one more. All join at the same moment. Connections are made before the clock starts. Ratios are of one
@@ -22,10 +22,12 @@ import os
 import socket
 import statistics
 import struct
+import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -130,6 +132,16 @@ def measure(what: str, endpoint: str, nodes: int, processes: int, rounds: int) -
     return Row(what=what, nodes=nodes, first_s=took[0] if took else None, later_s=later)
 
 
+def median_of(rows: list[Row]) -> Row:
+    """Of several runs; None if one of them failed."""
+
+    def median(values: list[Any]) -> float | None:
+        return None if None in values else statistics.median(values)
+
+    first, later = median([row.first_s for row in rows]), median([row.later_s for row in rows])
+    return replace(rows[0], first_s=first, later_s=later)
+
+
 def seconds(value: float | None) -> str:
     """For people."""
     return f"not within {DEADLINE:g} s" if value is None else f"{value:.3f} s"
@@ -154,20 +166,25 @@ def main() -> None:
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3, help="rounds after the first")
+    parser.add_argument("--runs", type=int, default=1, help="print the medians of so many runs")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     arguments = parser.parse_args()
     if not leave_the_network():
         os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # read by the C library
     rows = []
-    with C10dServer() as server:
+    with C10dServer() as server, tempfile.TemporaryDirectory() as folder:
+        os.environ["XDG_RUNTIME_DIR"] = folder  # the nodes leave their lock files behind
         for nodes in arguments.nodes:
-            for what in arguments.kinds:
-                rows.append(measure(what, server.endpoint, nodes, arguments.processes, arguments.rounds))
+            runs: dict[str, list[Row]] = {what: [] for what in arguments.kinds}
+            for what in arguments.kinds * arguments.runs:
+                runs[what].append(measure(what, server.endpoint, nodes, arguments.processes, arguments.rounds))
+                if arguments.runs > 1:
+                    print(runs[what][-1], file=sys.stderr)
+            for row in map(median_of, runs.values()):
+                rows.append(row)
                 if not arguments.json:
-                    row = rows[-1]
-                    print(
-                        f"{row.what:8} {row.nodes:6} nodes  first {seconds(row.first_s)}, later {seconds(row.later_s)}"
-                    )
+                    times = f"first {seconds(row.first_s)}, later {seconds(row.later_s)}"
+                    print(f"{row.what:8} {row.nodes:6} nodes  {times}")
     if arguments.json:
         print(json.dumps([asdict(row) for row in rows]))
 

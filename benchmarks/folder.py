@@ -89,9 +89,9 @@ def measure(views: list[Path], nodes: int, seconds: float, nfs: bool) -> dict[st
     assert sorted(ask(pipes, "meet")) == [*range(nodes)]
     took, met = time.monotonic() - began, ask(pipes[:2], "count")
     time.sleep(SETTLING)
-    settled = ask(pipes[:2], "count")
+    began, settled = time.monotonic(), ask(pipes[:2], "count")
     time.sleep(seconds)
-    trained = ask(pipes[:2], "count")
+    trained, seconds = ask(pipes[:2], "count"), time.monotonic() - began
     assert not any(ask(pipes, "waiting")), "a node was lost"
     entries = len([*views[0].rglob("*")])
     ask(pipes, "end")
