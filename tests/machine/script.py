@@ -11,6 +11,7 @@ A stanza is a title and indented lines. Lines set the scene, each until another 
     unreadable / readable               the pages of the round cannot, can be read
     live: a last_round=3, b done              the roster, in order of arrival
     withdrawn: c                        tombstones
+    seen done: c                        the leader has seen these report that they have finished
     unfit / fit                         the leader may not, may take silence for death
     new leader                          forget the timers
 
@@ -67,6 +68,7 @@ class Scene:
     readable: bool = True
     live: str = ""
     withdrawn: frozenset[str] = frozenset()
+    seen_done: frozenset[str] = frozenset()
     fit: bool = True
     timers: Timers = field(default_factory=Timers)
     words: int = 0
@@ -92,6 +94,8 @@ class Scene:
                 self.live = rest
             case "withdrawn":
                 self.withdrawn = frozenset(_names(rest))
+            case "seen":
+                self.seen_done = frozenset(_names(rest.partition(":")[2]))
             case "fit" | "unfit":
                 self.fit = verb == "fit"
             case "new":
@@ -140,6 +144,7 @@ class Scene:
             records=self.records(),
             withdrawn=self.withdrawn,
             members=members,
+            seen_done=self.seen_done,
             fit=self.fit,
         )
 

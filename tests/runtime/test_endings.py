@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from rdzv_core.dynamic.machine import decide
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -275,6 +276,21 @@ def test_the_success_of_one_member_neither_closes_the_run_nor_restarts_it(party:
     assert (party.register.closed, party.register.disturbed) == (None, False)
     assert last.handler.end("success", "its part is done")
     assert (party.register.closed.outcome, party.register.round) == ("success", 1)
+
+
+def test_a_member_that_leaves_right_after_its_report_is_not_lost(party: Party, monkeypatch):
+    monkeypatch.setattr(decide, "LIST_DELAY", 1000.0)
+    guests = [party.guest(2, 2) for _ in range(2)]
+    party.meet(*guests)
+    last, first = sorted(guests, key=lambda guest: guest.handler._session.lease.tenure is None)
+    first.handler.finish()
+    tenure = last.handler._session.lease.tenure
+    party.until("the leader has the report", lambda: tenure.decision.timers.unlisted_since)
+    first.handler.leave("SIGTERM", SOON)
+    party.until("the leader has decided", lambda: party.register.done or party.register.disturbed)
+    assert not party.register.disturbed
+    assert last.handler.end("success", "its part is done")
+    assert party.register.closed.outcome == "success"
 
 
 def test_a_reason_that_is_not_utf_8_closes_the_run_too(party: Party):

@@ -58,6 +58,8 @@ class Tenure:
         """Those of the roster; None until they are needed."""
         self._hosts: dict[str, str] = {}
         """The address of every node seen, by id."""
+        self._done_in: dict[str, str] = {}
+        """The round in which each node has said that it is done. It may leave before the register lists it."""
         self.held = held
         """The members of the round that the register names, if they could be read; else of one before."""
         self._members_of = ""
@@ -98,6 +100,8 @@ class Tenure:
                 known = entry.record, record
                 if record is not None:
                     self._hosts[entry.node_id] = record.addr
+                    if record.done and record.claim is not None:
+                        self._done_in[entry.node_id] = record.claim.round_id
             decoded[entry.node_id] = known
         self._decoded = decoded
         return tuple([record for _, record in decoded.values() if record is not None])
@@ -194,9 +198,15 @@ class Tenure:
             withdrawn |= {self._node_id}
         elif not self.sees_itself:
             fit = False  # the store has lost our record, and may have lost those of others
-        members = self._members(register)
+        round_id = register.round_id if register is not None else ""
         return View(
-            register=register, records=records, withdrawn=withdrawn, members=members, hosts=self._hosts, fit=fit
+            register=register,
+            records=records,
+            withdrawn=withdrawn,
+            members=self._members(register),
+            hosts=self._hosts,
+            seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
+            fit=fit,
         )
 
     # --- deciding and writing ----------------------------------------------------------------------------

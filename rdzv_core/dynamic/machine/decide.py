@@ -140,7 +140,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
 
     overstay_at = None if timers.told_since is None else timers.told_since + policy.leave_timeout
     standing = stand(view, overstayed=overstay_at is not None and now >= overstay_at)
-    finish = _finish(view, standing, timers, fresh)
+    finish = _finish(view, standing, timers, now, fresh)
     if finish is not None:
         return finish
     completion = _complete(view, standing, rules, policy, timers, now, fresh)
@@ -316,18 +316,28 @@ def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
 # --- rule 15: the end of a job -------------------------------------------------------------------------------
 
 
-def _finish(view: View, standing: Standing, timers: Timers, fresh: Fresh) -> Decision | None:
+def _finish(view: View, standing: Standing, timers: Timers, now: float, fresh: Fresh) -> Decision | None:
     """Close the run if it has an outcome."""
     register = view.register
     if register is None or not register.round_id:
         return None
     outcome = run_outcome(members=register.world, finished=standing.done, lost=standing.lost)
-    if outcome is None:
+    if outcome is None or (outcome == "failed" and _is_deserted(view, standing)):
         return None
     reason = f"{standing.done} of {register.world} members of round {register.round} have finished"
     if standing.lost:
         reason += f"; {_told_why(view, standing, 0, standing.lost)}"
+    if outcome == "failed" and any(r.node_id == fresh.by for r in standing.newcomers):
+        # The members that are done may be dead as well. Their records then expire.
+        since = now if timers.short_since is None else timers.short_since
+        if now < (due := since + register.rules.ttl + register.rules.interval):
+            return Decision(wake_at=due, timers=replace(timers, short_since=since), why=reason)
     return _close(register, outcome, reason, timers, fresh)
+
+
+def _is_deserted(view: View, standing: Standing) -> bool:
+    """Whether only new nodes are here. The job was started again, and must not fail for its last attempt."""
+    return bool(standing.newcomers) and view.members is not None and not view.live_members
 
 
 def _list_finished(view: View, standing: Standing, rest: Decision, now: float, fresh: Fresh) -> Decision:
@@ -335,13 +345,15 @@ def _list_finished(view: View, standing: Standing, rest: Decision, now: float, f
     register, members, since = view.register, view.members or {}, rest.timers.unlisted_since
     bits = listed = register.done_bits if register is not None else 0
     if standing.done and common_minor(view.records) >= 1:
-        ranks = [members.get(r.node_id, LISTED_RANKS) for r in (*standing.inside, *standing.finished) if r.done]
+        names = view.departed.union(r.node_id for r in (*standing.inside, *standing.finished) if r.done)
+        ranks = [members.get(name, LISTED_RANKS) for name in names]
         bits |= sum(1 << rank for rank in ranks if rank < LISTED_RANKS)
     if register is None or bits == listed:
         return rest if since is None else replace(rest, timers=replace(rest.timers, unlisted_since=None))
     since = now if since is None else since
     timers, due = replace(rest.timers, unlisted_since=since), since + LIST_DELAY * max(1, register.world / 1000)
-    if now < due:
+    is_urgent = any(not listed >> members[name] & 1 for name in view.departed)  # only this leader knows of them
+    if now < due and not is_urgent:
         return replace(rest, wake_at=_earliest(rest.wake_at, due), timers=timers)
     why = f"members that have finished: {standing.done}"
     return replace(rest, register=rewritten(register, fresh.write_id, done=f"{bits:x}"), timers=timers, why=why)
@@ -352,7 +364,7 @@ def _fall_short(
 ) -> Decision | None:
     """Close the run if too few nodes are left to go on, because others are done."""
     register = view.register
-    if register is None or standing.inside or not standing.settled:
+    if register is None or standing.inside or not standing.settled or _is_deserted(view, standing):
         return None
     at_barrier = of_one_job([r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)])
     candidates = len(choose(at_barrier, rules.max_nodes, policy.segment))

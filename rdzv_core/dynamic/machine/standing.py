@@ -22,6 +22,8 @@ class View:
     """The members of the current round and their ranks; None if a page cannot be read."""
     hosts: Mapping[str, str] = field(default_factory=dict)
     """The address of every node that this leader has seen, also of those that are gone."""
+    seen_done: frozenset[str] = frozenset()
+    """The members whose report that they have finished this leader has seen. The register may not list them yet."""
     fit: bool = False
     """The leader was in contact with the store for a whole TTL, so silent members count as lost (rule 3)."""
 
@@ -45,9 +47,10 @@ class View:
     @property
     def departed(self) -> set[str]:
         """The known members that have finished, and are not live any more."""
-        if self.register is None or self.members is None or not (done := self.register.done_bits):
+        if self.register is None or self.members is None or not (self.register.done or self.seen_done):
             return set()
-        return {node_id for node_id in self._not_live if done >> self.members[node_id] & 1}
+        done = self.register.done_bits
+        return {name for name in self._not_live if name in self.seen_done or done >> self.members[name] & 1}
 
     @property
     def _not_live(self) -> set[str]:
