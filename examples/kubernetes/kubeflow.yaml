@@ -1,6 +1,6 @@
 # A runtime for Kubeflow Trainer v2, and a job that uses it. Needs role.yaml.
 # Trainer sets PET_NNODES to numNodes, so the pods wait until a lost one is replaced. To go on without it, add
-# --nnodes=2:3 to the command, and the successPolicy of job.yaml.
+# --nnodes=2:3 to the command.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
@@ -16,6 +16,8 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
+              successPolicy:  # status 0 says that the whole run has succeeded: a later pod must not train again
+                rules: [{succeededCount: 1}]
               backoffLimit: 100  # deleted, killed and drained pods count
               podFailurePolicy:
                 rules:

@@ -8,8 +8,8 @@ spec:
   completionMode: Indexed
   completions: 3
   parallelism: 3
-  successPolicy:  # the minimum of --nnodes: do not wait for a pod that comes after the end
-    rules: [{succeededCount: 2}]
+  successPolicy:  # status 0 says that the whole run has succeeded: a later pod must not train again
+    rules: [{succeededCount: 1}]
   backoffLimit: 100  # deleted, killed and drained pods count
   podFailurePolicy:
     rules:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -87,6 +88,18 @@ def test_the_job_ends_as_its_workers_do(job, ending):
     job.trains()
     job.scene.end(ending)
     job.ends_with(ENDINGS[ending])
+
+
+@pytest.mark.parametrize("recipe", each_recipe())
+def test_pods_that_are_lost_after_their_work_are_not_replaced_after_the_end(job):
+    pods = job.trains()
+    job.scene.end("long save")
+    (saves,) = [pod for pod in pods if "has rank 0 of 3" in pod.log]
+    for pod in {*pods} - {saves}:
+        pod.says("has finished, and waits")
+        pod.process.send_signal(signal.SIGKILL)
+    assert saves.process.wait(120) == 0
+    job.ends_with(0)
 
 
 @pytest.mark.parametrize("recipe", each_recipe(in_ci=True))
