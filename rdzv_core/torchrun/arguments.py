@@ -10,6 +10,7 @@ from typing import Any
 
 from rdzv_core.dynamic.runtime import slurm
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.events import Event, NodeSpare
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean, is_on
@@ -53,10 +54,23 @@ def choose_run_id(params: Any) -> str:
 
 def tag_job(spec: Any, handler: DynamicRendezvousHandler) -> str:
     """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id."""
-    words = [os.getcwd(), spec.get_entrypoint_name(), *(a for a in spec.args if isinstance(a, str | int | float))]
+    program = spec.entrypoint if isinstance(spec.entrypoint, str) else spec.get_entrypoint_name()
+    words = [os.getcwd(), program, *(a for a in spec.args if isinstance(a, str | int | float))]
+    if handler.settings.max_nodes == 1:  # the nodes of a larger job may differ in this
+        words.append(spec.local_world_size)
     step, tasks = slurm.read_step(os.environ)
     launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
     return f"{zlib.crc32(ascii(words).encode()):08x}/{launch}"
+
+
+def warn_of_idle_spare(event: Event) -> None:
+    """For a run with a default id: jobs that differ only in their environment look like one job with spares."""
+    if isinstance(event, NodeSpare) and event.admitted_in is None:
+        logger.warning(
+            "This node only waits as a spare of run '%s', which has its id by default. If it is a job of its own, "
+            "give it another --rdzv-id.",
+            event.run_id,
+        )
 
 
 def choose_endpoint(given: str | None, backend: str) -> str:

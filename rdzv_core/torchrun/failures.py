@@ -44,8 +44,7 @@ def ending_with(status: int, error: RendezvousError) -> BaseException:
     A library that runs torch's agent always gets torch's error, so that its own process goes on.
     """
     if status != 1 and under_the_launcher():
-        if status:
-            logger.error("Exiting with status %d. %s", status, error)
+        logger.log(logging.ERROR if status else logging.INFO, "Exiting with status %d. %s", status, error)
         return SystemExit(status)
     if status and isinstance(error, RendezvousGracefulExitError):  # torch's agent would swallow it
         error = RendezvousClosedError(error.message)

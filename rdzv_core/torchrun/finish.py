@@ -41,6 +41,7 @@ class Finish:
         self.failure: RendezvousError | None = None
         """Why the outcome cannot be learned."""
         self._deadline = math.inf
+        self._notice_ends: float | None = None
         self._has_said_why = False
 
     def judge(self, *, has_ranks: bool = True) -> bool:
@@ -76,7 +77,12 @@ class Finish:
             self.failure = error
         if self._handler.outcome is not None or self.failure is not None or not self.is_genuine:
             return False
-        if time.monotonic() < self._deadline:
+        now = time.monotonic()
+        if self._got_sigterm() and self._notice_ends is None:
+            self._notice_ends = now + self._handler.options["leave_notice"]
+        if self._notice_ends is not None and now >= self._notice_ends:
+            return False
+        if now < self._deadline:
             return True
         is_needed = self._rank == 0 and self._handler.released is None
         if is_needed and not self._has_said_why:

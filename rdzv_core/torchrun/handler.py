@@ -25,7 +25,7 @@ from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.torchrun import agent, assumptions
-from rdzv_core.torchrun.arguments import check_without_agent, tag_job
+from rdzv_core.torchrun.arguments import check_without_agent, tag_job, warn_of_idle_spare
 from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told
 from rdzv_core.torchrun.downtime import Downtime
@@ -185,7 +185,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             self._standbys.enter_context(warm_workers(caller.get_worker_group().spec))
         if self._has_default_id:
             tag = tag_job(caller.get_worker_group().spec, self._handler)
-            self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}))
+            self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}, events=warn_of_idle_spare))
 
     def _have_workers_finished(self) -> bool:
         assert self._finish is not None
@@ -287,15 +287,17 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             text = "The workers of this node have not finished, and this agent cannot restart them."
             raise ending_with(exit_status(None, Part.FAILED), RendezvousError(text))
         finish.wait()
+        if self._got_sigterm() and self._handler.outcome != "success":
+            self._end(None, TERMINATED, None)
+            raise _terminated()
         if self._handler.outcome is None and finish.failure is None:
             was_heard = self._end("success", f"{reason}, and finish_timeout is over", None)
         else:
             was_heard = self._end("success", reason, SHUTDOWN_SECONDS)
         outcome = self._handler.outcome
-        if outcome is None and finish.failure is not None:
-            with torch_errors(self._handler):
-                raise finish.failure
         if status := exit_status(outcome, Part.STAYED):
+            if outcome is None and finish.failure is not None:
+                raise ending_with(status, finish.failure)
             how = self._handler.released if outcome else "others still work, and finish_timeout is over"
             text = f"The workers of this node have finished, but run '{self.get_run_id()}' has not succeeded: {how}."
             raise ending_with(status, RendezvousClosedError(text))
@@ -337,20 +339,22 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         stays = self._give_notice_at_sigterm()
         if self._workers is not None:
             self._workers.note_sigterm(is_notice=stays)
-        if not stays and self._handler.options["fail_when_drained"]:
+        if not stays and (self._handler.options["fail_when_drained"] or self._handler.options["leave_notice"]):
             self._handler.post_leave(TERMINATED)
             raise _terminated()
         return stays
 
     def _give_notice_at_sigterm(self) -> bool:
-        """Return whether the node stays until the workers have saved. A second SIGTERM ends it at once."""
+        """Return whether the node stays until the workers have saved, or the job ends. A second SIGTERM ends it."""
         seconds = self._handler.options["leave_notice"]
         if self._sigterm_at is not None:
             return self._clock() - self._sigterm_at < ECHO_SECONDS
-        if not seconds or self._state_of_workers() != "HEALTHY":
+        is_done = self._finish is not None and self._finish.is_genuine
+        if not seconds or not (is_done or self._state_of_workers() == "HEALTHY"):
             return False
         self._sigterm_at = self._clock()
-        self._handler.give_notice(seconds, TERMINATED)
+        if not is_done:
+            self._handler.give_notice(seconds, TERMINATED)
         return True
 
     def _start_notice_command(self) -> None:

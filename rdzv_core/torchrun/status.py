@@ -33,7 +33,7 @@ BY_OUTCOME = {
     "failed": (1, "has failed"),
     "no progress": (70, "got no further (`max_rounds_without_progress`)"),
     "closed": (71, "was closed by hand"),
-    None: (75, "has no known outcome, as after `finish_timeout`"),
+    None: (75, "has no known outcome, as after `finish_timeout` or without its store"),
 }
 """For those that stayed. 69, 70 and 75 are ``EX_UNAVAILABLE``, ``EX_SOFTWARE`` and ``EX_TEMPFAIL`` of sysexits.h."""
 

@@ -28,6 +28,7 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
+from rdzv_core.dynamic.machine.jobs import are_different, of_one_job
 from rdzv_core.dynamic.machine.reach import UNREACHABLE
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.endpoint import parse_endpoint
@@ -38,7 +39,7 @@ from tests.runtime.party import SOON, Party, Stores
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
     from torch.distributed.elastic import events as torch_events
-    from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
+    from torch.distributed.elastic.agent.server.api import SimpleElasticAgent, WorkerSpec
     from torch.distributed.elastic.events import NodeState, RdzvEvent
     from torch.distributed.elastic.events import handlers as torch_recorders
     from torch.distributed.elastic.multiprocessing import SignalException
@@ -52,7 +53,7 @@ if importlib.util.find_spec("torch") is not None:
     from rdzv_core.torchrun import handler as torchrun_handler
     from rdzv_core.torchrun import store as agent_stores
     from rdzv_core.torchrun.agent import under_the_launcher
-    from rdzv_core.torchrun.arguments import choose_endpoint
+    from rdzv_core.torchrun.arguments import choose_endpoint, tag_job
     from rdzv_core.torchrun.arrival import all_arrive
     from rdzv_core.torchrun.failures import as_torch_error, torch_errors
     from rdzv_core.torchrun.finish import Finish
@@ -407,7 +408,9 @@ def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(party: Party
     times = [0.0, 0.002, 5.0]
     handler = TorchrunHandler(party.guest(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
     monkeypatch.setattr(handler, "_state_of_workers", lambda: "HEALTHY")
-    assert [handler._take_sigterm() for _ in range(3)] == [True, True, False]
+    assert [handler._take_sigterm() for _ in range(2)] == [True, True]
+    with pytest.raises(SignalException):
+        handler._take_sigterm()
 
 
 def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(told: Told):
@@ -701,6 +704,42 @@ def test_a_whole_round_passes_the_exit_barrier(party: Party):
     eventually("the leader has both reports", lambda: party.register.closed, within=SOON)
     assert [handler.shutdown() for handler in handlers] == [True, True]
     assert party.register.closed.outcome == "success"
+
+
+def test_a_finished_node_that_loses_the_store_knows_no_outcome(party: Party, monkeypatch):
+    stores = hash_stores()
+    first, _ = handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
+    together([handler.next_rendezvous for handler in handlers])
+    monkeypatch.setattr(first, "_state_of_workers", lambda: "SUCCEEDED")
+    monkeypatch.setattr(first._handler, "num_nodes_waiting", Mock(side_effect=errors.RendezvousConnectionError("away")))
+    with pytest.raises(SystemExit, match="75"):
+        called_from("torch.distributed.run", first.shutdown)
+
+
+@pytest.mark.parametrize(
+    ("other", "max_nodes", "differs"),
+    [
+        ({}, 1, False),
+        ({"entrypoint": "b/run"}, 1, True),
+        ({"local_world_size": 2}, 1, True),
+        ({"local_world_size": 2}, 2, False),
+    ],
+)
+def test_what_tells_two_jobs_with_a_default_id_apart(party: Party, other: dict, max_nodes: int, differs: bool):
+    first = {"role": "", "entrypoint": "a/run", "local_world_size": 1, "rdzv_handler": None}
+    specs = [WorkerSpec(**first | changes) for changes in ({}, other)]
+    assert are_different(*(tag_job(spec, party.guest(1, max_nodes).handler) for spec in specs)) == differs
+
+
+@pytest.mark.parametrize(("second_step", "differs"), [("0", False), ("1", True)])
+def test_nodes_with_other_commands_are_one_job_only_in_one_srun(party: Party, monkeypatch, second_step, differs):
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    records = []
+    for step, program in (("0", "first"), (second_step, "second")):
+        monkeypatch.setenv("SLURM_STEP_ID", step)
+        spec = WorkerSpec(role="", entrypoint=program, local_world_size=1, rdzv_handler=None)
+        records.append(SimpleNamespace(job=tag_job(spec, party.guest(2, 2).handler)))
+    assert (of_one_job(records) != records) == differs
 
 
 # --- all members are to reach the store ----------------------------------------------------------------------------

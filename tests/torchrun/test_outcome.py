@@ -104,6 +104,38 @@ def test_workers_that_exit_with_0_at_a_notice_restart_on_the_nodes_that_stay(run
     job.expect_to_end_well("a")
 
 
+@pytest.mark.parametrize(("notice", "status"), [(600, 0), (0.1, 143)])
+def test_after_sigterm_a_launcher_that_is_done_waits_for_as_long_as_its_notice(run, notice, status):
+    job, a, b = run("2", "ab", {"leave_notice": notice})
+    finishes_first(job, b)
+    b.signal(signal.SIGTERM)
+    if status:
+        job.statuses("b")
+    ends(a)
+    assert job.statuses() == {"a": 0, "b": status}, job.story()
+    assert a.lives() == 1
+
+
+def test_sigterm_with_leave_notice_gives_143_also_between_rounds(run):
+    job, a, b = run("2", "ab", {"leave_notice": 600})
+    b.kill()
+    job.wait(lambda: a.log().count(" joins run ") == 2, "its next join")
+    a.signal(signal.SIGTERM)
+    assert job.statuses("a") == {"a": 143}
+
+
+def test_a_job_that_was_killed_in_its_last_save_starts_again(run):
+    job, a, b = run("2", "ab", {"keep_alive_interval": 2})
+    finishes_first(job, a)
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # neither sees the other die
+        a.signal(number), b.signal(number)
+    a.kill(), b.kill()
+    job.local_addr = "127.0.0.1"
+    ends(job.start("c")), ends(job.start("d"))
+    job.expect_to_end_well("c", "d")
+    assert job.nodes["c"].progress("exits")
+
+
 def test_a_run_that_is_closed_by_hand_has_a_status_of_its_own(run):
     job, a, _ = run("2", "ab")
     finishes_first(job, a)
@@ -116,6 +148,7 @@ def test_a_second_job_with_the_default_id_is_refused_and_a_spare_is_not(run):
     spare, other = job.start("spare"), job.start("other", "--another-experiment")
     assert job.statuses("other") == {"other": 1}
     assert "Give each job its own --rdzv-id" in other.log()
-    says(job, spare, "spare")
+    says(job, spare, "If it is a job of its own")
     ends(a)
     job.expect_to_end_well("a", "spare")
+    assert "which has ended without it" in spare.log()
