@@ -119,6 +119,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._has_ended = threading.Event()
         self._was_spare = threading.Event()
         handler.observe(Observers(events=partial(_note_spare, self._was_spare)))
+        handler.observe(Observers(events=self._downtime.note))
 
     def get_backend(self) -> str:
         """Return the name given as ``--rdzv-backend``."""

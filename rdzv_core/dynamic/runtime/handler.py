@@ -150,9 +150,9 @@ class DynamicRendezvousHandler(RendezvousHandler):
         Args:
             run_id: The run that the node is to join.
             store: A c10d ``Store`` to return, scoped per round; None for a new TCPStore of rank 0 each round.
-            backend: Level 1 or 2; a level-1 backend is lifted by :class:`rdzv_core.RegisterCoordination`.
+            backend: Level 1 or 2; a level-1 backend is wrapped in :class:`rdzv_core.RegisterCoordination`.
             min_nodes: The fewest nodes that make a round.
-            max_nodes: The most.
+            max_nodes: The most nodes in a round.
             local_addr: Where other nodes reach this one; None finds the address that leads to the store.
             timeout: Join, last call, close and heartbeat.
             keep_alive_interval: Seconds between keep-alives.
@@ -449,7 +449,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     @property
     def backend(self) -> CoordinationBackend:
-        """What this handler meets the others on; for tools that look at a run."""
+        """The backend, for tools that look at a run."""
         return self._runner.backend
 
     @property

@@ -99,8 +99,8 @@ def _is_author(event: Event, *, has_led: bool) -> bool:
     match event:
         case RoundCompleted():
             return event.rank == 0
-        case ProgressResumed():  # a node that has replaced a lost one does not know it; readers drop the second
-            return event.rank <= 1
+        case ProgressResumed():  # new nodes do not know it, so ranks 0, 1, 2, 4, 8, ... write; readers keep the first
+            return event.rank.bit_count() <= 1
         case RunClosed(by=by):
             return by == event.node_id
         case JoinGivenUp(error=error):  # the join of a closed run fails too, but RunClosed says why
