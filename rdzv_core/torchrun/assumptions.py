@@ -185,6 +185,18 @@ def _check_subprocess() -> bool:
     return _calls(kind, "_popen", 2) and all(_sets(kind, name) for name in ("_stdout", "_stderr", "local_rank_id"))
 
 
+def _check_loader_signals() -> bool:
+    """A process of a DataLoader looks up the function that sets its handlers when it starts."""
+    utils, name = import_module("torch.utils.data._utils"), "_set_worker_signal_handlers"
+    return hasattr(utils.signal_handling, name) and name in inspect.unwrap(utils.worker._worker_loop).__code__.co_names
+
+
+def _check_loader_classes() -> bool:
+    data = import_module("torch.utils.data")
+    iterator, fetch = data.dataloader._BaseDataLoaderIter, data._utils.fetch
+    return all(map(callable, (iterator.__next__, fetch._MapDatasetFetcher.fetch, fetch._IterableDatasetFetcher.fetch)))
+
+
 def _check_tls() -> bool:
     """The docstring of ``TCPStore`` names its arguments for TLS."""
     return bool(sys.platform != "linux" or _version() < "2.16" or store_tls.torch_has_tls())
@@ -239,6 +251,8 @@ AT_START = (
     Assumption(_check_made_up_id, "how the launcher makes up a run id", "an empty --rdzv-id is not refused"),
     Assumption(_check_error_files, "where workers record their errors", "reports of failures lack the exception"),
     Assumption(_check_subprocess, "how the agent starts a worker", "warm_workers has no effect"),
+    Assumption(_check_loader_signals, "the signal handlers of DataLoader", "SIGTERM to all processes prevents a save"),
+    Assumption(_check_loader_classes, "how DataLoader makes a batch", "slow loading is not noticed"),
     Assumption(_check_tls, "the TLS of TCPStore", "the stores of rounds have no TLS"),
 )
 

@@ -68,6 +68,18 @@ def test_changes_of_the_tcp_store_are_noticed(monkeypatch):
     ]
 
 
+@pytest.mark.parametrize(
+    ("name", "subject"),
+    [
+        ("signal_handling._set_worker_signal_handlers", "the signal handlers of DataLoader"),
+        ("fetch._MapDatasetFetcher", "how DataLoader makes a batch"),
+    ],
+)
+def test_changes_of_the_data_loader_are_noticed(monkeypatch, name, subject):
+    monkeypatch.delattr(f"torch.utils.data._utils.{name}")
+    assert [one.subject for one in assumptions.AT_START if not replace(one).holds] == [subject]
+
+
 def test_a_torchrun_that_has_moved_is_noticed(monkeypatch):
     monkeypatch.setattr("torch.distributed.run.main", lambda: None)
     (changed,) = [one for one in map(replace, assumptions.AT_START) if not one.holds]
