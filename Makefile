@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-lowest test-compat test-cluster chaos bench servers conda trainers docs dist clean FORCE
+	test-lowest test-compat test-cluster chaos verdicts bench servers conda trainers docs dist clean FORCE
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -111,6 +111,9 @@ fuzz: venv ## Not in CI: give EXAMPLES random inputs to everything that reads wh
 chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, stores cut off (20 minutes)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
+verdicts: trainers ## Not in CI: whom real jobs blame, healthy or with a fault (20 minutes)
+	$(RUN) -m benchmarks.verdicts $(ARGS)
+
 bench: venv conda ## What a round costs and how soon it is released, beside the floor and torch; what imports cost
 	$(RUN) benchmarks/handlers.py
 	$(RUN) benchmarks/release.py
@@ -120,6 +123,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py
 	$(RUN) -m benchmarks.recovery
+	$(RUN) -m benchmarks.progress
 	$(RUN) -m benchmarks.endings
 	$(RUN) -m benchmarks.bursts
 	$(RUN) -m benchmarks.failover
