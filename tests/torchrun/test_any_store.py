@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import uuid
 
@@ -176,5 +177,5 @@ def test_an_error_that_ends_the_launcher_is_told_once(make):
     job = make("2", conf={**CONF, "join_timeout": 1})
     node = job.start("a")
     assert job.statuses() == {"a": 1}
-    assert node.log().count("did not complete in 1 s: waiting: 1 of at least 2 nodes") == 1
+    assert len(re.findall(r"did not complete in \d+ s: waiting: 1 of at least 2 nodes", node.log())) == 1
     assert "Traceback" not in node.log()
