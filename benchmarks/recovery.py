@@ -1,6 +1,6 @@
 """From SIGKILL of one node of three to the next optimizer step, with plain torchrun and an ordinary script.
 
-    python -m benchmarks.recovery [--script gpt2] [--spare] [--chart docs/recovery.svg] [--json]
+    python -m benchmarks.recovery [--script gpt2] [--spare] [--before CHECKOUT] [--chart docs/recovery.svg] [--json]
 
 The variants take turns: torch's own c10d, and Redis with cold and with warm workers. All options have their defaults.
 A phase ends when the last node has ended it. Each column is the run with the median total.
@@ -19,7 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import datetime
 from pathlib import Path
@@ -130,8 +130,7 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def begin(job: Job, variant: str, port: int, *, spare: bool) -> float:
-    """Start the job, and let it settle. Return its steps per second."""
+def begin(job: Job, port: int, *, spare: bool) -> None:
     for node in "abc":
         job.start(node)
         job.wait(node, lambda _: listens(port))  # torch's store is in the first launcher, which is never killed
@@ -139,6 +138,10 @@ def begin(job: Job, variant: str, port: int, *, spare: bool) -> float:
     if spare:
         job.start("d")
         job.wait("d", lambda node: "Rendezvous'ing" in job.log(node))
+
+
+def settle(job: Job, variant: str) -> float:
+    """Wait until only the training computes. Return its steps per second."""
     if variant == "warm":
         job.wait(job.launchers, lambda node: "is ready" in STARTS_WORKERS.split(job.log(node))[-1])
     first = len(job.times("a", "step"))
@@ -147,23 +150,47 @@ def begin(job: Job, variant: str, port: int, *, spare: bool) -> float:
     return STEPS / (steps[first + STEPS] - steps[first])
 
 
-def measure(variant: str, given: argparse.Namespace) -> Row:
-    """Run one job. The total is infinite if it does not train again."""
+def lose_a_node(job: Job) -> Row:
+    """Kill a member, but not rank 0, whose death is noticed sooner. The total is infinite if no step follows."""
+    ranks = {node: re.findall(r"group_rank=(\d+)", job.log(node))[-1:] for node in job.launchers if node != "a"}
+    killed = last = job.kill(next(node for node, rank in ranks.items() if rank not in ([], ["0"])))
+    try:
+        job.wait(job.launchers, lambda node: job.times(node, "round") > [killed] and job.times(node, "step"))
+    except TimeoutError as error:
+        print(error, file=sys.stderr)
+        return {TOTAL: math.inf}
+    row = {}
+    for phase, title in PHASES.items():
+        end = max(job.times(node, phase)[0] for node in job.launchers)
+        row[title], last = end - last, end
+    return {**row, TOTAL: last - killed}
+
+
+def measure(variant: str, given: argparse.Namespace) -> Iterator[tuple[str, Row]]:
+    """Run one job, and yield each scene with its times. With a spare, the job loses a second node afterwards."""
     with RedisServer() as server, tempfile.TemporaryDirectory() as folder:
         port = free_port() if variant == "c10d" else server.get_port()
         with closing(Job(folder, variant, f"127.0.0.1:{port}", given)) as job:
-            row = {RATE: begin(job, variant, port, spare=given.spare)}
-            # Not rank 0: its death is noticed sooner.
-            killed = last = job.kill(next(node for node in "cb" if "group_rank=0" not in job.log(node)))
-            try:
-                job.wait(job.launchers, lambda node: job.times(node, "round") > [killed] and job.times(node, "step"))
-            except TimeoutError as error:
-                print(error, file=sys.stderr)
-                return {**row, TOTAL: math.inf}
-            for phase, title in PHASES.items():
-                end = max(job.times(node, phase)[0] for node in job.launchers)
-                row[title], last = end - last, end
-            return {**row, TOTAL: last - killed}
+            begin(job, port, spare=given.spare)
+            for scene in [f"{given.script} with a spare"] * given.spare + [given.script]:
+                row = {RATE: settle(job, variant), **lose_a_node(job)}
+                yield scene, row
+                if row[TOTAL] == math.inf:
+                    return
+
+
+def medians(runs: dict[str, list[Row]]) -> dict[str, Row]:
+    """Return the run with the median total of each variant, by its title."""
+    ordered = {title: sorted(runs.get(name, []), key=lambda row: row[TOTAL]) for name, title in VARIANTS.items()}
+    return {title: rows[len(rows) // 2] for title, rows in ordered.items() if rows}
+
+
+def table(scene: str, columns: dict[str, Row]) -> str:
+    lines = [f"| {scene}, seconds | " + " | ".join(columns) + " |", "|---" * (1 + len(columns)) + "|"]
+    for title in (*PHASES.values(), TOTAL, RATE):
+        cells = (f"{row[title]:.2f}" if title in row else "" for row in columns.values())
+        lines.append(f"| {title} | " + " | ".join(cells) + " |")
+    return "\n".join(lines) + "\n"
 
 
 def main() -> None:
@@ -171,7 +198,7 @@ def main() -> None:
     parser.add_argument("--variants", nargs="+", choices=["c10d", "cold", "warm"], default=["c10d", "cold", "warm"])
     parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="also measure another version, cold")
     parser.add_argument("--script", choices=["mlp", "gpt2"], default="mlp", help="gpt2 needs Transformers")
-    parser.add_argument("--spare", action="store_true", help="a fourth node waits, and takes the place")
+    parser.add_argument("--spare", action="store_true", help="first lose a node whose place a spare takes")
     parser.add_argument("--gpu-seconds", type=float, default=0.1, help="a pause in each step, in place of a GPU")
     parser.add_argument("--patience", type=float, default=120, help="seconds after which a job is given up")
     parser.add_argument("--runs", type=int, default=3)
@@ -181,30 +208,26 @@ def main() -> None:
     given = parser.parse_args()
     if given.before and not (given.before / "rdzv_core").is_dir():
         parser.error(f"{given.before} is no checkout of rdzv-core")
-    runs: dict[str, list[Row]] = json.loads(given.keep.read_text()) if given.keep and given.keep.exists() else {}
+    scenes: dict[str, dict[str, list[Row]]] = {}
+    if given.keep and given.keep.exists():
+        scenes = json.loads(given.keep.read_text())
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     for _ in range(given.runs):
         for variant in ["before"] * bool(given.before) + given.variants:
-            row = measure(variant, given)
-            print(f"{variant}: {row[TOTAL]:.2f} s", file=sys.stderr)
-            runs.setdefault(variant, []).append(row)
-            if given.keep:
-                given.keep.write_text(json.dumps(runs))
-    runs = {name: runs[name] for name in VARIANTS if name in runs}
-    medians = {VARIANTS[name]: sorted(rows, key=lambda row: row[TOTAL])[len(rows) // 2] for name, rows in runs.items()}
+            for scene, row in measure(variant, given):
+                print(f"{scene}, {variant}: {row[TOTAL]:.2f} s", file=sys.stderr)
+                scenes.setdefault(scene, {}).setdefault(variant, []).append(row)
+                if given.keep:
+                    given.keep.write_text(json.dumps(scenes))
     if given.chart:
         title = "From SIGKILL of one node of three to the next optimizer step"
-        bars = {name: row for name, row in medians.items() if name != VARIANTS["before"]}
+        bars = medians({**scenes.get(given.script, {}), "before": []})
         missing = f"no step within {given.patience:g} s"
         given.chart.write_text(stacked_bars(title, bars, list(PHASES.values()), missing))
     if given.json:
-        print(json.dumps(runs).replace("Infinity", "null"))
-        return
-    print("| seconds | " + " | ".join(medians) + " |\n" + "|---" * (1 + len(medians)) + "|")
-    for title in (*PHASES.values(), TOTAL, RATE):
-        print(
-            f"| {title} | " + " | ".join(f"{row[title]:.2f}" if title in row else "" for row in medians.values()) + " |"
-        )
+        print(json.dumps(scenes).replace("Infinity", "null"))
+    else:
+        print(*(table(scene, medians(runs)) for scene, runs in scenes.items()), sep="\n", end="")
 
 
 if __name__ == "__main__":

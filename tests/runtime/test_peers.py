@@ -70,6 +70,7 @@ def test_rank_0_reports_a_member_whose_connection_ends_and_is_not_made_again(lau
     member = launcher("a")
     member.joins(way.port)
     rank_0.meets("a")
+    member.meets("rank 0")  # with the greeting unread, the proxy would send a reset
     way.refuse = True
     way.cut(reset=False)
     rank_0.reports("a")
@@ -112,7 +113,7 @@ def test_a_member_connects_to_a_new_rank_0_at_the_address_of_the_last(launcher, 
 
 
 def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, monkeypatch):
-    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.RECONNECT_SECONDS", 3.0)  # for busy machines
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.ALONE_SECONDS", 3.0)  # for busy machines
     one, other = launcher("a"), launcher("b")
     one.joins(way.port)
     rank_0.meets("a")
@@ -121,10 +122,29 @@ def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, mon
     rank_0.meets("a")
     other.joins(rank_0.peers.listen("127.0.0.1"))
     rank_0.meets("a", "b")
+    one.meets("rank 0")
     way.refuse = True
     way.cut(reset=False)
     rank_0.reports("a")  # once
     assert one.reported == []
+
+
+def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, monkeypatch):
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.RECONNECT_SECONDS", 3600.0)
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.peers.ALONE_SECONDS", 0.0)
+    pauses, sleep = [], asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: sleep(pauses.append(seconds) or seconds))
+
+    def end_connection(name: bytes) -> None:
+        with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as connection:
+            connection.sendall(name + b"\n")
+            assert connection.recv(100) == b"rank 0\n"
+
+    end_connection(b"alone")
+    rank_0.reports("alone")
+    end_connection(b"second")
+    eventually("it waits for the second", lambda: 3600.0 in pauses)
+    assert rank_0.reported == ["alone"]
 
 
 def test_a_connection_that_ends_while_it_is_made_is_made_again(launcher, rank_0, way, monkeypatch):
@@ -172,6 +192,7 @@ def test_who_says_goodbye_has_not_died(launcher, rank_0, way):
     next_rank_0.meets("b")
     mover.joins(way.port)  # a thread of the last round that was late
     rank_0.meets("c")
+    killed.meets("rank 0")
     way.refuse = True
     way.cut(reset=False)
     rank_0.reports("c")

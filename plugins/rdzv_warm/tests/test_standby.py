@@ -239,6 +239,7 @@ def test_it_declines_if_a_file_was_edited_or_added(start, file: str):
         ({"train": "(("}, {}, r"ended with status 1 \(SyntaxError"),
         ({"train": "import json", "json": ""}, {}, "json.py has the name of a module of Python"),
         ({"train": "import library"}, {}, "an import has started a process"),
+        ({"train": "import torch", "torch": ""}, {}, "cannot import torch._dynamo"),
     ],
 )
 def test_it_says_why_it_cannot_be_the_worker(start, modules, later, why: str):

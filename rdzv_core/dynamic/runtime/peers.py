@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import socket
 import threading
+from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent import futures
 from enum import Enum
@@ -30,6 +32,9 @@ logger = logging.getLogger(__name__)
 
 RECONNECT_SECONDS = 0.25
 """Seconds that a node has to connect again before its process counts as dead."""
+
+ALONE_SECONDS = 0.15
+"""The same if no other connection has ended, so that no crowd connects. A cgroup may hold a process for 0.1 s."""
 
 CONNECT_SECONDS = 10.0
 """Seconds after which an attempt to connect is given up."""
@@ -93,6 +98,7 @@ class Peers:
         self._suspects: set[str] = set()
         self._connected: dict[str, asyncio.StreamWriter] = {}
         self._missed: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
+        self._last_ends = deque([-math.inf], maxlen=2)  # when the last two of those have ended
         self._to_rank_0: asyncio.Task[None] | None = None
         self._holds: tuple[str, int] | None = None  # rank 0's address and port, while that task is connected
         self._round = self._rank = 0
@@ -238,8 +244,11 @@ class Peers:
 
     async def _comes_back(self, peer: str, ended: asyncio.StreamWriter) -> bool:
         self._missed[peer] = ended
+        self._last_ends.append(began := monotonic())
         for _ in range(2):  # if this thread was late, a new connection may still wait to be accepted
-            await asyncio.sleep(RECONNECT_SECONDS / 2)
+            await asyncio.sleep(ALONE_SECONDS / 2)
+        if self._last_ends[0] > began - RECONNECT_SECONDS:  # a proxy may have closed them all
+            await asyncio.sleep(RECONNECT_SECONDS - ALONE_SECONDS)
         if self._missed.get(peer) is not ended:
             return True
         del self._missed[peer]

@@ -10,7 +10,6 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial, wraps
 from importlib.machinery import FileFinder
 from opcode import opname
@@ -81,8 +80,11 @@ class Guards:
 
     def _preload_compiler(self) -> None:
         self._variables_read.clear()
-        with suppress(Exception):  # the program gets the error when it needs the module
+        try:
             compiler.preload()
+        except Exception as error:  # half of it stays imported, and may make the program's own import fail
+            self._unwatched(self._standby.decline, f"its standby cannot import torch._dynamo ({error!r:.200})")
+        else:
             compiler.warn_of_changes(self._variables_read)
 
     # --- the lines of the script -------------------------------------------------------------------------
