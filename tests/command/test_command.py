@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -166,7 +165,8 @@ def test_a_run_of_any_size_fits_the_terminal(columns: int, rows: int, shown: int
     seen = Overview(state="running", sentence="Round 1 runs on 1000 nodes.", nodes=nodes)
     assert len(screen("job-7", seen)) == 34, "30 nodes if the output is no terminal"
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True))
-    monkeypatch.setattr(shutil, "get_terminal_size", lambda: (columns, rows))
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setenv("LINES", str(rows))
     lines = screen("job-7", seen)
     assert lines[0] == "Run 'job-7': Round 1 runs on 1000 nodes."
     assert (lines[-1], len(lines)) == (f"and {1000 - shown} more", shown + 4)
