@@ -469,7 +469,7 @@ MUTATIONS = {
         rule="found",
         says="a run whose members have all finished ends, also if others wait",
         changes=lambda: (
-            without(leading, "decide", ("finish = _finish(view, standing, timers, fresh)", "finish = None")),
+            without(leading, "decide", ("finish = _finish(view, standing, timers, now, fresh)", "finish = None")),
         ),
         kinds=("newcomer at the end",),
         laws=frozenset({"I5"}),
