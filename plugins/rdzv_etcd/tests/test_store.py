@@ -117,12 +117,19 @@ def test_a_set_wakes_a_get_and_a_wait_of_several_keys(store):
 
 
 def test_keys_may_be_bytes_and_timeouts_numbers(etcd35, run_id):
-    with closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=60)) as store:
+    with closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=60, ttl=600)) as store:
         with pytest.raises(dist.DistStoreError, match="Timed out"):
             store.wait(["ü"], 0.01)
         getting = Waiting(lambda: store.get("ü".encode()))
         store.set("ü".encode(), "value")
         assert getting.result() == store.get("ü") == b"value"
+        with pytest.raises(TypeError, match="Expected a list of keys"):
+            store.multi_set("ab", ["1", "2"])
+
+
+def test_each_start_gets_an_empty_store(store):
+    for _ in range(2):
+        assert sorted(together([lambda rank=rank: store.fresh(rank, 2).add("ranks", 1) for rank in (0, 1)])) == [1, 2]
 
 
 def test_a_waiting_thread_holds_up_no_other(store):

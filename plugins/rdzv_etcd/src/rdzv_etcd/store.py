@@ -51,9 +51,9 @@ class EtcdStore(ServerStore):
         etcd_store_prefix: str,
         timeout: timedelta | float | None = None,
         *,
-        ttl: timedelta = timedelta(days=7),
+        ttl: timedelta | float = timedelta(days=7),
     ) -> None:
-        seconds = max(1, round(ttl.total_seconds()))
+        seconds = max(1, round(self._seconds(ttl)))
         if isinstance(etcd_client, Gateway):
             keys: Keyspace = GatewayKeyspace(etcd_client, etcd_store_prefix.rstrip("/").encode() + b"/", seconds)
         else:
@@ -71,7 +71,7 @@ class EtcdStore(ServerStore):
         run_id: str,
         *,
         timeout: timedelta | float = DEFAULT_TIMEOUT,
-        ttl: timedelta = timedelta(days=7),
+        ttl: timedelta | float = timedelta(days=7),
         options: Mapping[str, Any] | None = None,
     ) -> EtcdStore:
         """Create the store of a run, with the v3 API. ``forget()`` of the run's backend deletes it too.
@@ -99,7 +99,7 @@ class EtcdStore(ServerStore):
 
     def multi_set(self, keys: Sequence[str], values: Sequence[Value]) -> None:
         """Write several values. With v3, up to 100 with 1.4 MB in all are written atomically."""
-        pairs = {key: value_bytes(value) for key, value in zip(keys, values, strict=True)}
+        pairs = {key: value_bytes(value) for key, value in zip(key_list(keys), values, strict=True)}
         self._asked(lambda: self._keys.write(pairs))
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
