@@ -78,6 +78,12 @@ def node(connect, proxy):
     return backend
 
 
+def test_connecting_does_not_read_the_metadata_of_redis_py(backend, monkeypatch):
+    """That would cost a launch more than its first connection does."""
+    monkeypatch.setattr("redis.utils.get_lib_version", lambda: pytest.fail("it was read"))
+    assert backend.count() == 0
+
+
 def test_connecting_sends_nothing_but_hello_and_the_first_call(proxy, counting, connect):
     backend = connect(proxy.endpoint)
     with counting():

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
+import redis
 from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
 
 from rdzv_core.endpoint import Address
@@ -107,6 +108,7 @@ class Dialler:
 def _connection(target: Target, **settings: Any) -> Any:
     kind = SSLConnection if target.has_tls else UnixDomainSocketConnection if "path" in settings else Connection
     settings |= target.passed_on if target.is_of_client else {"client_name": target.passed_on.get("client_name")}
+    settings |= {"driver_info": None} if hasattr(redis, "DriverInfo") else {}  # else it parses its own metadata
     connection: Any = kind(db=target.database, socket_timeout=None, **settings)
     connection.driver_info = connection.lib_name = connection.lib_version = None  # saves two commands
     if target.has_tls and not target.is_of_client:  # redis-py would also trust the system's authorities
