@@ -17,7 +17,7 @@ SHORTEST_PAUSE = 0.03
 LONGEST_PAUSE = 0.6
 """Seconds between two listings: right after a change, and while a job trains."""
 
-LOOKS_PER_TTL = 10
+LOOKS_PER_TTL = 15
 """How often a key is checked for keep-alives. Its expiry is late by up to the time between two looks."""
 
 LOOKS_PER_SECOND = 50
