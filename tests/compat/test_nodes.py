@@ -222,3 +222,24 @@ def test_a_run_key_that_from_backend_ignored_does_not_split_a_job_in_an_upgrade(
             assert run(sys.executable, "-c", program, cwd=job.folder) == "2\n"
         finally:
             old.kill()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("store", ["redis", "c10d in a launcher"])
+@pytest.mark.parametrize("leads", [LATEST, TODAY])
+@pytest.mark.parametrize(("first", "last_status"), [(LATEST, 0), (TODAY, 0), (TODAY, 1)])
+def test_nodes_of_two_releases_finish_one_after_the_other(start, job, leads, first, last_status):
+    job.worker, job.nnodes, job.max_restarts = "obedient", "2", 0
+    job.conf = {**job.conf, "keep_alive_interval": 5}
+    nodes = {leads: start(job, leads)}
+    job.wait(lambda: "waits for 1 more" in nodes[leads].log(), "the first node")
+    (other,) = {LATEST, TODAY} - {leads}
+    nodes[other] = start(job, other)
+    job.wait(lambda: all(node.progress("ready") for node in nodes.values()), "all workers")
+    early, (late,) = nodes.pop(first), nodes.values()
+    (early.folder / "exit").write_text("0")
+    job.wait(lambda: early.progress("exits"), "the first end")
+    job.let_pass(2)  # a leader of today lists it meanwhile
+    (late.folder / "exit").write_text(str(last_status))
+    assert set(job.statuses().values()) == {last_status}, job.story()
+    assert late.lives() == 1
