@@ -11,8 +11,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
-import shutil
 import signal
 import statistics
 import subprocess
@@ -29,7 +27,6 @@ from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import Job
 from tests.torchrun.looking import steps_in
 
-DEMO = Path(__file__).parents[1] / "examples" / "demo"
 STALL_TIMEOUT = 3
 CALLS = """
 import time, timeit
@@ -49,19 +46,6 @@ def call(endpoint: str, folder: Path) -> float:
     """Return the nanoseconds of CPU time for one call under a launcher."""
     (folder / "calls.py").write_text(CALLS)
     return float(torchrun(endpoint, folder, "calls.py"))
-
-
-def demo(endpoint: str, folder: Path, *, with_progress: bool) -> float:
-    """Return the steps per second of the demo's program."""
-    shutil.copy(DEMO / "digits.py", folder)
-    source = (DEMO / "train.py").read_text()
-    without, calls = re.subn(r"(?m)^( +)worker\.progress\(.*", r"\1pass", source)
-    assert calls, "the demo does not call worker.progress()"
-    (folder / "train.py").write_text(source if with_progress else without)
-    torchrun(endpoint, folder, "train.py", "--folder=.")
-    lines = map(json.loads, next(folder.glob("node-*.jsonl")).read_text().splitlines())
-    times = [line["at"] for line in lines if line["event"] == "step"]
-    return 1 / statistics.median(map(float.__sub__, times[1:], times))
 
 
 def hang(endpoint: str, folder: Path, *, forks: ForkServer) -> float:
@@ -85,8 +69,6 @@ def main() -> None:
     with RedisServer() as server, ForkServer() as forks:
         measures: dict[str, Callable[[str, Path], float]] = {
             "one call, in ns": call,
-            "steps/s of the demo with it": partial(demo, with_progress=True),
-            "steps/s of the demo without it": partial(demo, with_progress=False),
             "s after stall_timeout until all train": partial(hang, forks=forks),
         }
         figures: dict[str, list[float]] = {name: [] for name in measures}

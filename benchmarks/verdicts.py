@@ -200,7 +200,7 @@ def main() -> int:
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=[*PROGRAMS])
     parser.add_argument("--scenarios", nargs="+", choices=[*KINDS, *KIND_OF], default=[*KINDS], help="or their kinds")
     parser.add_argument("--seed", type=int, default=0, help="chooses the hosts, and the steps of the faults")
-    parser.add_argument("--together", type=int, default=12, help="jobs side by side")
+    parser.add_argument("--together", type=int, default=6, help="jobs side by side; each takes 25 s of CPU time")
     parser.add_argument("--logs", type=Path, help="keep the logs and histories in this folder")
     parser.add_argument("--json", action="store_true", help="print a line for each job, as soon as it has ended")
     parser.add_argument("--add", nargs="+", type=Path, help="run nothing: add up these outputs of --json")
@@ -216,7 +216,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as folder:
             logs = (given.logs or Path(folder)).absolute()
             logs.mkdir(parents=True, exist_ok=True)
-            print(f"Running {len(jobs)} jobs of up to 6 minutes, {given.together} side by side.", file=sys.stderr)
+            print(f"Running {len(jobs)} jobs of some minutes each, {given.together} side by side.", file=sys.stderr)
             for result in run(jobs, given.seed, max(1, given.together), logs):
                 results.append(result)
                 print(f"{len(results)} of {len(jobs)}: {result}", file=sys.stderr)

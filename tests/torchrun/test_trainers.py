@@ -99,10 +99,17 @@ def test_the_collectives_of_the_callback_block_no_workers_that_differ(train, tra
     job.wait(lambda: all(steps_in(node, 0) > 11 for node in job.nodes.values()), "two evaluations")
 
 
-@pytest.mark.parametrize("trait", [pytest.param("slow", marks=pytest.mark.exhaustive), "slow loading"])
-@pytest.mark.parametrize("package", ["lightning", "transformers"])
+@pytest.mark.parametrize(
+    ("package", "trait"),
+    [
+        ("lightning", "slow"),
+        ("transformers", "slow loading"),
+        pytest.param("lightning", "slow loading", marks=pytest.mark.exhaustive),
+        pytest.param("transformers", "slow", marks=pytest.mark.exhaustive),
+    ],
+)
 def test_a_callback_shows_the_slow_node_and_not_one_that_waits(train, package, trait):
-    job = train(package, ["loader"], ["loader"], ["loader", trait])
+    job = train(package, [], [], [trait])  # a loader with processes would keep up on a busy machine
     job.wait(lambda: last_to_say(job, "127.0.0.3 is slow"), "the leader's verdict")
     assert not last_to_say(job, "127.0.0.1 is slow")
     assert not last_to_say(job, "127.0.0.2 is slow")
@@ -124,6 +131,7 @@ def test_sigterm_to_all_processes_of_a_node_leads_to_a_checkpoint(train, package
     assert "all workers have saved" in staying.log()
 
 
+@pytest.mark.exhaustive
 def test_a_callback_ends_a_hang_before_the_first_step_and_warns_of_the_name_last(train):
     job = train("lightning", ["short pause", "last.ckpt"], ["short pause", "never loads"], stall_timeout=1)
     job.wait(lambda: last_to_say(job, "rank 1 on 127.0.0.2 is in collate (trainer.py:"), "the restart")
