@@ -48,6 +48,7 @@ class OnNfs:
 
 class TestLaws(OnNfs, FolderLaws):
     powers = FolderLaws.powers | {Power.SILENCE}
+    late_notice = 2.1  # this server rounds both time stamps to whole seconds
 
 
 class TestCaches(OnNfs):
