@@ -21,6 +21,8 @@ from tests.torchrun.looking import replace_a_killed_node
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "rdzv_file"
 
+pytestmark = pytest.mark.xdist_group("rdzv_file")  # one process pays for the install
+
 
 @pytest.fixture(scope="session")
 def site(install: Callable[[str], Path]) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import pairwise
 
+import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import View
 from tests.machine.draw import FRESH, IDS, TIMES, all_rules, policies, timers, views
+
+pytestmark = pytest.mark.slow
 
 
 def asked(view: View, rules: Rules, policy: Policy, memory: Timers, now: float, fresh: Fresh = FRESH) -> Decision:

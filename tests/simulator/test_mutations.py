@@ -8,22 +8,9 @@ from tests.simulator.draw import draw
 from tests.simulator.mutations import MUTATIONS
 from tests.simulator.world import play
 
-RARE = {
-    "a superseded node is not told",
-    "an old life is written over a new one",
-    "an overstayer is taken for a newcomer",
-    "no hold",
-    "the finished wait for nodes that are all gone",
-    "old rosters are decided from",
-    "shutdown closes whatever round it is",
-    "shutdown looks once",
-}
-"""Repairs that few schedules miss, so that it takes many seconds to find one."""
 
-
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow if name in RARE else ()) for name in MUTATIONS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTATIONS)
 def test_a_repair_that_is_taken_out_breaks_an_invariant(name: str):
     mutation = MUTATIONS[name]
     others: dict[str, int] = {}

@@ -37,6 +37,7 @@ def test_every_invariant_holds_under_faults_of_any_kind(first: int):
         holds(draw(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(KINDS))
 def test_every_invariant_holds_under_each_kind_of_fault(kind: str):
     first = zlib.crc32(kind.encode())

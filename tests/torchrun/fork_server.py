@@ -77,7 +77,8 @@ class ForkServer:
 
     def __exit__(self, *exc_info: object) -> None:
         if "_process" in vars(self):
-            self._process.communicate()
+            with self._process:
+                self._process.kill()  # it would see no end of its input while a fork of this process holds the pipe
 
     @cached_property
     def _process(self) -> subprocess.Popen[bytes]:
