@@ -111,7 +111,7 @@ fuzz: venv ## Not in CI: give EXAMPLES random inputs to everything that reads wh
 chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, stores cut off (20 minutes)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
-verdicts: trainers ## Not in CI: whom real jobs blame, healthy or with a fault (20 minutes)
+verdicts: trainers ## Not in CI: whom real jobs blame, healthy or with a fault (30 minutes)
 	$(RUN) -m benchmarks.verdicts $(ARGS)
 
 bench: venv conda ## What a round costs and how soon it is released, beside the floor and torch; what imports cost
