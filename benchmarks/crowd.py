@@ -127,6 +127,7 @@ def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argpa
     is_whole = given.handlers or given.forks
     tuning = {"keep_alive_interval": given.interval, "options": {"lock_files": False, "join_timeout": DEADLINE}}
     if not given.forks:
+        gc.disable()  # a full collection walks the objects of thousands of nodes
         threading.stack_size(512 * 1024)
         sys.setswitchinterval(1.0)  # else each of hundreds of threads that wait for Python's lock wakes every 5 ms
     if given.handlers:
