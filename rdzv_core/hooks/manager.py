@@ -121,7 +121,7 @@ class Hooks:
         if not self._placing.acquire(blocking=False):
             return Placed(failure="Its call for an earlier round still runs.")
         shown = tuple(_member(record, previous) for record in members)
-        answers: queue.SimpleQueue[Placed] = queue.SimpleQueue()
+        answers: queue.Queue[Placed] = queue.Queue()
 
         def ask() -> None:
             try:

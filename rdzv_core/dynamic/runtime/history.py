@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from contextlib import suppress
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
@@ -63,7 +63,7 @@ class History:
         self._ttl = ttl
         self._has_led = False
         """This node led the run when it last said what it waits for."""
-        self._events: SimpleQueue[Event | None] = SimpleQueue()
+        self._events: Queue[Event | None] = Queue()
         self._first_entry = threading.Lock()
         self._writer = threading.Thread(target=self._write, name="rdzv-history", daemon=True)
 

@@ -19,7 +19,6 @@ from collections import deque
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from queue import Empty, SimpleQueue
 
 from rdzv_core.api import Placed, PlacementHook
 from rdzv_core.backend import CoordinationBackend
@@ -99,8 +98,8 @@ class Runner:
         self._place: PlacementHook | None = None
         self._watchers = Watchers(backend, self._deliver)
         self._mail: deque[Message] = deque()
-        self._bell: SimpleQueue[None] = SimpleQueue()
-        """Wakes the session's thread. Unlike an event, a signal handler may use it."""
+        self._bell = threading.Lock()
+        """Released to wake the session's thread. Unlike an event, a signal handler may use it."""
         self._start_lock = threading.Lock()
         self._shares_store = shares_agent_store()
         self.started = False
@@ -136,7 +135,7 @@ class Runner:
         A promise in it is always kept: by the session, or, if that is over, by an error that says so.
         """
         self._mail.append(message)
-        self._bell.put(None)
+        self._ring()
         if self.ended:
             self._return_mail()
 
@@ -173,10 +172,13 @@ class Runner:
                 if self.ended:
                     return
                 self._watchers.watch_register()
-                with suppress(Empty):
-                    self._bell.get(timeout=max(0.0, self._alarm_at - self._clock.monotonic()))
+                self._bell.acquire(timeout=max(0.0, self._alarm_at - self._clock.monotonic()))
         finally:
             self._close()
+
+    def _ring(self) -> None:
+        with suppress(RuntimeError):  # it has rung already
+            self._bell.release()
 
     def _deliver(self, message: Message) -> Task | None:
         """Like :meth:`post`, but the calling thread runs the session, unless another does. Returns a task to do."""
@@ -187,7 +189,7 @@ class Runner:
             self._mail.append(message)
             self._advance()
             if self.ended or self._due_at < self._alarm_at:
-                self._bell.put(None)
+                self._ring()
             task, self._task = self._task, None
             return task
         finally:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from time import monotonic
 from typing import Any, TypeAlias
 
@@ -38,7 +38,7 @@ class Inbox:
     def __init__(self, channels: Sequence[str]) -> None:
         self.channels = dict.fromkeys(channel.encode() for channel in channels)
         self.messages: deque[bytes] = deque(maxlen=_MOST_MESSAGES)
-        self.wake_ups: SimpleQueue[None] = SimpleQueue()
+        self.wake_ups: Queue[None] = Queue()
         self.has_overflowed = False
         self.newest = b""  # the last message that was not empty, also if it was taken
 
@@ -57,7 +57,7 @@ class _Request:
     verb: Word = ""
     unconfirmed: int = 0  # channels; the server confirms each with a push, and sends no reply
     inbox: Inbox | None = None
-    outcome: SimpleQueue[Any] = field(default_factory=SimpleQueue)
+    outcome: Queue[Any] = field(default_factory=Queue)
 
 
 class Stream:
