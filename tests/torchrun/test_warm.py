@@ -18,6 +18,8 @@ from tests.torchrun.launcher import CONF, Job, MakeJob, Node
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
 
 WARM = {"RDZV_WARM_WORKERS": "true"}
+NO_PAUSES = "import rdzv_warm.standby.priority as priority; priority.PAUSE_FACTOR = 0"
+"""Otherwise a standby gives way to the other tests for minutes."""
 
 
 @pytest.fixture
@@ -91,10 +93,11 @@ def test_a_spare_starts_warm_and_the_history_says_what_the_restart_cost(make: Ma
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["fork", pytest.param("spawn", marks=pytest.mark.exhaustive)])
 def test_a_data_loader_and_the_error_file_are_as_in_a_cold_worker(make: MakeJob, tmp_path: Path, monkeypatch, way: str):
-    monkeypatch.setattr("tests.torchrun.launcher.PATIENCE", 250)  # on a busy machine, a standby gives way for long
+    monkeypatch.setattr("tests.torchrun.launcher.PATIENCE", 250)  # on a busy machine, torch takes long
+    (tmp_path / "sitecustomize.py").write_text(NO_PAUSES)
     job = make("2", worker="loads", arguments=[way], environment={"PET_LOG_DIR": str(tmp_path / "logs")})
     job.conf = {"placement": "hint"}
-    warm = job.start("warm", RDZV_RANK_HINT="0", **WARM)
+    warm = job.start("warm", RDZV_RANK_HINT="0", PYTHONPATH=str(tmp_path), **WARM)
     await_standbys(job, warm, lives=0)
     assert "loads.py:10." in warm.log()
     job.worker = "warm"  # it lets the first node go on
