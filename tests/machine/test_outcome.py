@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from rdzv_core import errors
+from rdzv_core.dynamic.engine.following import DrainedForFailuresError
 from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
@@ -59,6 +60,7 @@ def test_the_status(part, statuses):
         (errors.RendezvousClosedError(), None, False, Part.FAILED),
         (errors.RendezvousStateError(), "success", False, Part.FAILED),
         (errors.RendezvousVetoError(), None, False, Part.UNFIT),
+        (DrainedForFailuresError(), None, False, Part.UNFIT),
         (errors.RendezvousTimeoutError(), None, False, Part.FAILED),
         (errors.RendezvousTimeoutError(), None, True, Part.STRANDED),
         (errors.RendezvousConnectionError(), None, True, Part.STRANDED),
@@ -95,3 +97,7 @@ def test_diverged_histories_are_ordered_by_close_and_round_before_revision():
         assert (older.precedes(newer), newer.precedes(older)) == (True, False)
     assert not written(2, 5).precedes(replace(written(2, 9), round_id="of the old primary"))
     assert not written(1, 4, "closed").precedes(replace(written(1, 1), life="next", after="life"))
+
+
+def test_programs_of_earlier_releases_still_catch_a_drain_for_failures():
+    assert issubclass(DrainedForFailuresError, errors.RendezvousGracefulExitError)

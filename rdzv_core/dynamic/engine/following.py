@@ -84,6 +84,10 @@ PAGE_RETRY = 0.2
 """Seconds between two tries to read a page that the register names and the store does not show yet."""
 
 
+class DrainedForFailuresError(RendezvousVetoError, RendezvousGracefulExitError):
+    """A veto, which programs that were written for 0.1.2 catch as a graceful exit."""
+
+
 class Follower:
     """Does what the register asks for. Nobody else moves this node to another stage."""
 
@@ -518,8 +522,11 @@ class Follower:
 
     def _drained(self, answer: Drained) -> None:
         self._reporter.tell(NodeDrained, reason=answer.why)
-        is_unfit = self._settings.fail_when_drained or answer.why.startswith(FOR_FAILURES)
-        kind = RendezvousVetoError if is_unfit else RendezvousGracefulExitError
+        kind: type[RendezvousError] = RendezvousGracefulExitError
+        if self._settings.fail_when_drained:
+            kind = RendezvousVetoError
+        elif answer.why.startswith(FOR_FAILURES):
+            kind = DrainedForFailuresError
         self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
     def _ended(self, answer: Ended) -> None:
