@@ -61,7 +61,8 @@ check: lint ## Lint, format, types, layers, texts: in seconds
 test: lint servers ## The checks and the tests that find most faults: in minutes
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
-test-all: docs simulate servers conda trainers ## The rest of what CI runs, after `make test`
+test-all: docs servers conda trainers ## The rest of what CI runs, after `make test`
+	$(MAKE) simulate ARGS=
 	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
 
