@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from rdzv_core.errors import (
         RendezvousClosedError,
         RendezvousConnectionError,
+        RendezvousDrainedError,
         RendezvousError,
         RendezvousGracefulExitError,
         RendezvousNoProgressError,
@@ -67,6 +68,7 @@ __all__ = [
     "RendezvousBackend",
     "RendezvousClosedError",
     "RendezvousConnectionError",
+    "RendezvousDrainedError",
     "RendezvousError",
     "RendezvousGracefulExitError",
     "RendezvousHandler",

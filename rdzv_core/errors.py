@@ -7,6 +7,7 @@ from typing import Any
 __all__ = [
     "RendezvousClosedError",
     "RendezvousConnectionError",
+    "RendezvousDrainedError",
     "RendezvousError",
     "RendezvousGracefulExitError",
     "RendezvousNoProgressError",
@@ -89,3 +90,7 @@ class RendezvousStateError(RendezvousError):
 
 class RendezvousGracefulExitError(RendezvousError):
     """The job has ended and did not need this node. This is no failure: exit with status 0."""
+
+
+class RendezvousDrainedError(RendezvousVetoError, RendezvousGracefulExitError):
+    """This host is drained for its failures. That is a veto; programs for 0.1.2 catch it as a graceful exit."""

@@ -167,6 +167,7 @@ def test_handlers_have_the_same_members():
 
 def test_errors_have_the_same_family():
     for name in {*our_errors.__all__} - {
+        "RendezvousDrainedError",
         "RendezvousNoProgressError",
         "RendezvousVetoError",
         "visible",

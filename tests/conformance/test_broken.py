@@ -65,6 +65,7 @@ def verdict(name: str, kind: type[MemoryBackend]) -> BaseException | None:
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHELF)
 def test_each_flaw_is_caught_by_its_law(name: str):
     flaw = SHELF[name]

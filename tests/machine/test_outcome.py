@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from rdzv_core import errors
-from rdzv_core.dynamic.engine.following import DrainedForFailuresError
 from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
@@ -60,7 +59,7 @@ def test_the_status(part, statuses):
         (errors.RendezvousClosedError(), None, False, Part.FAILED),
         (errors.RendezvousStateError(), "success", False, Part.FAILED),
         (errors.RendezvousVetoError(), None, False, Part.UNFIT),
-        (DrainedForFailuresError(), None, False, Part.UNFIT),
+        (errors.RendezvousDrainedError(), None, False, Part.UNFIT),
         (errors.RendezvousTimeoutError(), None, False, Part.FAILED),
         (errors.RendezvousTimeoutError(), None, True, Part.STRANDED),
         (errors.RendezvousConnectionError(), None, True, Part.STRANDED),
@@ -100,4 +99,4 @@ def test_diverged_histories_are_ordered_by_close_and_round_before_revision():
 
 
 def test_programs_of_earlier_releases_still_catch_a_drain_for_failures():
-    assert issubclass(DrainedForFailuresError, errors.RendezvousGracefulExitError)
+    assert issubclass(errors.RendezvousDrainedError, errors.RendezvousGracefulExitError)

@@ -59,6 +59,7 @@ from rdzv_core.dynamic.machine.verdicts import FOR_FAILURES
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
+    RendezvousDrainedError,
     RendezvousError,
     RendezvousGracefulExitError,
     RendezvousNoProgressError,
@@ -82,10 +83,6 @@ from rdzv_core.events import (
 
 PAGE_RETRY = 0.2
 """Seconds between two tries to read a page that the register names and the store does not show yet."""
-
-
-class DrainedForFailuresError(RendezvousVetoError, RendezvousGracefulExitError):
-    """A veto, which programs that were written for 0.1.2 catch as a graceful exit."""
 
 
 class Follower:
@@ -526,7 +523,7 @@ class Follower:
         if self._settings.fail_when_drained:
             kind = RendezvousVetoError
         elif answer.why.startswith(FOR_FAILURES):
-            kind = DrainedForFailuresError
+            kind = RendezvousDrainedError
         self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
     def _ended(self, answer: Ended) -> None:
