@@ -78,7 +78,8 @@ def test_a_run_that_has_ended_says_how_when_and_where(backend: str, node, rdzv):
         (run,) = json.loads(rdzv("--json", "list", "--all"))
         assert (run["run"], run["state"], run["outcome"]) == ("job", "ended", "success")
     said = rdzv("show", "job")
-    assert all(part in said for part in ("(success)", " UTC", "127.0.0.2", "all is done")), said
+    assert all(part in said for part in ("(success)", " UTC", "127.0.0.2")), said
+    assert re.search("all is done|1 of 1 members of round 1 have finished", said), "the node or the leader closes it"
 
 
 def test_an_unfit_host_is_listed_with_its_reason(node, rdzv):
