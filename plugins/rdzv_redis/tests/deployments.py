@@ -27,8 +27,13 @@ NEVER, SOON = 600_000, 2000
 """Milliseconds until a silent server counts as failed. It is short only when a test wants a failover."""
 
 VERSIONS = [
-    pytest.param(conda_program(name, name.rpartition("-")[0]), id=name, marks=pytest.mark.needs_conda(name))
-    for name in ("redis-server-6.2", "redis-server-8", "valkey-server-8", "valkey-server-9")
+    pytest.param(conda_program(name, name.rpartition("-")[0]), id=name, marks=[pytest.mark.needs_conda(name), *marks])
+    for name, *marks in (
+        ["redis-server-6.2"],
+        ["redis-server-8"],
+        ["valkey-server-8", pytest.mark.exhaustive],  # only `make test-exhaustive` installs it
+        ["valkey-server-9"],
+    )
 ]
 """The oldest and the newest server of each vendor."""
 
