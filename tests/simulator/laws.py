@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from rdzv_core.dynamic.engine.leading import STALE
 from rdzv_core.dynamic.engine.orders import Call, Close, Joined
 from rdzv_core.dynamic.machine.decide import HOLD_INTERVALS
+from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.wire import decode_page, decode_record, decode_register
@@ -178,9 +179,9 @@ class Laws:
         absent = node.unwell_at > self.world.agenda.now - self.plan.ttl
         if leader is None or not leader.alive or register.rollcall or absent:
             return
-        self.world.agenda.after(AT_ONCE, self._know_at_once, node, register.round_id, self.world.agenda.now)
+        self.world.agenda.after(AT_ONCE, self._know_at_once, node, node.seat, self.world.agenda.now)
 
-    def _know_at_once(self, node: Node, round_id: str, at: float) -> None:
+    def _know_at_once(self, node: Node, seat: Seat, at: float) -> None:
         register = self.world.register
         nodes = [n for n in self.world.nodes if self.world.plays_by_the_rules(n)]
         long_ago = at - self.plan.interval
@@ -190,8 +191,9 @@ class Laws:
             return
         if (
             register is not None
-            and register.round_id == round_id
+            and register.round_id == seat.round_id
             and not register.disturbed
+            and not register.done_bits >> seat.rank & 1  # a member that had finished is listed instead
             and not self.world.is_closed
         ):
             raise Broken("I7", f"{node} left at {at:.3f}, and {AT_ONCE} s later nobody has told the others")
