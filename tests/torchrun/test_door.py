@@ -49,7 +49,7 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.rendezvous import api as torch_api
     from torch.distributed.elastic.utils import store as torch_store
 
-    from rdzv_core.torchrun import arrival, entry, failures
+    from rdzv_core.torchrun import arrival, building, entry, failures
     from rdzv_core.torchrun import handler as torchrun_handler
     from rdzv_core.torchrun import store as agent_stores
     from rdzv_core.torchrun.agent import under_the_launcher
@@ -911,10 +911,21 @@ class OneBackend:
 def ask(
     monkeypatch: pytest.MonkeyPatch, registry: Any, run_id: str = "job-7", endpoint: str = "", **config: Any
 ) -> Any:
-    monkeypatch.setattr(entry, "rendezvous_handler_registry", registry)
-    monkeypatch.setattr(entry, "_make_log_visible", lambda: None)
+    monkeypatch.setattr(building, "rendezvous_handler_registry", registry)
+    monkeypatch.setattr(building, "_make_log_visible", lambda: None)
     params = TorchParameters("redis", endpoint, run_id, 1, 2, "127.0.0.2", **config)
     return entry.create_handler_for_torchrun(params, "redis")
+
+
+@pytest.mark.parametrize("is_torchrun", [True, False])
+def test_the_entry_pauses_the_collector_and_freezes_only_torchrun(monkeypatch: pytest.MonkeyPatch, is_torchrun: bool):
+    seen = []
+    monkeypatch.setattr(building, "build_handler", lambda *_: seen.append(gc.isenabled()))
+    monkeypatch.setattr("rdzv_core.torchrun.agent.under_the_launcher", lambda: is_torchrun)
+    monkeypatch.setattr(gc, "freeze", lambda: seen.append("frozen"))
+    entry.create_handler_for_torchrun(None, "redis")
+    assert seen == [False, *["frozen"] * is_torchrun]
+    assert gc.isenabled()
 
 
 def test_the_entry_hands_on_what_torch_was_given(monkeypatch: pytest.MonkeyPatch):
@@ -951,7 +962,7 @@ def test_a_wrong_argument_ends_torchrun_without_a_trace(monkeypatch: pytest.Monk
 
 def test_a_name_of_our_own_may_stand_for_another_of_the_registry(monkeypatch: pytest.MonkeyPatch):
     registry = OneBackend()
-    monkeypatch.setattr(entry, "rendezvous_handler_registry", registry)
+    monkeypatch.setattr(building, "rendezvous_handler_registry", registry)
     params = TorchParameters("rdzv-c10d", "", "job-7", 1, 1)
     handler = entry.create_handler_for_torchrun(params, "rdzv-c10d", backend="c10d")
     assert registry.asked[0].backend == "c10d"
@@ -1104,7 +1115,7 @@ def test_events_reach_torchs_recorder_if_somebody_listens(monkeypatch: pytest.Mo
 def log_of(program: str, **environ: str) -> str:
     """What a program writes to stderr in a process where nobody has set up logging."""
     ended = subprocess.run(
-        [sys.executable, "-c", f"import logging\nfrom rdzv_core.torchrun.entry import _make_log_visible\n{program}"],
+        [sys.executable, "-c", f"import logging\nfrom rdzv_core.torchrun.building import _make_log_visible\n{program}"],
         cwd=ROOT,
         env={k: v for k, v in os.environ.items() if k != "LOGLEVEL"} | environ,
         capture_output=True,

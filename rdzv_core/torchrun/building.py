@@ -1,0 +1,70 @@
+"""Builds our handler from torch's parameters, and wraps it for torch's agent."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from typing import Any
+
+from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.events import log_events
+from rdzv_core.options import OptionError
+from rdzv_core.registry import rendezvous_handler_registry
+from rdzv_core.text import clean
+from rdzv_core.torchrun import arguments, assumptions
+
+
+def build_handler(params: Any, name: str, backend: str) -> Any:
+    """See :func:`rdzv_core.torchrun.entry.create_handler_for_torchrun`."""
+    from rdzv_core.torchrun.failures import print_errors_without_trace, torch_errors
+
+    _make_log_visible()
+    print_errors_without_trace()
+    run_id, endpoint = arguments.choose_run_id(params), arguments.choose_endpoint(params.endpoint, backend)
+    arguments.refuse_own_job(run_id, endpoint)
+    ours = RendezvousParameters(
+        backend=backend,
+        endpoint=endpoint,
+        run_id=run_id,
+        min_nodes=params.min_nodes,
+        max_nodes=params.max_nodes,
+        local_addr=params.local_addr,
+        **params.config,
+    )
+    try:
+        with torch_errors():
+            handler: RendezvousHandler = rendezvous_handler_registry.create_handler(ours)
+    except ValueError as error:
+        if type(error) is not ValueError:
+            raise
+        # Such as a certificate file that is missing. An OptionError is printed without its trace.
+        raise OptionError([str(error)]) from error
+    if not isinstance(handler, DynamicRendezvousHandler):
+        return handler
+    assumptions.check_at_start(handler.options)
+    arguments.refuse_default_run_id(handler)
+    arguments.warn_of_few_restarts(handler)
+    from rdzv_core.torchrun.handler import TorchrunHandler
+    from rdzv_core.torchrun.ready_file import keep_ready_file
+    from rdzv_core.torchrun.recorder import TorchRecorder
+
+    handler.observe(Observers(events=log_events(logging.getLogger("rdzv_core"))))
+    handler.observe(Observers(events=TorchRecorder()))
+    if ready_file := handler.options["ready_file"]:
+        handler.observe(Observers(events=keep_ready_file(ready_file)))
+    return TorchrunHandler(handler, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
+
+
+def _make_log_visible() -> None:
+    """Log to stderr if logging is not configured: torchrun would lose our INFO lines."""
+    log = logging.getLogger("rdzv_core")
+    if log.hasHandlers():
+        return
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(logging.Formatter("[rdzv] %(asctime)s %(levelname)s %(message)s"))
+    log.addHandler(handler)
+    log.propagate = False
+    level = logging.getLevelName(clean(os.environ.get("LOGLEVEL", "INFO")).upper())
+    log.setLevel(level if isinstance(level, int) else logging.INFO)
