@@ -37,7 +37,7 @@ from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.status import Part, exit_status
 from rdzv_core.torchrun.store import AgentStore
 from rdzv_core.torchrun.warm import warm_workers
-from rdzv_core.torchrun.workers import WorkerMonitor
+from rdzv_core.torchrun.workers import EarlierRounds, WorkerMonitor
 
 logger = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._world = 0
         self._agent: Any = None
         self._workers: WorkerMonitor | None = None
-        self._first_step: float | None = None
+        self._earlier = EarlierRounds()
         self._downtime = Downtime()
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
@@ -141,7 +141,6 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._serve(agent.calling_agent())
         if self._workers is not None:
             self._workers.report_end()
-            self._first_step = self._workers.first_step
             self._downtime.begin(self._workers.slots())
         self._forget_workers()
         if self._got_sigterm():
@@ -326,7 +325,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if self._agent is None:
             return
         try:
-            self._workers = WorkerMonitor(self._handler, self._agent, self._first_step)
+            self._workers = WorkerMonitor(self._handler, self._agent, self._earlier)
         except OSError as error:
             logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
 

@@ -8,10 +8,9 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from rdzv_core.dynamic.machine.causes import FAILED, STALLED, Evidence, evidence
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
@@ -32,26 +31,33 @@ EARLY_SAVE_SECONDS = 1.0
 FAILURE_PATIENCE = 3.0
 """With ``max_node_failures``: seconds after another node's failure in which these workers may still fail too."""
 
-_first_steps: WeakKeyDictionary[DynamicRendezvousHandler, float] = WeakKeyDictionary()
-"""What the earlier rounds of a job have shown; see :attr:`StepTimes.first_steps`."""
+
+@dataclass(slots=True, kw_only=True)
+class EarlierRounds:
+    """What the workers of a launcher have shown so far. The monitor of each round brings it up to date."""
+
+    first_step: float | None = None
+    """Where the last workers began."""
+    start_seconds: float = 0.0
+    """See :attr:`StepTimes.first_steps`."""
 
 
 class WorkerMonitor:
-    """Watches the workers that torch's ``agent`` starts next. ``first_step`` is where those of the last round began.
+    """Watches the workers that torch's ``agent`` starts next.
 
     Raises:
         OSError: There is no memory to share with them.
     """
 
-    def __init__(self, handler: DynamicRendezvousHandler, agent: Any, first_step: float | None = None) -> None:
-        self.first_step = first_step
+    def __init__(self, handler: DynamicRendezvousHandler, agent: Any, earlier: EarlierRounds) -> None:
+        self._earlier = earlier
         self._handler = handler
         self._agent = agent
         self._group = agent.get_worker_group()
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
         self._board.sigterm = Sigterm.MAY_BE_NOTICE if handler.options["leave_notice"] else Sigterm.ENDS
         self._steps = StepTimes(
-            handler.options["stall_timeout"], self._group.spec.monitor_interval, _first_steps.get(handler, 0.0)
+            handler.options["stall_timeout"], self._group.spec.monitor_interval, earlier.start_seconds
         )
         self._pids: dict[int, int] = {}
         """The living workers, by rank."""
@@ -116,10 +122,10 @@ class WorkerMonitor:
 
     def report_end(self) -> None:
         """Say how far the workers got, and why they failed, after the agent has stopped them."""
-        slots, before = self.slots(), self.first_step
+        slots, before = self.slots(), self._earlier.first_step
         first = min((slot.first for slot in slots if slot.step >= 0), default=None)
         advanced = first == RECOUNTED or (None not in (first, before) and first != before)
-        self.first_step = before if first is None else first
+        self._earlier.first_step = before if first is None else first
         self._handler.report_end(furthest_step(slots), last_failure(), advanced=advanced)
         for rank, wrapper in self._started.items():
             if self._handler.options["stall_timeout"] and processes.runs_in_session(
@@ -131,7 +137,7 @@ class WorkerMonitor:
     def close(self) -> None:
         """Stop watching."""
         self._are_stopped.set()
-        _first_steps[self._handler] = self._steps.first_steps
+        self._earlier.start_seconds = self._steps.first_steps
         self._board.close()
 
     def _begin(self) -> None:
