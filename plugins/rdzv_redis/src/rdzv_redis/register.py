@@ -178,8 +178,7 @@ def _count(token: Any) -> int:
 
 
 def _token(reply: Any) -> str | None:
-    token = data_or_none(reply)
-    return None if token is None else token.decode("ascii", "replace")
+    return None if (token := data_or_none(reply)) is None else token.decode("ascii", "replace")
 
 
 def _token_and_state(reply: Any) -> tuple[str | None, bytes | None]:

@@ -9,7 +9,6 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, Queue
@@ -38,7 +37,7 @@ class Inbox:
     def __init__(self, channels: Sequence[str]) -> None:
         self.channels = dict.fromkeys(channel.encode() for channel in channels)
         self.messages: deque[bytes] = deque(maxlen=_MOST_MESSAGES)
-        self.wake_ups: Queue[None] = Queue()
+        self.bell = threading.Lock()  # released to wake the reader; a queue would cost each message more
         self.has_overflowed = False
         self.newest = b""  # the last message that was not empty, also if it was taken
 
@@ -47,8 +46,12 @@ class Inbox:
         self.has_overflowed |= len(self.messages) == _MOST_MESSAGES
         self.messages.append(message)
         self.newest = message or self.newest
-        if self.wake_ups.empty():
-            self.wake_ups.put(None)
+        self.ring()
+
+    def ring(self) -> None:
+        """Wake the reader. Call it with the lock of the stream."""
+        if self.bell.locked():
+            self.bell.release()
 
 
 @dataclass(slots=True)
@@ -130,8 +133,7 @@ class Stream:
     def take(self, inbox: Inbox, deadline: float) -> list[bytes]:
         """Take all messages. Wait for the first one until the deadline."""
         while not inbox.messages and self._failure is None and (left := deadline - monotonic()) > 0:
-            with suppress(Empty):
-                inbox.wake_ups.get(timeout=min(left, 3600))
+            inbox.bell.acquire(timeout=min(left, 3600))
         if not inbox.messages:
             self._loop.catch_up()
         if not inbox.messages and self._failure is not None:
@@ -156,7 +158,7 @@ class Stream:
             while self._unsent:
                 self._unsent.pop().outcome.put(NotSent(str(self._failure)))
             for inbox in self._inboxes:
-                inbox.wake_ups.put(None)
+                inbox.ring()
 
     def _queue(self, command: Sequence[Word], channels: int = 0, inbox: Inbox | None = None) -> _Request:
         request = _Request(b"".join(self.connection.pack_command(*command)), command[0], channels, inbox)
