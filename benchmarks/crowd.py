@@ -33,6 +33,7 @@ from typing import Any
 
 import psutil
 import redis
+from beside_torch import leave_the_network
 from handlers import NoStores
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
@@ -189,6 +190,8 @@ def one_round(admin: redis.Redis, pipes: list[Connection], nodes: int, number: i
         pass
     for pipe in pipes[1:]:
         pipe.send(True)
+    if not all(pipe.poll(max(0.0, began + DEADLINE - time.monotonic())) for pipe in pipes):
+        raise TimeoutError(f"Not all nodes have returned from round {number} within {DEADLINE:g} s.")
     ranks, cpu, memory, rounds = zip(*(pipe.recv() for pipe in pipes), strict=True)
     seconds, after = time.monotonic() - began, admin.info()
     if sorted(rank for share in ranks for rank in share) != [*range(nodes)]:
@@ -223,7 +226,8 @@ def main() -> None:
     parser.add_argument("--interval", type=float, default=15.0, help="seconds between keep-alives, without --forks")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     given = parser.parse_args()
-    os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
+    if not leave_the_network():  # rank 0's TCPStore asks DNS for the name of each node
+        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
     if given.forks:
         if (needed := max(given.nodes) * BYTES_OF_A_FORK) > available_memory():
             parser.error(f"so many processes need {needed / 1e9:.0f} GB of available memory")

@@ -200,6 +200,10 @@ class _Page(_Form):
     ranks: dict[_Id, _Count]
 
 
+# msgspec analyses each type when it first meets it. The first round should not wait for that.
+for _kind in (_Register, Register, _Record, Record, _Report, Report, _Page, Page):
+    msgspec.json.Decoder(_kind)
+
 _T = TypeVar("_T")
 
 
