@@ -25,7 +25,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-lowest test-compat test-cluster chaos verdicts bench servers conda trainers docs dist clean FORCE
+	test-lowest test-compat test-cluster chaos verdicts bench servers conda trainers docs dist clean test-slow \
+	simulate-meanwhile FORCE
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -61,10 +62,15 @@ check: lint ## Lint, format, types, layers, texts: in seconds
 test: lint servers ## The checks and the tests that find most faults: in minutes
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
-test-all: docs servers conda trainers ## The rest of what CI runs, after `make test`
-	$(MAKE) simulate ARGS=
+test-all: venv servers ## The rest of what CI runs, after `make test`
 	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
+	$(MAKE) -j2 simulate-meanwhile test-slow
+
+test-slow: docs conda trainers
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
+
+simulate-meanwhile: # on the CPU time that downloads and waiting tests leave
+	nice -n 19 $(MAKE) simulate ARGS=
 
 test-lowest: venv servers ## The tests of `make test` with the oldest libraries that we allow, installed into build/
 	@sh scripts/lowest.sh $(VENV) build/lowest
@@ -123,6 +129,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/server_cpu.py
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py
+	$(RUN) benchmarks/launch.py
 	$(RUN) -m benchmarks.recovery
 	$(RUN) -m benchmarks.progress
 	$(RUN) -m benchmarks.endings

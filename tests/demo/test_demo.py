@@ -22,7 +22,8 @@ from tests.torchrun.launcher import MARK, Job
 
 DEMO = Path(__file__).parents[2] / "examples" / "demo" / "run.py"
 
-pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(660)]
+# xdist begins with groups. Otherwise the longest of all tests may begin last.
+pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(660), pytest.mark.xdist_group("demo")]
 
 
 @pytest.fixture

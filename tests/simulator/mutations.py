@@ -74,6 +74,8 @@ class Mutation:
     """The invariants that may be the first to break."""
     within: int = 400
     """Schedules within which it must show."""
+    first: int = 0
+    """The seed that is tried first, if it takes long to find one."""
     make_backend: type[MemoryBackend] = MemoryBackend
 
     @contextmanager
@@ -140,6 +142,7 @@ MUTATIONS = {
         changes=lambda: (constant(leading, "FRESH_ENOUGH", math.inf), constant(leading, "STALE", math.inf)),
         kinds=("old roster",),
         laws=frozenset({"I4"}),
+        first=177,
     ),
     "a lost member does not matter to the others": Mutation(
         rule="6",
@@ -261,6 +264,7 @@ MUTATIONS = {
         kinds=("another life",),
         laws=frozenset({"I3"}),
         within=800,
+        first=239,
     ),
     "no rollcall": Mutation(
         rule="13",
@@ -275,6 +279,7 @@ MUTATIONS = {
         changes=lambda: (constant(deciding, "HOLD_INTERVALS", 0.0),),
         kinds=LOSSES,
         laws=frozenset({"I2", "I4", "calm"}),
+        first=182,
     ),
     "the store never says that it does not know": Mutation(
         rule="13",
@@ -290,6 +295,7 @@ MUTATIONS = {
         changes=lambda: (constant(deciding, "_fall_short", lambda *_: None),),
         kinds=("uneven end",),
         laws=frozenset({"I7"}),
+        first=379,
     ),
     "a lost member has finished": Mutation(
         rule="15",
@@ -432,6 +438,7 @@ MUTATIONS = {
         kinds=("stubborn",),
         laws=frozenset({"calm"}),
         within=1500,
+        first=757,
     ),
     "members wait for a rank 0 that has given up": Mutation(
         rule="found",

@@ -15,7 +15,7 @@ def test_a_repair_that_is_taken_out_breaks_an_invariant(name: str):
     mutation = MUTATIONS[name]
     others: dict[str, int] = {}
     with mutation.applied():
-        for seed in range(mutation.within):
+        for seed in (*range(mutation.first, mutation.within), *range(mutation.first)):
             outcome = play(draw(seed, kinds=mutation.kinds), make_backend=mutation.make_backend)
             if outcome.law in mutation.laws:
                 return
