@@ -50,8 +50,13 @@ def installed_offers(group: str) -> tuple[Offer, ...]:
             group=group,
             name=point.name,
             target=point.value,
-            distribution=f"{point.dist.name} {point.dist.version}" if point.dist else "an unknown distribution",
+            distribution=_describe(point.dist) if point.dist else "an unknown distribution",
             load=point.load,
         )
         for point in importlib_metadata.entry_points(group=group)
     )
+
+
+def _describe(distribution: Any) -> str:
+    metadata = distribution.metadata  # each access parses the file
+    return f"{metadata['Name']} {metadata['Version']}"
