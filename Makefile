@@ -69,8 +69,8 @@ test-all: venv servers ## The rest of what CI runs, after `make test`
 test-slow: docs conda trainers
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
 
-simulate-meanwhile: # on the CPU time that downloads and waiting tests leave
-	nice -n 19 $(MAKE) simulate ARGS=
+simulate-meanwhile: # on the core that is free while the above are installed
+	nice -n 19 $(MAKE) simulate ARGS='--schedules 3000'
 
 test-lowest: venv servers ## The tests of `make test` with the oldest libraries that we allow, installed into build/
 	@sh scripts/lowest.sh $(VENV) build/lowest

@@ -61,12 +61,12 @@ pip() { "$venv/bin/python" -u -m pip --disable-pip-version-check "$@"; }
 # Installs pinned versions. Shows each package and each large download, and all that pip said if it fails.
 install() {
     rm -f "$venv/pip.ok"
-    { pip install -c "$requirements/constraints.txt" "$@" 2>&1 && touch "$venv/pip.ok"; } | tee "$venv/pip.log" |
+    { pip install --no-compile -c "$requirements/constraints.txt" "$@" 2>&1 && touch "$venv/pip.ok"; } | tee "$venv/pip.log" |
         while read -r verb what rest; do
             case "$verb $what $rest" in
             Collecting* | Processing* | Obtaining*) say "      ${what##*/}" ;;
             Downloading*[MG]B\)) say "        downloading $rest" ;;
-            "Installing collected"*) say "      unpacking and compiling" ;;
+            "Installing collected"*) say "      unpacking" ;;
             esac
         done
     [ -f "$venv/pip.ok" ] || { cat "$venv/pip.log" >&2; return 1; }
@@ -96,6 +96,10 @@ fi
 
 say "[3/4] installing servers and tools (requirements/dev.txt): about a minute"
 install -r "$requirements/dev.txt" || stop "pip could not install requirements/dev.txt; its output is above."
+
+# pip would compile on one core. As with pip, a file for another version of Python is no error.
+say "      compiling"
+"$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" >/dev/null 2>&1 || true
 
 say "[4/4] installing rdzv-core and its plugins"
 set -- -e "$here"

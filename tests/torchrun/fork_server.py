@@ -29,6 +29,17 @@ from typing import Any
 HOST = "RDZV_TEST_HOST"
 """An environment variable: the host to start on, as ``NETWORK_NAMESPACE:HOSTS_FILE:NAME``; see lan.py."""
 
+PRELOADED = (
+    "importlib_metadata",
+    "rdzv_core.torchrun.building",
+    "rdzv_core.torchrun.workers",
+    "rdzv_c10d.creators",
+    "rdzv_etcd.backend",
+    "rdzv_folder.handler",
+    "rdzv_redis.backend",
+)
+"""What would cost each launcher most of its CPU time. An earlier release lacks some of them."""
+
 
 def move_to(host: str) -> None:
     """Give this process the network, the hosts file and the name of another host."""
@@ -186,6 +197,9 @@ if __name__ == "__main__":
         importlib.import_module(name)
     from rdzv_core import DynamicRendezvousHandler  # noqa: F401 - by its public name, which each release has
 
+    for name in PRELOADED:
+        with suppress(ImportError):
+            importlib.import_module(name)
     more, sys.path[:0] = json.loads(sys.argv[1])
     for name in more:
         importlib.import_module(name)
