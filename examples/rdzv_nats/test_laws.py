@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +79,11 @@ class NatsBackDoor(ProxyBackDoor):
     def snapshot(self) -> None:
         async def read(js: JetStreamContext) -> list[Any]:
             subjects = (await js.stream_info("rdzv", subjects_filter=">")).state.subjects or {}
-            return [await js.get_last_msg("rdzv", subject) for subject in subjects]
+            messages = []
+            for subject in subjects:
+                with suppress(NotFoundError):  # it has expired since the listing
+                    messages.append(await js.get_last_msg("rdzv", subject))
+            return messages
 
         self.saved = sorted(self.do(read), key=lambda message: message.seq)
 
