@@ -178,7 +178,8 @@ def _count(token: Any) -> int:
 
 
 def _token(reply: Any) -> str | None:
-    return None if (token := data_or_none(reply)) is None else token.decode("ascii", "replace")
+    token = data_or_none(reply)
+    return None if token is None else token.decode("ascii", "replace")
 
 
 def _token_and_state(reply: Any) -> tuple[str | None, bytes | None]:

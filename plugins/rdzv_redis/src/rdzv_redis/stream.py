@@ -9,6 +9,7 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, Queue
@@ -37,7 +38,7 @@ class Inbox:
     def __init__(self, channels: Sequence[str]) -> None:
         self.channels = dict.fromkeys(channel.encode() for channel in channels)
         self.messages: deque[bytes] = deque(maxlen=_MOST_MESSAGES)
-        self.bell = threading.Lock()  # released to wake the reader; a queue would cost each message more
+        self.wake_ups: Queue[None] = Queue()
         self.has_overflowed = False
         self.newest = b""  # the last message that was not empty, also if it was taken
 
@@ -46,12 +47,8 @@ class Inbox:
         self.has_overflowed |= len(self.messages) == _MOST_MESSAGES
         self.messages.append(message)
         self.newest = message or self.newest
-        self.ring()
-
-    def ring(self) -> None:
-        """Wake the reader. Call it with the lock of the stream."""
-        if self.bell.locked():
-            self.bell.release()
+        if self.wake_ups.empty():
+            self.wake_ups.put(None)
 
 
 @dataclass(slots=True)
@@ -133,7 +130,8 @@ class Stream:
     def take(self, inbox: Inbox, deadline: float) -> list[bytes]:
         """Take all messages. Wait for the first one until the deadline."""
         while not inbox.messages and self._failure is None and (left := deadline - monotonic()) > 0:
-            inbox.bell.acquire(timeout=min(left, 3600))
+            with suppress(Empty):
+                inbox.wake_ups.get(timeout=min(left, 3600))
         if not inbox.messages:
             self._loop.catch_up()
         if not inbox.messages and self._failure is not None:
@@ -158,7 +156,7 @@ class Stream:
             while self._unsent:
                 self._unsent.pop().outcome.put(NotSent(str(self._failure)))
             for inbox in self._inboxes:
-                inbox.ring()
+                inbox.wake_ups.put(None)
 
     def _queue(self, command: Sequence[Word], channels: int = 0, inbox: Inbox | None = None) -> _Request:
         request = _Request(b"".join(self.connection.pack_command(*command)), command[0], channels, inbox)
