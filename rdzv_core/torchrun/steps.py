@@ -27,13 +27,16 @@ PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
 class StepTimes:
     """The steps of one node's workers in one round, as a check sees them every ``check_interval`` seconds.
 
-    ``first_steps`` is what the property of that name gave at the end of the last round.
+    ``first_steps_timeout`` is what the property of that name gave at the end of the last round.
     """
 
     def __init__(
-        self, stall_timeout: float | Literal["auto"] | None, check_interval: float = 0.1, first_steps: float = 0.0
+        self,
+        stall_timeout: float | Literal["auto"] | None,
+        check_interval: float = 0.1,
+        first_steps_timeout: float = 0.0,
     ) -> None:
-        self._first_steps = first_steps
+        self._first_steps_timeout = first_steps_timeout
         self._check_interval = check_interval
         self._stall_timeout = stall_timeout
         self._slots: Mapping[int, Slot] = {}
@@ -46,9 +49,11 @@ class StepTimes:
         self._last_pause = 0.0
 
     @property
-    def first_steps(self) -> float:
+    def first_steps_timeout(self) -> float:
         """Seconds that are enough for each of the first steps of a round; 0 until a round has got beyond them."""
-        return max(self._first_steps, 2 * self._first, self._timeout() or 0.0) if self._intervals else self._first_steps
+        if not self._intervals:
+            return self._first_steps_timeout
+        return max(self._first_steps_timeout, 2 * self._first, self._timeout() or 0.0)
 
     def see(self, slots: Mapping[int, Slot]) -> None:
         """Take in what the living workers have said last, by rank."""
@@ -117,7 +122,9 @@ class StepTimes:
     def _limited(self) -> list[Slot]:
         """The slots. A bad host may hang in the first steps of each round: a pause before them holds for them too."""
         timeout = self._timeout()
-        pause = max(self._last_pause, self._first_steps) if self._last_pause and self._first_steps else 0.0
+        pause = (
+            max(self._last_pause, self._first_steps_timeout) if self._last_pause and self._first_steps_timeout else 0.0
+        )
         return [
             slot._replace(pause=pause) if slot.at and not _counts(slot, timeout) else slot
             for slot in self._slots.values()

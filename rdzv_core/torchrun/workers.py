@@ -38,8 +38,8 @@ class EarlierRounds:
 
     first_step: float | None = None
     """Where the last workers began."""
-    start_seconds: float = 0.0
-    """See :attr:`StepTimes.first_steps`."""
+    first_steps_timeout: float = 0.0
+    """See :attr:`StepTimes.first_steps_timeout`."""
 
 
 class WorkerMonitor:
@@ -57,7 +57,7 @@ class WorkerMonitor:
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
         self._board.sigterm = Sigterm.MAY_BE_NOTICE if handler.options["leave_notice"] else Sigterm.ENDS
         self._steps = StepTimes(
-            handler.options["stall_timeout"], self._group.spec.monitor_interval, earlier.start_seconds
+            handler.options["stall_timeout"], self._group.spec.monitor_interval, earlier.first_steps_timeout
         )
         self._pids: dict[int, int] = {}
         """The living workers, by rank."""
@@ -137,7 +137,7 @@ class WorkerMonitor:
     def close(self) -> None:
         """Stop watching."""
         self._are_stopped.set()
-        self._earlier.start_seconds = self._steps.first_steps
+        self._earlier.first_steps_timeout = self._steps.first_steps_timeout
         self._board.close()
 
     def _begin(self) -> None:

@@ -105,7 +105,7 @@ def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(slot):
 def test_after_a_restart_the_limit_of_the_start_holds_for_the_first_steps(last_round, pause, stalls_after, calls):
     before = StepTimes("auto")
     walk(before, last_round)
-    steps = StepTimes("auto", first_steps=before.first_steps)
+    steps = StepTimes("auto", first_steps_timeout=before.first_steps_timeout)
     steps.see({0: Slot(at=50, pause=pause)})
     steps.see({0: Slot(at=100, calls=calls)})
     assert steps.stall(100 + (stalls_after or 1e9), running) is None
