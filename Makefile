@@ -69,8 +69,8 @@ test-all: venv servers ## The rest of what CI runs, after `make test`
 test-slow: docs conda trainers
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
 
-simulate-meanwhile: # on the core that is free while the above are installed
-	nice -n 19 $(MAKE) simulate ARGS='--schedules 3000'
+simulate-meanwhile: # on the CPU time that installs and waiting tests leave
+	nice -n 19 $(MAKE) simulate ARGS=
 
 test-lowest: venv servers ## The tests of `make test` with the oldest libraries that we allow, installed into build/
 	@sh scripts/lowest.sh $(VENV) build/lowest
@@ -129,7 +129,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/server_cpu.py
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py
-	$(RUN) benchmarks/launch.py
+	$(RUN) -m benchmarks.launch
 	$(RUN) -m benchmarks.recovery
 	$(RUN) -m benchmarks.progress
 	$(RUN) -m benchmarks.endings
