@@ -147,16 +147,16 @@ def seconds(value: float | None) -> str:
     return f"not within {DEADLINE:g} s" if value is None else f"{value:.3f} s"
 
 
-def leave_the_network() -> bool:
-    """Move this process, and those it will start, to where only loopback is; whether the system let us."""
+def leave_the_network() -> None:
+    """Move this process and its later children to a network with only loopback. If that is refused, keep DNS short."""
     new_user, new_net = 0x10000000, 0x40000000  # CLONE_NEWUSER, CLONE_NEWNET
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(new_net) and libc.unshare(new_user | new_net):
-        return False
+        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # read by the C library
+        return
     set_flags, up = 0x8914, 0x1  # SIOCSIFFLAGS, IFF_UP
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         fcntl.ioctl(control, set_flags, struct.pack("16sH14x", b"lo", up))
-    return True
 
 
 def main() -> None:
@@ -169,8 +169,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=1, help="print the medians of so many runs")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     arguments = parser.parse_args()
-    if not leave_the_network():
-        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # read by the C library
+    leave_the_network()
     rows = []
     with C10dServer() as server, tempfile.TemporaryDirectory() as folder:
         os.environ["XDG_RUNTIME_DIR"] = folder  # the nodes leave their lock files behind

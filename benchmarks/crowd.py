@@ -20,7 +20,6 @@ import gc
 import json
 import math
 import multiprocessing
-import os
 import resource
 import signal
 import sys
@@ -226,8 +225,7 @@ def main() -> None:
     parser.add_argument("--interval", type=float, default=15.0, help="seconds between keep-alives, without --forks")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     given = parser.parse_args()
-    if not leave_the_network():  # rank 0's TCPStore asks DNS for the name of each node
-        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
+    leave_the_network()  # rank 0's TCPStore asks DNS for the name of each node
     if given.forks:
         if (needed := max(given.nodes) * BYTES_OF_A_FORK) > available_memory():
             parser.error(f"so many processes need {needed / 1e9:.0f} GB of available memory")

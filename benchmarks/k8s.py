@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import socket
 import sys
 import tempfile
@@ -157,8 +156,7 @@ def main() -> None:
     parser.add_argument("--repeat", type=int, default=5, help="jobs of each kind; there are four times as many rounds")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     given = parser.parse_args()
-    if not leave_the_network():
-        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # read by the C library
+    leave_the_network()
     sys.setswitchinterval(0.1)  # as in handlers.py: hundreds of threads share one interpreter
     samples = defaultdict(list)
     for what, value in measure(given.nodes, given.repeat):

@@ -1,6 +1,6 @@
 """What a launch costs: from the command torchrun, with one node on Redis, to the start of its worker.
 
-    python benchmarks/launch.py [--before CHECKOUT] [--runs 15] [--json]
+    python -m benchmarks.launch [--before CHECKOUT] [--runs 15] [--json]
 
 Each launch is a new process, and the versions take turns. Importing torch takes most of the time and varies most, so
 the medians are given with and without it.
@@ -20,6 +20,8 @@ from pathlib import Path
 
 from rdzv_redis import RedisServer
 
+from benchmarks.checkouts import read_checkout, source_folders
+
 TORCHRUN = """
 import time, torch
 print(time.time(), flush=True)
@@ -32,7 +34,7 @@ def launch(checkout: Path, endpoint: str) -> tuple[float, float]:
     """Return the seconds until the worker runs: from the command, and from the end of ``import torch``."""
     where = ["--nnodes=1", "--rdzv-backend=redis", f"--rdzv-endpoint={endpoint}", f"--rdzv-id={time.time_ns()}"]
     command = [sys.executable, "-c", TORCHRUN, *where, "--local-addr=127.0.0.1", "--no-python", "date", "+%s.%N"]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, [checkout, *checkout.glob("plugins/*/src")]))}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, source_folders(checkout)))}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # pip compiles what it installs
     with tempfile.TemporaryDirectory() as folder:
         began = time.time()
@@ -46,24 +48,22 @@ def launch(checkout: Path, endpoint: str) -> tuple[float, float]:
 def main() -> None:
     """Measure, and print a table or JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="also measure another version")
+    parser.add_argument("--before", type=read_checkout, metavar="CHECKOUT", help="also measure another version")
     parser.add_argument("--runs", type=int, default=15)
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     given = parser.parse_args()
-    if given.before and not (given.before / "rdzv_core").is_dir():
-        parser.error(f"{given.before} is no checkout of rdzv-core")
     checkouts = {"the other checkout": given.before} if given.before else {}
-    checkouts["rdzv-core"] = Path(__file__).parents[1]
+    checkouts["rdzv-core"] = Path(__file__).resolve().parents[1]
     taken: dict[str, list[tuple[float, float]]] = {name: [] for name in checkouts}
     with RedisServer() as server:
         for run in range(given.runs + 1):
             print(f"launch {run} of {given.runs}", file=sys.stderr)
             for name, checkout in checkouts.items():
-                taken[name].append(launch(checkout.resolve(), server.endpoint))
-    rows = {  # the first launch has compiled the sources
-        name: dict(zip(("all", "after_torch"), map(statistics.median, zip(*times[1:], strict=True)), strict=True))
-        for name, times in taken.items()
-    }
+                taken[name].append(launch(checkout, server.endpoint))
+    rows = {}
+    for name, times in taken.items():
+        whole, after_torch = zip(*times[1:], strict=True)  # the first launch has compiled the sources
+        rows[name] = {"all": statistics.median(whole), "after_torch": statistics.median(after_torch)}
     if given.json:
         print(json.dumps(rows))
         return

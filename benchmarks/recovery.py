@@ -28,6 +28,7 @@ import psutil
 from rdzv_redis import RedisServer
 
 from benchmarks.chart import stacked_bars
+from benchmarks.checkouts import read_checkout, source_folders
 from rdzv_core.kit.servers import free_port
 from tests.torchrun.fork_server import begin_like_a_command
 
@@ -62,7 +63,7 @@ class Job:
             f"--rdzv-endpoint={endpoint}",
             str(Path(__file__).with_name("training") / f"{given.script}.py"),
         ]
-        path = [given.before, *given.before.glob("plugins/*/src")] if variant == "before" else []
+        path = source_folders(given.before) if variant == "before" else []
         path += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
         self._environment = {
             **os.environ,
@@ -196,7 +197,7 @@ def table(scene: str, columns: dict[str, Row]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--variants", nargs="+", choices=["c10d", "cold", "warm"], default=["c10d", "cold", "warm"])
-    parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="also measure another version, cold")
+    parser.add_argument("--before", type=read_checkout, metavar="CHECKOUT", help="also measure another version, cold")
     parser.add_argument("--script", choices=["mlp", "gpt2"], default="mlp", help="gpt2 needs Transformers")
     parser.add_argument("--spare", action="store_true", help="first lose a node whose place a spare takes")
     parser.add_argument("--gpu-seconds", type=float, default=0.1, help="a pause in each step, in place of a GPU")
@@ -206,8 +207,6 @@ def main() -> None:
     parser.add_argument("--keep", type=Path, metavar="JSON", help="add each run to this file, and show all in it")
     parser.add_argument("--json", action="store_true", help="print all runs")
     given = parser.parse_args()
-    if given.before and not (given.before / "rdzv_core").is_dir():
-        parser.error(f"{given.before} is no checkout of rdzv-core")
     scenes: dict[str, dict[str, list[Row]]] = {}
     if given.keep and given.keep.exists():
         scenes = json.loads(given.keep.read_text())
