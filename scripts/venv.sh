@@ -94,12 +94,16 @@ else
     pip -qq uninstall --yes torch
 fi
 
+# pip would compile on one core. As with pip, a file for another version of Python is no error.
+compile() { "$venv/bin/python" -m compileall -qq "$@" >/dev/null 2>&1 || true; }
+compile "$venv"/lib/*/site-packages/torch & # meanwhile only torch: pip does not write there any more
+
 say "[3/4] installing servers and tools (requirements/dev.txt): about a minute"
 install -r "$requirements/dev.txt" || stop "pip could not install requirements/dev.txt; its output is above."
 
-# pip would compile on one core. As with pip, a file for another version of Python is no error.
 say "      compiling"
-"$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" >/dev/null 2>&1 || true
+wait
+compile -j 0 "$venv/lib"
 
 say "[4/4] installing rdzv-core and its plugins"
 set -- -e "$here"

@@ -8,6 +8,7 @@ an invariant it prints the smallest plan that still does, and what happened in i
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import multiprocessing
 import os
@@ -140,4 +141,5 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(100_000)  # frequent collections find little, and take a twentieth of the time
     sys.exit(main())

@@ -167,6 +167,13 @@ def serve() -> dict[str, Any] | None:
     return None
 
 
+def skip_destructors_of_torch() -> None:
+    """Let the process end as soon as Python has ended. The C++ destructors of torch take 40 % of a fork's CPU time."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):
+        libc.on_exit(libc._exit, None)
+
+
 def become_torchrun(arguments: list[str], environment: dict[str, str], log: str) -> None:
     """Do what happens between the start of a command and its first line."""
     os.setsid()
@@ -186,11 +193,14 @@ def become_torchrun(arguments: list[str], environment: dict[str, str], log: str)
         sys.modules.pop("sitecustomize", None)
         with suppress(ImportError):
             importlib.import_module("sitecustomize")
+    if "c10d" not in " ".join(arguments):  # its threads wait in torch's C++, so these tests must see the whole end
+        skip_destructors_of_torch()
     sys.argv[1:] = arguments
     runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":
+    gc.disable()  # while importing
     # Not torch.distributed.run itself: it looks for the plugins, and those are the launcher's. _dynamo is imported by a
     # launcher that logs an exception.
     for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo"):
@@ -204,6 +214,7 @@ if __name__ == "__main__":
     for name in more:
         importlib.import_module(name)
     gc.freeze()  # else the end of each fork visits, and so copies, all that torch has made
+    gc.enable()
     asked_for = serve()
     if asked_for is not None:
         become_torchrun(**asked_for)
