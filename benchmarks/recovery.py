@@ -31,6 +31,7 @@ from benchmarks.chart import stacked_bars
 from benchmarks.checkouts import read_checkout, source_folders
 from rdzv_core.kit.servers import free_port
 from tests.torchrun.fork_server import begin_like_a_command
+from tests.torchrun.launcher import TRAINERS
 
 VARIANTS = {"c10d": "torch's c10d", "before": "the other checkout", "cold": "rdzv-core", "warm": "with warm workers"}
 PHASES = {
@@ -65,6 +66,8 @@ class Job:
         ]
         path = source_folders(given.before) if variant == "before" else []
         path += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+        if given.script == "gpt2":
+            path.append(str(TRAINERS))
         self._environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(map(os.path.abspath, path)),
@@ -198,7 +201,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--variants", nargs="+", choices=["c10d", "cold", "warm"], default=["c10d", "cold", "warm"])
     parser.add_argument("--before", type=read_checkout, metavar="CHECKOUT", help="also measure another version, cold")
-    parser.add_argument("--script", choices=["mlp", "gpt2"], default="mlp", help="gpt2 needs Transformers")
+    parser.add_argument("--script", choices=["mlp", "gpt2"], default="mlp", help="gpt2 needs `make trainers`")
     parser.add_argument("--spare", action="store_true", help="first lose a node whose place a spare takes")
     parser.add_argument("--gpu-seconds", type=float, default=0.1, help="a pause in each step, in place of a GPU")
     parser.add_argument("--patience", type=float, default=120, help="seconds after which a job is given up")
