@@ -184,7 +184,7 @@ def test_an_earlier_dashboard_has_its_commands_on_the_core_of_today(start, relea
     node = start(job, TODAY)
     train_together(job, node)
     rdzv = release(f"{commit}-plugins").python, Path(sys.executable).with_name("rdzv")
-    endpoint = f"--endpoint=redis://{job.endpoint}"
+    endpoint = f"--endpoint=redis://{job.endpoint}?read_timeout=30"  # a command does not try again
     with subprocess.Popen([*rdzv, "dashboard", "--port=0", endpoint], stdout=subprocess.PIPE, text=True) as dashboard:
         try:
             with urlopen(re.search(r"http://[\w.:]+", dashboard.stdout.readline())[0] + "/metrics") as page:
