@@ -167,13 +167,6 @@ def serve() -> dict[str, Any] | None:
     return None
 
 
-def skip_destructors_of_torch() -> None:
-    """Let the process end as soon as Python has ended. The C++ destructors of torch take 40 % of a fork's CPU time."""
-    libc = ctypes.CDLL(None)
-    if hasattr(libc, "on_exit"):
-        libc.on_exit(libc._exit, None)
-
-
 def become_torchrun(arguments: list[str], environment: dict[str, str], log: str) -> None:
     """Do what happens between the start of a command and its first line."""
     os.setsid()
@@ -193,8 +186,6 @@ def become_torchrun(arguments: list[str], environment: dict[str, str], log: str)
         sys.modules.pop("sitecustomize", None)
         with suppress(ImportError):
             importlib.import_module("sitecustomize")
-    if "c10d" not in " ".join(arguments):  # its threads wait in torch's C++, so these tests must see the whole end
-        skip_destructors_of_torch()
     sys.argv[1:] = arguments
     runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
 
