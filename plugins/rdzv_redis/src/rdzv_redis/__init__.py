@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.5"
+__version__ = "0.1.6"
 
 
 _HOMES = {
