@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import logging
 import os
 import signal
@@ -164,12 +165,99 @@ def test_a_thread_of_a_library_waits_before_it_writes(start):
     assert warm(standby, command()) == (0, "new\n\n", "")
 
 
-def test_a_library_may_have_files_of_its_own_and_print_much(start):
+def traces() -> dict[str, tuple[int, int]]:
+    return {str(path): (path.lstat().st_ino, path.lstat().st_ctime_ns) for path in Path("shared").rglob("*")}
+
+
+@pytest.mark.parametrize(
+    ("source", "event"),
+    [
+        ("os.open('shared/lock', os.O_CREAT | os.O_EXCL)", "open"),  # torch's build lock
+        ("os.mkdir('shared/lock')", "os.mkdir"),
+        ("fcntl.flock(os.open('shared/file', os.O_RDONLY), fcntl.LOCK_EX)", "fcntl.flock"),
+        *(
+            pytest.param(*case, marks=slow)
+            for case in [
+                ("pathlib.Path('shared/lock').open('xb').close()", "open"),  # Matplotlib's font cache
+                ("os.makedirs('shared/build', exist_ok=True)", "os.mkdir"),
+                ("with contextlib.suppress(FileExistsError): os.makedirs('shared')", "os.mkdir"),
+                ("os.symlink('owner', 'shared/lock')", "os.symlink"),
+                ("os.link(tempfile.mkstemp(dir='.')[1], 'shared/lock')", "os.link"),
+                ("os.rename(tempfile.mkdtemp(dir='.'), 'shared/lock')", "os.rename"),
+                ("os.mkfifo('shared/lock')", "os.mkfifo"),
+                ("os.mknod('shared/lock')", "os.mknod"),
+                ("fcntl.lockf(os.open('shared/file', os.O_RDONLY), fcntl.LOCK_SH)", "fcntl.lockf"),
+                ("os.lockf(os.open('shared/file', os.O_RDONLY), os.F_ULOCK, 0)", "os.lockf"),
+                ("fcntl.fcntl(os.open('shared/file', os.O_RDONLY), fcntl.F_SETLK, bytes(32))", "fcntl.fcntl"),
+                ("os.utime('shared/file')", "os.utime"),
+                ("os.chmod('shared/file', 0o600)", "os.chmod"),
+                ("os.remove('file', dir_fd=os.open('shared', os.O_RDONLY))", "os.remove"),
+                ("pathlib.Path('shared/lock').unlink(missing_ok=True)", "os.remove"),
+                ("sqlite3.connect('shared/cache.db').close()", "sqlite3.connect"),
+                ("from multiprocessing.shared_memory import *; SharedMemory(None, True, 1).unlink()", "_posixshmem"),
+            ]
+        ),
+        pytest.param(
+            "import filelock; filelock.FileLock('shared/lock').acquire()", "", marks=[slow, pytest.mark.needs_torch]
+        ),
+    ],
+)
+def test_a_library_waits_before_it_creates_locks_or_changes_what_others_see(start, source: str, event: str):
+    write(**{"train": "import library\nprint('trains')", "shared/__init__": ""})
+    Path("shared/file").touch()
+    install(library=f"import contextlib, fcntl, os, pathlib, sqlite3, tempfile\n{source}")
+    before = traces()
+    standby = start(command())
+    assert f"library.py:2, which calls {event}" in until(standby.news)
+    assert traces() == before
+    with open("shared/file", "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    standby.kill()
+    standby = start(command())
+    until(standby.news)
+    assert warm(standby, command()) == (0, "trains\n", "")
+
+
+@slow
+def test_an_import_hook_waits_before_it_takes_a_lock(start):
+    """Editable installs build their extensions there."""
+    write(train="import hook\nimport module\nprint('trains')", module="")
+    finder = "class Finder:\n  def find_spec(*_): os.mkdir('lock'), os.environ.copy(), os.rmdir('lock')"
+    install(hook=f"import os, sys\n{finder}\nsys.meta_path.insert(0, Finder())")
+    standby = start(command())
+    assert until(standby.news).endswith("hook.py:3, which calls os.mkdir")
+    assert not Path("lock").exists()
+    assert warm(standby, command()) == (0, "trains\n", "")
+
+
+@slow
+@pytest.mark.needs_torch
+def test_torch_and_its_compiler_run_ahead_on_a_new_host(start):
+    write(train="import torch\nid(0)", sitecustomize="import rdzv_warm.standby.priority as p; p.PAUSE_FACTOR = 0")
+    Path("tmp").mkdir()
+    standby = start(command(TMPDIR=os.path.abspath("tmp"), PYTHONPATH="."))
+    assert until(standby.news).endswith("train.py:2")
+    assert [path for path in Path("tmp").rglob("*") if not path.name.startswith("torchinductor_")] == []
+
+
+TEMPORARY_FILES = """
+import fcntl, os, pathlib, sqlite3, tempfile
+os.makedirs("site-packages", exist_ok=True), pathlib.Path("site-packages").mkdir(exist_ok=True)
+with tempfile.TemporaryDirectory() as folder:
+    os.makedirs(folder + "/below")
+    with open(folder + "/below/train.py", "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+    os.link(file.name, folder + "/link"), os.rename(folder + "/link", folder + "/train.py")
+tempfile.TemporaryFile().close(), tempfile.NamedTemporaryFile().close(), sqlite3.connect(":memory:").close()
+fcntl.fcntl(1, fcntl.F_GETFL), open(os.devnull, "w").close(), os.listdir()
+print("x" * 100_000)
+"""
+
+
+def test_a_library_may_have_temporary_files_and_print_much(start):
     write(train="import library\nid(0)")
-    install(
-        library="import os, tempfile\nos.path.exists('cache') or os.makedirs('cache/below')\nprint('x' * 100_000)\n"
-        "with tempfile.TemporaryDirectory() as folder: open(folder + '/probe', 'w').close()\nos.listdir()"
-    )
+    install(library=TEMPORARY_FILES)
     standby = start(command())
     assert until(standby.news).endswith("train.py:2")
     Path("library").mkdir()  # as the folder wandb, it hides no module

@@ -20,11 +20,14 @@ from typing import Any
 from rdzv_warm.channel import is_of_the_round
 from rdzv_warm.standby import compiler, effects
 from rdzv_warm.standby.leading import lines_that_wait
-from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
+from rdzv_warm.standby.sources import find_hidden_module, own_files
 from rdzv_warm.standby.waiting import WORKER_API, Standby
 
 _LIST_THEIR_OWN_VARIABLES = frozenset({"tqdm.utils"})
 """Modules that go through the environment, but keep only names with their prefix. torch imports tqdm."""
+
+_WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external")
+"""Two names of one module. It replaces a file in ``__pycache__`` at once, without a lock."""
 
 
 class Guards:
@@ -173,7 +176,11 @@ class Guards:
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in effects.EVENTS:
-            if frame := _actor():  # a thread that looks for a module holds the import lock, and must not stop
+            # A thread that looks for a module holds the import lock. It stops only if an import hook changes a file.
+            frame = _actor()
+            if frame is None and effects.is_change(event, arguments) and _module(_caller()) not in _WRITES_BYTECODE:
+                frame = _caller()
+            if frame:
                 self._guard(self._judge_event, frame, event, arguments)
         elif event in ("exec", "import"):
             self._guard(self._note_code, event, arguments)
@@ -186,8 +193,8 @@ class Guards:
             self._standby.pause()
 
     def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
-        is_users = is_own(_module(frame), frame.f_code.co_filename)
-        if effects.may_run_ahead(event, arguments, self._sources, is_own=is_users):
+        caller = next(outer for outer in _frames() if _module(outer) != __name__)
+        if effects.may_run_ahead(event, arguments, self._sources, actor=frame, caller=caller):
             return None
         return f"{_place(frame)}, which calls {event}"
 
@@ -200,7 +207,7 @@ def _frames() -> Iterator[FrameType]:
 
 
 def _caller() -> FrameType:
-    """Return the innermost frame that uses ``os.environ``."""
+    """Return the innermost frame that uses ``os`` or ``os.environ``."""
     between = (__name__, "os", "collections.abc", "_collections_abc")
     return next(frame for frame in _frames() if _module(frame) not in between)
 

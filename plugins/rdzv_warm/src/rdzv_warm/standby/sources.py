@@ -21,17 +21,17 @@ class Sources:
         self._listings: dict[str, set[str]] = {}
         self._searches: dict[str, _Search] = {}
         """By folder."""
-        self._made: set[str] = set()
+        self._temporary: set[str] = set()
 
     def note_file(self, path: str) -> None:
         """Remember the version of a file that is about to be used."""
-        if (path := os.path.abspath(path)) not in self._versions and not self.has_made(path):
+        if (path := os.path.abspath(path)) not in self._versions and not self.is_temporary(path):
             self._versions[path] = _version(path)
 
     def note_listing(self, folder: str) -> None:
         """Remember the names in a folder. Those of ``sys.path`` are searched for libraries, and may get checkpoints."""
         folder = os.path.abspath(folder)
-        if folder not in (os.path.abspath(entry) for entry in map(str, sys.path)) and not self.has_made(folder):
+        if folder not in (os.path.abspath(entry) for entry in map(str, sys.path)) and not self.is_temporary(folder):
             self._listings.setdefault(folder, _names(folder))
 
     def note_search(self, folder: str, module: str) -> None:
@@ -40,16 +40,19 @@ class Sources:
             self._searches[folder] = _Search(_changed_at(folder), _names(folder), set())
         self._searches[folder].modules.add(module.rpartition(".")[2])
 
-    def note_making(self, path: str) -> None:
-        """An import creates this file or folder unless it exists. That is no change."""
-        self._versions.pop(path := os.path.abspath(path), None)
-        if not os.path.lexists(path):
-            self._made.add(path)
+    def forget_file(self, path: str) -> None:
+        """The standby is about to create this path. That is no change."""
+        self._versions.pop(os.path.abspath(path), None)
 
-    def has_made(self, path: str) -> bool:
-        """Whether an import has created this path, or a folder above it."""
+    def note_temporary(self, path: str) -> None:
+        """``tempfile`` is about to open or create this path. If it exists, it belongs to somebody else."""
+        if not os.path.lexists(path):
+            self._temporary |= {os.path.abspath(path), os.path.realpath(path)}
+
+    def is_temporary(self, path: str) -> bool:
+        """Whether this standby has created this path, or a folder above it, with ``tempfile``."""
         path = os.path.abspath(path) + os.sep
-        return any(path.startswith(made + os.sep) for made in self._made)
+        return any(path.startswith(own + os.sep) for own in self._temporary)
 
     def find_change(self) -> str | None:
         """Return a file that a new process would see differently."""
