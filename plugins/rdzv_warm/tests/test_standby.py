@@ -241,6 +241,37 @@ def test_torch_and_its_compiler_run_ahead_on_a_new_host(start):
     assert [path for path in Path("tmp").rglob("*") if not path.name.startswith("torchinductor_")] == []
 
 
+@slow
+@pytest.mark.needs_torch
+def test_fsspec_runs_ahead_and_gets_its_variables(start):
+    write(train="import fsspec\nprint(fsspec.config.conf)")
+    given = command(FSSPEC_S3_ANON="true")
+    standby = start(given)
+    assert until(standby.news).endswith("train.py:2")
+    assert warm(standby, given) == cold(given) == (0, "{'s3': {'anon': True}}\n", "")
+
+
+def add_distribution(name: str, version: str) -> None:
+    (folder := Path(f"site-packages/{name}-1.dist-info")).mkdir(parents=True, exist_ok=True)
+    (folder / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+
+
+@slow
+@pytest.mark.parametrize("installed_later", [None, "trainer", "optional"])
+def test_a_package_of_the_user_may_look_up_versions(start, installed_later: str | None):
+    lookups = "[metadata.version('trainer'), *(found.version for found in metadata.distributions(name='optional'))]"
+    write(train="import trainer\nprint(trainer.SAW)", trainer=f"from importlib import metadata\nSAW = {lookups}")
+    add_distribution("trainer", "1")
+    standby = start(command())
+    assert until(standby.news).endswith("train.py:2")
+    if installed_later:
+        add_distribution(installed_later, "2.0")
+        with pytest.raises(Unusable, match=r"site-packages.* has changed"):
+            warm(standby, command())
+    else:
+        assert warm(standby, command()) == cold(command()) == (0, "['1']\n", "")
+
+
 TEMPORARY_FILES = """
 import fcntl, os, pathlib, sqlite3, tempfile
 os.makedirs("site-packages", exist_ok=True), pathlib.Path("site-packages").mkdir(exist_ok=True)

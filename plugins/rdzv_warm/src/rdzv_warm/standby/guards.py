@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from importlib.machinery import FileFinder
+from itertools import takewhile
 from opcode import opname
 from pathlib import Path
 from types import FrameType, ModuleType
@@ -23,8 +24,8 @@ from rdzv_warm.standby.leading import lines_that_wait
 from rdzv_warm.standby.sources import find_hidden_module, own_files
 from rdzv_warm.standby.waiting import WORKER_API, Standby
 
-_LIST_THEIR_OWN_VARIABLES = frozenset({"tqdm.utils"})
-"""Modules that go through the environment, but keep only names with their prefix. torch imports tqdm."""
+_LIST_THEIR_OWN_VARIABLES = frozenset({"tqdm.utils", "fsspec.config"})
+"""Modules that go through the environment, but keep only names with their prefix. Many libraries import them."""
 
 _WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external")
 """Two names of one module. It replaces a file in ``__pycache__`` at once, without a lock."""
@@ -194,7 +195,8 @@ class Guards:
 
     def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
         caller = next(outer for outer in _frames() if _module(outer) != __name__)
-        if effects.may_run_ahead(event, arguments, self._sources, actor=frame, caller=caller):
+        actor = _version_lookup(frame) or frame
+        if effects.may_run_ahead(event, arguments, self._sources, actor=actor, caller=caller):
             return None
         return f"{_place(frame)}, which calls {event}"
 
@@ -226,6 +228,12 @@ def _actor() -> FrameType | None:
         if _module(frame) != "threading":
             outermost = frame
     return None if threading.current_thread() is threading.main_thread() else outermost
+
+
+def _version_lookup(actor: FrameType) -> FrameType | None:
+    """Return a frame of ``importlib.metadata`` that ``actor`` has called. Its reads count as those of a library."""
+    called = takewhile(lambda frame: frame is not actor, _frames())
+    return next((frame for frame in called if _module(frame) == "importlib.metadata"), None)
 
 
 def _is_importing_torch() -> bool:

@@ -19,6 +19,8 @@ class Sources:
     def __init__(self) -> None:
         self._versions: dict[str, tuple[int, ...] | None] = {}
         self._listings: dict[str, set[str]] = {}
+        self._distributions: dict[str, set[str]] = {}
+        """What is installed, by folder of ``sys.path``."""
         self._searches: dict[str, _Search] = {}
         """By folder."""
         self._temporary: set[str] = set()
@@ -29,9 +31,11 @@ class Sources:
             self._versions[path] = _version(path)
 
     def note_listing(self, folder: str) -> None:
-        """Remember the names in a folder. Those of ``sys.path`` are searched for libraries, and may get checkpoints."""
+        """Remember the names in a folder. In ``sys.path`` only distributions count: it may get checkpoints."""
         folder = os.path.abspath(folder)
-        if folder not in (os.path.abspath(entry) for entry in map(str, sys.path)) and not self.is_temporary(folder):
+        if folder in (os.path.abspath(entry) for entry in map(str, sys.path)):
+            self._distributions.setdefault(folder, _distributions(folder))
+        elif not self.is_temporary(folder):
             self._listings.setdefault(folder, _names(folder))
 
     def note_search(self, folder: str, module: str) -> None:
@@ -62,6 +66,9 @@ class Sources:
         for folder, names in self._listings.items():
             if _names(folder) != names:
                 return folder
+        for folder, names in self._distributions.items():
+            for name in _distributions(folder) ^ names:
+                return os.path.join(folder, name)
         for folder, search in list(self._searches.items()):
             for name in _names(folder) ^ search.names if _changed_at(folder) != search.changed_at else ():
                 if name.partition(".")[0] in search.modules and _is_module(path := os.path.join(folder, name)):
@@ -119,6 +126,10 @@ def _names(folder: str) -> set[str]:
         return set(os.listdir(folder or "."))
     except (OSError, ValueError):
         return set()
+
+
+def _distributions(folder: str) -> set[str]:
+    return {name for name in _names(folder) if name.endswith((".dist-info", ".egg-info"))}
 
 
 def _changed_at(folder: str) -> int | None:
