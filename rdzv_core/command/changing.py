@@ -14,7 +14,7 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.command.parser import Action, add_store_arguments
 from rdzv_core.dynamic.machine.overview import overview
 from rdzv_core.dynamic.machine.record import common_minor
-from rdzv_core.dynamic.machine.register import MOST_NAMES, Register
+from rdzv_core.dynamic.machine.register import MOST_NAMES, Exclusion, Register
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.machine.verdicts import room_to_drain
 from rdzv_core.options import Option
@@ -98,7 +98,7 @@ def _draining(register: Register, backend: CoordinationBackend, given: Namespace
     if others is None:
         raise ValueError(f"Run '{given.run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
     reason = f"{_who()} ran `rdzv drain`" + (f" ({given.reason[:200]})" if given.reason else "")
-    changes: dict[str, Any] = {"drained": {**others, given.node: reason}}
+    changes: dict[str, Any] = {"drained": {**others, given.node: Exclusion(reason=reason)}}
     seen = overview(view)
     member = next((node for node in _on(given.node, seen.nodes) if node.state == "running"), None)
     if member is None:
@@ -115,7 +115,7 @@ def _draining(register: Register, backend: CoordinationBackend, given: Namespace
     return changes | {"notice": Notice(seconds=given.notice, reason=reason), "reason": reason}
 
 
-def _drained_except(register: Register, *names: str) -> dict[str, str]:
+def _drained_except(register: Register, *names: str) -> dict[str, Exclusion]:
     return {name: why for name, why in register.drained.items() if name not in names}
 
 

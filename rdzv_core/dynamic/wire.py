@@ -3,10 +3,14 @@
 A form below declares the limits of each field, and the order in the JSON; the names are those of the dataclasses of
 ``machine``. Any fault in the bytes is a ``RendezvousStateError``. A value that no reader would accept is
 refused with the same error when it is written, so that one bad node fails alone.
+
+Older nodes tell the kind of a restart or a drain from the first words of its reason. So that is how these kinds are
+stored, and only this module knows the words.
 """
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
@@ -14,9 +18,19 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from rdzv_core.dynamic.machine.causes import weigh
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import LISTED_RANKS, MOST_NAMES, Page, Register
-from rdzv_core.dynamic.machine.report import NO_REPORT, Report
+from rdzv_core.dynamic.machine.register import (
+    LISTED_RANKS,
+    MOST_NAMES,
+    DrainKind,
+    Exclusion,
+    Outlook,
+    Page,
+    Register,
+    Restart,
+)
+from rdzv_core.dynamic.machine.report import NO_REPORT, Evidence, Report, WorkerFailure
 from rdzv_core.errors import RendezvousStateError, visible
 
 __all__ = [
@@ -27,6 +41,7 @@ __all__ = [
     "encode_page",
     "encode_record",
     "encode_register",
+    "read_failure",
 ]
 
 VERSION = 1
@@ -44,6 +59,18 @@ SIGNATURE_LENGTH = 10
 OWN_ATTRIBUTE = "rdzv"
 """Nodes of minor version 0 refuse a record with an unknown field. So later fields are stored in its ``attrs``: the
 minor version under this name, and each other field under this name, a full stop and its own."""
+
+_TROUBLE_WORDS = {Restart.FAILURE: "the workers on ", Restart.STALL: "no worker progresses"}
+_DRAIN_WORDS = {DrainKind.FAILURES: "it has ended ", DrainKind.SLOWNESS: "the steps on "}
+"""How a stored reason of each kind begins."""
+
+_UNREACHABLE_WORDS = "no connection to rank 0"
+"""Anywhere in a stored reason of this kind."""
+
+_FAILURE = re.compile(
+    r"(?:rank [^(]*\((?P<error>.*?)\)?|.*exited with status (?P<status>\d+)|.*killed by SIG(?P<vague>ABRT|TERM|PIPE))"
+)
+"""How nodes before minor version 3 describe the failure of a worker."""
 
 _Id = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 _Word = Annotated[str, msgspec.Meta(max_length=64)]
@@ -138,6 +165,8 @@ class _Register(_Form):
     ledger: _Ledger | None = None
     done: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]*\Z", max_length=LISTED_RANKS // 4)] = ""
     job: _Word = ""
+    outlook: Outlook = Outlook.READY
+    excused: bool = False
 
 
 class _Claim(_Form):
@@ -184,6 +213,11 @@ class _Report(_Form):
     unreachable: _Line = ""
     attempts: _Count = 0
     failure: _Line = ""
+    evidence: Evidence = Evidence.OWN_ERROR
+    symptom: _Line = ""
+    final: bool = False
+    stopped: bool = False
+    rejoins: bool = False
     step: _Count | None = None
     lasted: _Elapsed = 0.0
     stall: _Stall | None = None
@@ -205,11 +239,13 @@ for _kind in (_Register, Register, _Record, Record, _Report, Report, _Page, Page
     msgspec.json.Decoder(_kind)
 
 _T = TypeVar("_T")
+_F = TypeVar("_F", bound=_Form)
 
 
-def _encode(value: object, form: type[_Form], limit: int, what: str) -> bytes:
+def _encode(value: object, form: type[_Form], limit: int, what: str, **stored: object) -> bytes:
+    """``stored`` has the fields whose stored value differs from that in ``value``."""
     fields = {name: getattr(value, name) for name in type(value).__slots__}  # type: ignore[attr-defined]
-    versioned = SimpleNamespace(v=VERSION, **fields)
+    versioned = SimpleNamespace(v=VERSION, **(fields | stored))
     try:
         data = msgspec.json.encode(msgspec.convert(versioned, form, from_attributes=True))
     except (msgspec.MsgspecError, UnicodeEncodeError, OverflowError) as error:
@@ -235,6 +271,10 @@ def _all_visible(value: Any) -> Any:
 
 
 def _decode(data: bytes, form: type[_Form], kind: type[_T], limit: int, what: str) -> _T:
+    return _convert(_read(data, form, limit, what), kind, what)
+
+
+def _read(data: bytes, form: type[_F], limit: int, what: str) -> _F:
     if len(data) > limit:
         raise RendezvousStateError(
             f"The {what} in the store is {len(data)} bytes long; at most {limit} are expected. It was not "
@@ -246,6 +286,10 @@ def _decode(data: bytes, form: type[_Form], kind: type[_T], limit: int, what: st
             read = msgspec.convert(_all_visible(msgspec.to_builtins(read)), type=form)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise RendezvousStateError(f"The {what} in the store cannot be read: {_explain(data, error)}") from error
+    return read
+
+
+def _convert(read: _Form, kind: type[_T], what: str) -> _T:
     try:
         return msgspec.convert(read, kind, from_attributes=True)
     except msgspec.ValidationError as error:  # the one check that is not in a form: Rules
@@ -270,13 +314,42 @@ def _explain(data: bytes, error: Exception) -> str:
 def encode_register(register: Register) -> bytes:
     """Encode the register. Long reasons are cut, and lose what is not printable, such as bytes of a file name."""
     closed = register.closed and replace(register.closed, reason=visible(register.closed.reason[:1000]))
-    register = replace(register, reason=visible(register.reason[:1000]), closed=closed)
-    return _encode(register, _Register, MAX_REGISTER, "register")
+    reason = (
+        _beginning_with(_TROUBLE_WORDS.get(register.trouble, ""), register.reason)
+        if register.trouble
+        else register.reason
+    )
+    if register.trouble is Restart.UNREACHABLE and _UNREACHABLE_WORDS not in reason[:1000]:
+        reason = f"{_UNREACHABLE_WORDS}: {reason}"
+    drained = {
+        name: _beginning_with(_DRAIN_WORDS.get(why.kind, ""), why.reason) for name, why in register.drained.items()
+    }
+    stored = {"reason": visible(reason[:1000]), "closed": closed, "drained": drained}
+    return _encode(register, _Register, MAX_REGISTER, "register", **stored)
+
+
+def _beginning_with(words: str, reason: str) -> str:
+    return reason if reason.startswith(words) else f"{words.rstrip()} {reason}"
+
+
+def _kind_of(reason: str, words: dict[_T, str]) -> _T | None:
+    return next((kind for kind, start in words.items() if reason.startswith(start)), None)
 
 
 def decode_register(data: bytes) -> Register:
     """Decode a register."""
-    register = _decode(data, _Register, Register, MAX_REGISTER, "register")
+    read = _read(data, _Register, MAX_REGISTER, "register")
+    reasons, read.drained = read.drained, {}
+    register = _convert(read, Register, "register")
+    trouble = _kind_of(read.reason, _TROUBLE_WORDS) or (
+        Restart.UNREACHABLE if _UNREACHABLE_WORDS in read.reason else None
+    )
+    if reasons or trouble:
+        drained = {
+            name: Exclusion(reason=reason, kind=_kind_of(reason, _DRAIN_WORDS) or DrainKind.REQUEST)
+            for name, reason in reasons.items()
+        }
+        register = replace(register, drained=drained, trouble=None if register.closed else trouble)
     if len({register.round > 0, bool(register.round_id), register.world > 0}) > 1:
         raise RendezvousStateError(
             f"The register in the store contradicts itself: round {register.round}, round id '{register.round_id}', "
@@ -310,9 +383,21 @@ def decode_record(data: bytes) -> Record:
     if fields:
         with suppress(RendezvousStateError):  # the node can take part without it
             report = _decode(msgspec.json.encode(fields), _Report, Report, MAX_RECORD, "report")
-    return replace(
-        record, attrs=_of_hooks(record.attrs), minor=int(minor) if minor.isdecimal() else 0, tls=tls, report=report
-    )
+    version = int(minor) if minor.isdecimal() else 0
+    if report.failure and version < 3:
+        failure = read_failure(report.failure)
+        report = replace(report, evidence=failure.evidence, symptom=failure.symptom)
+    return replace(record, attrs=_of_hooks(record.attrs), minor=version, tls=tls, report=report)
+
+
+def read_failure(text: str) -> WorkerFailure:
+    """Judge a failure that an older node, or a program, has described only in words."""
+    found = _FAILURE.fullmatch(text)
+    if found is None or found["error"] is not None:
+        error = found["error"] if found else text
+        return WorkerFailure(text=text, evidence=weigh(None, error), symptom=error)
+    evidence = Evidence.UNEXPLAINED if found["vague"] else weigh(int(found["status"][:9]), "")
+    return WorkerFailure(text=text, evidence=evidence, symptom=text)
 
 
 def _of_hooks(attrs: dict[str, str]) -> dict[str, str]:

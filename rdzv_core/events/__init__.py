@@ -13,6 +13,7 @@ from rdzv_core.events.running import *
 
 __all__ = [
     "EVENTS",
+    "CommandDiffers",
     "Event",
     "EventSink",
     "FinishAwaited",
@@ -25,6 +26,7 @@ __all__ = [
     "JoinVetoed",
     "LauncherDied",
     "LeaderChanged",
+    "LeaveKind",
     "MembersLost",
     "NodeDrained",
     "NodeFailed",

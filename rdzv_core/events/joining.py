@@ -52,6 +52,8 @@ class RoundAwaited(Event):
     """The addresses of nodes that were started with another ``--nnodes``, and do not count."""
     patience: float
     """Seconds until this node gives up."""
+    after_loss: bool = False
+    """Its last round has lost a member."""
 
     def _text(self) -> str:
         missing = self.min_nodes - self.here
@@ -71,6 +73,11 @@ class RoundAwaited(Event):
             return f"Run '{self.run_id}' has {count_nodes(self.here)}. The leader's log says what it waits for"
         if self.others:
             what += f". Started with another --nnodes, and not counted: {some(self.others, MANY_NODES)}"
+        if self.after_loss:
+            what += (
+                ". A lost node needs a replacement: start the same torchrun command on any machine, or end the job "
+                f"with `rdzv close {self.run_id}`"
+            )
         return f"{what}. Giving up in {_duration(self.patience)}"
 
 
@@ -87,6 +94,20 @@ class NodeSpare(Event):
             return f"Node {self.node_id} is a spare: run '{self.run_id}' does not need it in round {self.round}"
         when = f"in {self.admitted_in:.0f} s" if self.admitted_in >= 1 else "now"
         return f"Round {self.round} of run '{self.run_id}' restarts {when} to admit node {self.node_id}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommandDiffers(Event):
+    """This node waits beside a round whose members all run another command."""
+
+    level = logging.WARNING
+    template = (
+        "The members of round {round} of run '{run_id}' have another command or working directory than node {node_id}. "
+        "If this is another job, give it its own --rdzv-id: unless a round needs this node, its program does not run, "
+        "and it exits with 1"
+    )
+
+    round: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -65,7 +65,7 @@ class MembersLost(Event):
 
     def _text(self) -> str:
         lost = named_nodes(self.lost, self.hosts)
-        return f"Round {self.round} of run '{self.run_id}' lost {lost}: the others form a new round"
+        return f"Round {self.round} of run '{self.run_id}' lost {lost}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

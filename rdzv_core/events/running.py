@@ -4,18 +4,31 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
+from typing import Literal, TypeAlias
 
 from rdzv_core.events.base import Event
+
+LeaveKind: TypeAlias = Literal["preempted", "finish_timeout", "unfit", "other"]
+"""Why a node leaves: a scheduler has sent a signal; its workers have finished, and it waits no longer for the others;
+it cannot run workers any more; or anything else."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundDisturbed(Event):
-    """This node's round ends: its launcher restarts the workers in a new round."""
-
-    template = "Restarting the workers of round {round} of run '{run_id}' ({reason})"
+    """This node's round ends: its launcher restarts the workers in a new round, if one can form."""
 
     round: int
     reason: str
+    outlook: str = "ready"
+    """``ready``; ``short`` if too few nodes are here for the next round; ``failing`` if no restart is left."""
+
+    def _text(self) -> str:
+        which = f"{self.round} of run '{self.run_id}'"
+        if self.outlook == "failing":
+            return f"Round {which} cannot go on, and a node has no restart left ({self.reason})"
+        if self.outlook == "short":
+            return f"Round {which} cannot go on until enough nodes are here ({self.reason})"
+        return f"Restarting the workers of round {which} ({self.reason})"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +173,7 @@ class NodeLeft(Event):
     """This node left the run; the others may go on."""
 
     reason: str
+    kind: LeaveKind = "other"
 
     def _text(self) -> str:
         return f"Node {self.node_id} leaves run '{self.run_id}'{f': {self.reason}' if self.reason else ''}"

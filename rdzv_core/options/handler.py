@@ -104,6 +104,20 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "ends. It then exits with 75, unless they need its store.",
     ),
     _seconds(
+        "exit_timeout",
+        20.0,
+        "How long torchrun's workers may take to end by themselves if no next round will come, or none can form yet. "
+        "While they write files or have announced a pause, they get up to 5 minutes.",
+        or_zero=True,
+    ),
+    _seconds(
+        "kill_timeout",
+        2.0,
+        "The time between SIGTERM and SIGKILL for torchrun's workers after a loss, a failure or a stall. Those that "
+        "write files or have announced a pause get torch's 30 s. If you set `--shutdown-timeout`, that is the default.",
+        or_zero=True,
+    ),
+    _seconds(
         "connect_timeout",
         300.0,
         "How long a join tries to reach a store that has never answered.",
@@ -133,7 +147,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         choices=RESTARTS,
         sentence="What the other nodes do when a node is lost. `always`: restart their workers, and wait for new nodes "
         "if too few are left. `if_possible`: restart if enough nodes are left, else let the workers go on. `never`: "
-        "let them go on. A job that ends without a lost member has failed.",
+        "let them go on. If they come to their end without the lost member, the job has failed.",
     ),
     Option(
         name="placement",
@@ -195,8 +209,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="integer",
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
-        sentence="The job ends on all nodes after so many failed rounds that reached no new step. Without "
-        "`worker.progress()`, rounds of less than a minute count. 0: never.",
+        sentence="The job ends on all nodes after so many rounds that failed, stalled or lost a node, and reached no "
+        "new step. Without `worker.progress()`, rounds of less than a minute count. 0: never.",
     ),
     _seconds("failure_window", 3600.0, "For how much time of training a failure counts against its host."),
     Option(

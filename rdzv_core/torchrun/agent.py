@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import signal
+import os
 import sys
 import weakref
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from argparse import Namespace
+from collections.abc import Callable
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from rdzv_core.text import mask_secrets
 from rdzv_core.torchrun.assumptions import LAUNCHER, MADE_UP_ID, torch_module
+
+SHUTDOWN_TIMEOUT, SHUTDOWN_VARIABLE = 30, "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+"""torch's default for ``--shutdown-timeout``, and its variable."""
 
 
 def under_the_launcher() -> bool:
@@ -38,7 +40,7 @@ def calling_agent() -> Any:
 
 def final_state() -> str | None:
     """In ``shutdown()``: return the state of the workers in the launcher's result; None if it has none."""
-    result = _last_result()
+    result = last_result()
     return None if result is None else str(result.state.name)
 
 
@@ -50,38 +52,19 @@ def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
     setattr(agent, name, lambda *arguments: around(find(), *arguments))
 
 
-def last_failure() -> str:
-    """Say why the workers have failed, if the agent's last check found that they have."""
-    result = _last_result()
-    if result is None:
-        return ""
-    if result.state.name == "UNHEALTHY":
-        return "a worker is stuck in the kernel"
-    failures: Mapping[int, Any] = result.failures
-    if not failures:
-        return ""
-    # After a failure the agent ends the other workers with SIGTERM, and lists them too.
-    rank = min(failures, key=lambda rank: (failures[rank].exitcode == -signal.SIGTERM, failures[rank].timestamp))
-    return describe_exit(rank, failures[rank].exitcode, failures[rank].error_file_data)
+def has_set_shutdown_timeout(agent: Any) -> bool:
+    """Return whether the user has chosen the agent's time between SIGTERM and SIGKILL, even if it is the default."""
+    is_typed = getattr(_find(Namespace), "shutdown_timeout", None) is not None
+    return is_typed or SHUTDOWN_VARIABLE in os.environ or shutdown_timeout(agent) != SHUTDOWN_TIMEOUT
 
 
-def describe_exit(rank: int, status: int, recorded: Any = None) -> str:
-    """Say how a worker has ended.
-
-    Args:
-        rank: Its rank in the job.
-        status: Its exit status, or minus the signal that ended it.
-        recorded: The content of its error file, which torch's ``@record`` writes.
-    """
-    text = f"rank {rank} exited with status {status}"
-    with suppress(ValueError):
-        text = f"rank {rank} was killed by {signal.Signals(-status).name}"
-    with suppress(TypeError, LookupError):
-        text += f" ({mask_secrets(recorded['message']['message']).splitlines()[0][:200]})"
-    return text
+def shutdown_timeout(agent: Any) -> float:
+    """Return the agent's seconds between SIGTERM and SIGKILL. Older versions of torch have no option for it."""
+    return float(getattr(agent, "_shutdown_timeout", SHUTDOWN_TIMEOUT))
 
 
-def _last_result() -> Any:
+def last_result() -> Any:
+    """Return the ``RunResult`` that torch has at hand; None if it has none."""
     return _find(torch_module("elastic.agent.server").RunResult)
 
 

@@ -52,15 +52,20 @@ def choose_run_id(params: Any) -> str:
     return run_id
 
 
-def tag_job(spec: Any, handler: DynamicRendezvousHandler) -> str:
-    """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id."""
+def checksum_of_command(spec: Any, handler: DynamicRendezvousHandler) -> str:
+    """Return what tells the command and working directory of torch's ``WorkerSpec`` from others."""
     program = spec.entrypoint if isinstance(spec.entrypoint, str) else spec.get_entrypoint_name()
     words = [os.getcwd(), program, *(a for a in spec.args if isinstance(a, str | int | float))]
     if handler.settings.max_nodes == 1:  # the nodes of a larger job may differ in this
         words.append(spec.local_world_size)
+    return f"{zlib.crc32(ascii(words).encode()):08x}"
+
+
+def tag_job(spec: Any, handler: DynamicRendezvousHandler) -> str:
+    """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id."""
     step, tasks = slurm.read_step(os.environ)
     launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
-    return f"{zlib.crc32(ascii(words).encode()):08x}/{launch}"
+    return f"{checksum_of_command(spec, handler)}/{launch}"
 
 
 def warn_of_idle_spare(event: Event) -> None:
@@ -134,8 +139,8 @@ def warn_of_few_restarts(handler: DynamicRendezvousHandler) -> None:
     restarts, settings = agent.max_restarts(), handler.settings
     if settings.min_nodes < settings.max_nodes and restarts == 0:
         logger.warning(
-            "Run '%s' may lose nodes (--nnodes=%d:%d), but --max-restarts is 0: when a node crashes, the workers of "
-            "the other nodes fail too, and the job ends. Use --max-restarts=1 or more.",
+            "Run '%s' may lose nodes (--nnodes=%d:%d), but --max-restarts is 0: the first worker that crashes ends "
+            "the job. Use --max-restarts=1 or more.",
             settings.run_id,
             settings.min_nodes,
             settings.max_nodes,

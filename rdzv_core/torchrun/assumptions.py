@@ -143,8 +143,15 @@ def _check_made_up_id() -> bool:
 
 
 def _check_monitor() -> bool:
-    """The agent calls ``_monitor_workers(group)``, and sets a new list ``group.workers`` in each round."""
-    return _calls(_agent(), "_monitor_workers", 1) and _sets(_agent(), "workers")
+    """The agent calls ``_monitor_workers(group)``, and counts down ``_remaining_restarts``."""
+    return _calls(_agent(), "_monitor_workers", 1) and _sets(_agent(), "_remaining_restarts")
+
+
+def _check_processes() -> bool:
+    """The agent's ``_pcontext`` has a handle of each worker, and stops workers only in ``_close()``."""
+    api = torch_module("elastic.multiprocessing.api")
+    has_handles = _sets(api.SubprocessContext, "subprocess_handlers") and _sets(api.SubprocessHandler, "proc")
+    return has_handles and _sets(api.MultiprocessContext, "_pc") and bool(_methods(api.PContext, "_close"))
 
 
 def _check_start() -> bool:
@@ -219,14 +226,16 @@ def _check_tcp_store() -> bool:
 MONITOR = Assumption(
     _check_monitor,
     "how the agent watches its workers",
-    "workers that exit with 0 after a notice cannot be restarted",
+    "torch alone decides when to stop workers and what a restart costs, and a node that is done cannot restart",
     ("leave_notice", "notice_command"),
 )
+PROCESSES = Assumption(_check_processes, "the processes of the workers", "torch stops them, and may wait 30 s for that")
 START = Assumption(_check_start, "when the agent starts its workers", "a signal just after that gives no notice")
 ROLES = Assumption(_check_roles, "how agents exchange their roles", "a node that dies just then ends the others")
 
 AT_START = (
     MONITOR,
+    PROCESSES,
     START,
     ROLES,
     Assumption(

@@ -10,13 +10,16 @@ from types import TracebackType
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
+from rdzv_core.dynamic.machine.status import Part, exit_status, part_after
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError
 from rdzv_core.options import OptionError
 from rdzv_core.torchrun.agent import under_the_launcher
-from rdzv_core.torchrun.status import exit_status, part_after
 
 logger = logging.getLogger(__name__)
+
+_LAST_LINE = "rdzv_last_line"
+"""The attribute of an exception that ends a failed job."""
 
 
 def as_torch_error(error: RendezvousError) -> Exception:
@@ -35,20 +38,47 @@ def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[No
         if error.story:
             logger.debug("The last decisions before an error were:\n%s", "\n".join(error.story))
         outcome, is_replaced = (handler.outcome, handler.options["fail_when_drained"]) if handler else (None, False)
-        raise ending_with(exit_status(outcome, part_after(error, outcome, is_replaced=is_replaced)), error) from None
+        part = part_after(error, outcome, is_replaced=is_replaced)
+        line = last_line(handler) if handler and part is Part.STAYED else ""
+        raise ending_with(exit_status(outcome, part), error, line) from None
 
 
-def ending_with(status: int, error: RendezvousError) -> BaseException:
-    """Return what to raise so that torchrun exits with this status. Any error makes it 1.
+def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
+    """Return the line with which a failed job ends on every node, the cause first; empty if it has not failed.
+
+    ``own_reason`` is for a node that has failed, and could not learn the verdict.
+    """
+    closed = handler.news.closed
+    reason = closed.reason if closed and handler.outcome in ("failed", "no progress") else own_reason
+    return reason and f"Failed: {reason.rstrip('.')}. Run '{handler.get_run_id()}' has ended."
+
+
+def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseException:
+    """Return what to raise so that torchrun exits with this status, and prints ``line`` last. Any error makes it 1.
 
     A library that runs torch's agent always gets torch's error, so that its own process goes on.
     """
-    if status != 1 and under_the_launcher():
-        logger.log(logging.ERROR if status else logging.INFO, "Exiting with status %d. %s", status, error)
-        return SystemExit(status)
     if status and isinstance(error, RendezvousGracefulExitError):  # torch's agent would swallow it
         error = RendezvousClosedError(error.message)
-    return as_torch_error(error)
+    ending: BaseException = as_torch_error(error)
+    if status != 1 and under_the_launcher():
+        ending = SystemExit(status)
+        if not line:
+            logger.log(logging.ERROR if status else logging.INFO, "Exiting with status %d. %s", status, error)
+    return with_last_line(ending, line)
+
+
+def with_last_line(error: BaseException, line: str) -> BaseException:
+    """Let :func:`log_last_line` find this line."""
+    vars(error)[_LAST_LINE] = line
+    return error
+
+
+def log_last_line(error: BaseException | None) -> None:
+    """After the node has left: log the last line of ``error``, unless that happens when Python prints the error."""
+    is_printed = sys.excepthook is _print_error and under_the_launcher() and isinstance(error, Exception)
+    if (line := getattr(error, _LAST_LINE, "")) and not is_printed:
+        logger.error("%s", line)
 
 
 def print_errors_without_trace() -> None:
@@ -58,7 +88,12 @@ def print_errors_without_trace() -> None:
 
 
 def _print_error(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    if isinstance(error, torch_api.RendezvousError | OptionError):
+    line = getattr(error, _LAST_LINE, "")
+    is_ours = isinstance(error, torch_api.RendezvousError | OptionError)
+    if is_ours:
         error, trace = error.with_traceback(None), None
         error.__cause__ = error.__context__ = None
-    sys.__excepthook__(kind, error, trace)
+    if not (line and is_ours and logger.isEnabledFor(logging.ERROR)):  # else the line says the same
+        sys.__excepthook__(kind, error, trace)
+    if line:
+        logger.error("%s", line)

@@ -1,4 +1,4 @@
-"""The handler that torch's agent uses."""
+"""The handler that torch's agent uses. It also steers the agent's loop, by answering the check of the workers."""
 
 from __future__ import annotations
 
@@ -13,29 +13,33 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from torch.distributed.elastic.agent.server import SimpleElasticAgent
+from torch.distributed.elastic.agent.server import RunResult, SimpleElasticAgent, WorkerState
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.api import Observers, RendezvousInfo
-from rdzv_core.dynamic.machine.reach import UNREACHABLE
-from rdzv_core.dynamic.machine.record import JOB_ATTRIBUTE
+from rdzv_core.dynamic.machine.news import Trouble, closed_error
+from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE
+from rdzv_core.dynamic.machine.register import Restart
+from rdzv_core.dynamic.machine.report import WorkerFailure
+from rdzv_core.dynamic.machine.status import Part, exit_status
+from rdzv_core.dynamic.machine.supervise import Ending, Exit, Rejoin, State, Work, costs_restart
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError
-from rdzv_core.events import Event, NodeSpare
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError, RendezvousVetoError
+from rdzv_core.events import Event, LeaveKind, NodeSpare
+from rdzv_core.text import some
 from rdzv_core.torchrun import agent, assumptions
-from rdzv_core.torchrun.arguments import check_without_agent, tag_job, warn_of_idle_spare
+from rdzv_core.torchrun.arguments import check_without_agent, checksum_of_command, tag_job, warn_of_idle_spare
 from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told
-from rdzv_core.torchrun.downtime import Downtime
 from rdzv_core.torchrun.environment import pass_variables
-from rdzv_core.torchrun.failures import ending_with, torch_errors
-from rdzv_core.torchrun.finish import Finish, doubt_success
+from rdzv_core.torchrun.failures import ending_with, last_line, log_last_line, torch_errors, with_last_line
+from rdzv_core.torchrun.group import failures_in
 from rdzv_core.torchrun.notice_command import watch_command
 from rdzv_core.torchrun.signals import LeaveSignals
-from rdzv_core.torchrun.status import Part, exit_status
 from rdzv_core.torchrun.store import AgentStore
+from rdzv_core.torchrun.supervision import Supervision, limits_of
 from rdzv_core.torchrun.warm import warm_workers
 from rdzv_core.torchrun.workers import EarlierRounds, WorkerMonitor
 
@@ -103,23 +107,23 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._name = name
         self._has_default_id = has_default_id
         self._clock = clock
-        self._signals = LeaveSignals(handler.post_leave, self._take_sigterm)
+        self._signals = LeaveSignals(lambda reason, kind: handler.post_leave(reason, kind=kind), self._take_sigterm)
         self._store: AgentStore | None = None
-        self._world = 0
         self._agent: Any = None
+        self._is_steered = False
+        """The supervisor decides for the agent. Otherwise it only waits for the outcome of the job."""
+        self._round: Supervision | None = None
         self._workers: WorkerMonitor | None = None
         self._earlier = EarlierRounds()
-        self._downtime = Downtime()
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
-        self._finish: Finish | None = None
         self._sigterm_at: float | None = None
         self._command: threading.Thread | None = None
         self._standbys = ExitStack()
         self._has_ended = threading.Event()
         self._was_spare = threading.Event()
         handler.observe(Observers(events=partial(_note_spare, self._was_spare)))
-        handler.observe(Observers(events=self._downtime.note))
+        handler.observe(Observers(events=self._earlier.downtime.note))
 
     def get_backend(self) -> str:
         """Return the name given as ``--rdzv-backend``."""
@@ -139,12 +143,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._signals.wrap()
         self._callers_error = sys.exc_info()[1]
         self._serve(agent.calling_agent())
-        if self._workers is not None:
-            self._workers.report_end()
-            self._downtime.begin(self._workers.slots())
-        self._forget_workers()
-        if self._got_sigterm():
-            self._handler.leave(TERMINATED)
+        last = self._end_round()
+        if self._sigterm_at is not None:
+            self._handler.leave(TERMINATED, kind="preempted")
             raise _terminated()
         self._start_notice_command()
         with self._signals.handle_unhandled(), torch_errors(self._handler):
@@ -154,17 +155,13 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 self._handler.abandon()
                 raise
         os.environ["RDZV_ROUND"] = str(self._handler.round)  # for the workers
-        self._watch_workers()
-        if self._agent is not None:
-            pass_variables(self._agent.get_worker_group().spec)
-        self._finish = Finish(self._handler, info.rank, self._got_sigterm)
-        # C++ keeps no reference to the store.
-        self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self._finish)
-        self._world = info.world_size
+        if last is not None and self._is_steered:
+            self._count_restart(last)
+        store = self._begin_round(info)
         bootstrap = info.bootstrap_store_info
         assert bootstrap is not None  # our handler always sets it
         return torch_api.RendezvousInfo(
-            self._store,
+            store,
             info.rank,
             info.world_size,
             torch_api.RendezvousStoreInfo(bootstrap.master_addr, bootstrap.master_port),
@@ -177,31 +174,71 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         is_new, self._agent = caller is not None and caller is not self._agent, caller
         if not is_new:
             return
-        if assumptions.MONITOR.holds and isinstance(caller, SimpleElasticAgent):
-            doubt_success(caller, self._have_workers_finished)
+        self._is_steered = assumptions.MONITOR.holds and isinstance(caller, SimpleElasticAgent)
+        if self._is_steered:
+            agent.wrap_method(caller, "_monitor_workers", self._monitor_workers)
         if assumptions.START.holds and isinstance(caller, SimpleElasticAgent):
             agent.wrap_method(caller, "_start_workers", self._signals.start_workers)
+        spec, settings = caller.get_worker_group().spec, self._handler.settings
         if self._handler.options["warm_workers"]:
-            self._standbys.enter_context(warm_workers(caller.get_worker_group().spec))
+            self._standbys.enter_context(warm_workers(spec))
+        attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, self._handler)}
+        if settings.min_nodes == settings.max_nodes and not spec.max_restarts:
+            attributes[ONCE_ATTRIBUTE] = "1"
+        self._handler.observe(Observers(attributes=attributes))
         if self._has_default_id:
-            tag = tag_job(caller.get_worker_group().spec, self._handler)
+            tag = tag_job(spec, self._handler)
             self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}, events=warn_of_idle_spare))
 
-    def _have_workers_finished(self) -> bool:
-        assert self._finish is not None
-        assert self._store is not None
-        self._signals.wrap()
-        return self._finish.judge(has_ranks=not self._store.must_restart)
+    def _begin_round(self, info: RendezvousInfo) -> AgentStore:
+        # C++ keeps no reference to the store.
+        self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self._await_outcome)
+        if self._agent is not None:
+            try:
+                self._workers = WorkerMonitor(self._handler, self._agent, self._earlier)
+            except OSError as error:
+                logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
+            pass_variables(self._agent.get_worker_group().spec)
+        limits = limits_of(self._handler, self._agent if self._is_steered else None)
+        self._round = Supervision(self._handler, limits, self._store, self._workers, lambda: self._sigterm_at)
+        return self._store
 
-    def _got_sigterm(self) -> bool:
-        return self._sigterm_at is not None
+    def _end_round(self) -> State | None:
+        """Report how far the workers got, and return the supervisor's last state. Its round keeps no store alive."""
+        if self._workers is not None:
+            self._workers.report_end(None if self._is_steered else _agents_failure())
+        state = None if self._round is None else self._round.state
+        if self._handler.news.restart is Restart.STALL:
+            self._say_it_is_free(logging.WARNING, "A stall", "always hangs")
+        self._forget_round()
+        return state
+
+    def _forget_round(self) -> None:
+        workers, supervision, self._workers, self._round = self._workers, self._round, None, None
+        for part in (workers, supervision):
+            if part is not None:
+                part.close()
+
+    def _count_restart(self, last: State) -> None:
+        """The next round has formed, so it is known what the end of the last one costs."""
+        if costs_restart(last, follows_loss=self._handler.follows_loss):
+            self._agent._remaining_restarts -= 1
+            most = self._agent.get_worker_group().spec.max_restarts
+            logger.info("This node has used %d of its %d restarts.", most - self._agent._remaining_restarts, most)
+        elif self._handler.follows_loss:
+            self._say_it_is_free(logging.INFO, "The loss of a node", "only loses nodes")
+
+    def _say_it_is_free(self, level: int, cause: str, job: str) -> None:
+        if not self._handler.options["max_rounds_without_progress"]:
+            text = "%s costs none of --max-restarts. To end a job that %s, set max_rounds_without_progress."
+            logger.log(level, text, cause, job)
 
     def _join_until_all_arrive(self) -> RendezvousInfo:
         # A member that cannot reach the store gives up within one bootstrap_timeout.
         patience = 2 * self._handler.options["bootstrap_timeout"]
         limit = self._handler.settings.timeout.join.total_seconds()
         deadline = self._clock() + limit
-        cause = "a member did not come. Check the firewall between the nodes, and their logs"
+        cause = Trouble("a member did not come. Check the firewall between the nodes, and their logs")
         info = self._handler.next_rendezvous()
         while True:
             if self._was_spare.is_set():  # a spare waits without a limit
@@ -211,39 +248,65 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             world = info.world_size
             if world == 1 or all_arrive(info.store, world, lambda: self._handler.round_is_current, seconds):
                 return info
-            if UNREACHABLE not in cause:  # a member that cannot connect ends up as lost, which says less
-                cause = self._handler.last_trouble or cause
+            # A member that cannot connect ends up as lost, which says less.
+            if cause.kind is not Restart.UNREACHABLE and self._handler.trouble.text:
+                cause = self._handler.trouble
             if (left := deadline - self._clock()) <= 0:
                 break
             logger.warning("Not all members reached the store of the round: joining the next one.")
             try:
                 info = self._handler.next_rendezvous(left)
             except RendezvousTimeoutError as error:
-                cause = cause if UNREACHABLE in cause else error.message
+                cause = cause if cause.kind is Restart.UNREACHABLE else Trouble(error.message)
                 break
         raise RendezvousTimeoutError(
             f"In {limit:.0f} s, run '{self.get_run_id()}' had no round in which all members reached the store of "
-            f"rank 0: {cause.rstrip('.')}.",
+            f"rank 0: {cause.text.rstrip('.')}.",
             story=self._handler.story,
         )
+
+    def _monitor_workers(self, monitor: Callable[[Any], Any], group: Any) -> Any:
+        """Answer the agent's check of its workers, so that its loop does what the supervisor says.
+
+        The agent goes on after ``HEALTHY``, and joins again if :meth:`num_nodes_waiting` is then above 0.
+        """
+        supervision = self._round
+        if supervision is None:
+            return monitor(group)
+        self._signals.wrap()
+        supervision.steer(self._agent, partial(monitor, group))
+        end, workers = supervision.end, supervision.group
+        if not isinstance(end, Exit) or workers is None:
+            return RunResult(state=WorkerState.HEALTHY)
+        is_failure = end.ending in (Ending.OUTCOME, Ending.NO_RESTART) and end.status == exit_status(None, Part.FAILED)
+        if is_failure and supervision.state.work is Work.FAILED:
+            self._agent._remaining_restarts = 0
+            return workers.result()
+        if (end.status or workers.work is not Work.FINISHED) and (error := self._exit(supervision, end)):
+            raise error
+        return workers.result()
+
+    def _await_outcome(self) -> None:
+        """The agent is in its exit barrier."""
+        if self._round is not None:
+            self._round.await_outcome()
+            self._round.close()
 
     def num_nodes_waiting(self) -> int:
         """Return the number of waiting and lost nodes. If there are any, torch's agent stops its workers."""
         self._signals.wrap()
+        if self._is_steered and self._round is not None:
+            return max(1, self._handler.news.waiting) if isinstance(self._round.end, Rejoin) else 0
         with torch_errors(self._handler):
             waiting = self._handler.num_nodes_waiting()
-        if any(part is not None and part.must_restart for part in (self._store, self._finish)):
+        if self._store is not None and not self._store.has_ranks:
             waiting = max(waiting, 1)
         if self._workers is not None:
             self._workers.check(self._clock())
-            if (seconds := self._downtime.end(self._workers.slots())) is not None:
-                self._handler.report_resumed(self._agent.get_worker_group().group_rank, seconds)
             if waiting:
-                self._workers.collect_evidence()
+                self._workers.report_stacks()
         if waiting and self._store is not None and self._handler.restart_is_planned:
-            await_all_told(self._store, self._world, lambda: self._handler.restart_is_planned)
-        if waiting and self._workers is not None:
-            self._workers.prepare_stop()
+            await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
         return waiting
 
     def is_closed(self) -> bool:
@@ -264,56 +327,81 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         """
         error = None if sys.exc_info()[1] is self._callers_error else sys.exc_info()[1]
         outcome, reason = ending(error, self._state_of_workers() or agent.final_state())
-        if outcome == "success" and self._finish is not None:
-            return self._end_finished(self._finish, reason)
-        has_failed = outcome == "failed"
-        if has_failed and self._got_sigterm():  # a scheduler may have sent it to the workers too
-            outcome, reason = None, TERMINATED
-        elif has_failed and (failure := agent.last_failure()):
-            reason += f": {failure}"
-        was_heard = self._end(outcome, reason, SHUTDOWN_SECONDS)
-        if reason == TERMINATED:
-            raise _terminated()
-        if has_failed and error is None and agent.final_state() and agent.under_the_launcher():
-            raise SystemExit(exit_status(outcome, Part.FAILED))  # torch would return 0 for a worker that is stuck
+        supervision = self._round
+        if outcome == "success" and supervision is not None:
+            self._await_outcome()  # if the agent has no exit barrier
+            assert isinstance(supervision.end, Exit)
+            if supervision.end.status and (error := self._exit(supervision, supervision.end)):
+                log_last_line(error)
+                raise error
+        if outcome == "failed":
+            return self._shut_down_failed(error, reason)
+        was_heard = self._end(outcome, reason)
+        log_last_line(error)
         return was_heard
 
-    def _end_finished(self, finish: Finish, reason: str) -> bool:
-        """End a launcher whose workers have finished, with the outcome of the whole job."""
-        if not finish.judge(has_ranks=not (self._store and self._store.must_restart)):  # the agent has not asked
-            self._end(None, "its workers have stopped before they finished", None)
-            if self._got_sigterm():
-                raise _terminated()
-            text = "The workers of this node have not finished, and this agent cannot restart them."
-            raise ending_with(exit_status(None, Part.FAILED), RendezvousError(text))
-        finish.wait()
-        if self._got_sigterm() and self._handler.outcome != "success":
-            self._end(None, TERMINATED, None)
+    def _shut_down_failed(self, error: BaseException | None, reason: str) -> bool:
+        """The agent has returned the failure of its workers. Close the run, if the leader has not."""
+        if self._sigterm_at is not None:  # a scheduler may have sent it to the workers too
+            self._end(None, TERMINATED, kind="preempted")
             raise _terminated()
-        if self._handler.outcome is None and finish.failure is None:
-            was_heard = self._end("success", f"{reason}, and finish_timeout is over", None)
+        if failure := (self._round and self._round.failure) or _agents_failure():
+            reason = f"the workers on {self._handler.local_addr} failed: {failure.text}; no restart was left"
+        was_heard = self._end("failed", reason)
+        line = last_line(self._handler, reason)
+        if error is not None:
+            log_last_line(with_last_line(error, line))
+            return was_heard
+        logger.error("%s", line)
+        if agent.final_state() and agent.under_the_launcher():
+            raise SystemExit(exit_status("failed", Part.FAILED))  # torch would return 0 for a worker that is stuck
+        return was_heard
+
+    def _exit(self, supervision: Supervision, order: Exit) -> BaseException | None:
+        """Leave the run, and return what ends the launcher as ordered; None if the job has succeeded meanwhile."""
+        run, news = self.get_run_id(), self._handler.news
+        is_done = supervision.state.work is Work.FINISHED
+        unfinished = f"The workers of this node have finished, but run '{run}' has not succeeded"
+        error: RendezvousError
+        if order.ending is Ending.SIGTERM:
+            self._end(None, TERMINATED, kind="preempted")
+            return _terminated()
+        if order.ending is Ending.FINISH_TIMEOUT:
+            self._end("success", order.ending.value, kind="finish_timeout", timeout=None)
+            if self._handler.outcome == "success":
+                return None
+            error = RendezvousClosedError(f"{unfinished}: others still work, and finish_timeout is over.")
+        elif order.ending is Ending.UNKILLABLE and supervision.group is not None:
+            pids = some([str(pid) for pid in supervision.group.abandon()], 8)
+            self._end(None, order.ending.value, kind="unfit")
+            error = RendezvousVetoError(
+                f"SIGKILL has not ended these processes of the workers: {pids}. They may hold a card, so this node "
+                f"has left run '{run}'. Check the kernel's log, and restart the host."
+            )
         else:
-            was_heard = self._end("success", reason, SHUTDOWN_SECONDS)
-        outcome = self._handler.outcome
-        if status := exit_status(outcome, Part.STAYED):
-            if outcome is None and finish.failure is not None:
-                raise ending_with(status, finish.failure)
-            how = self._handler.released if outcome else "others still work, and finish_timeout is over"
-            text = f"The workers of this node have finished, but run '{self.get_run_id()}' has not succeeded: {how}."
-            raise ending_with(status, RendezvousClosedError(text))
-        return was_heard
+            self._end(None, order.ending.value)
+            error = supervision.store_error or RendezvousError(f"This node has left run '{run}': {order.ending.value}.")
+        if order.ending is not Ending.OUTCOME:
+            return ending_with(order.status, error)
+        if is_done or news.closed is None:
+            error = RendezvousClosedError(f"{unfinished}: {news.reason}." if is_done else f"Run '{run}' has ended.")
+        else:
+            error = closed_error(run, news.closed, news.outcome, self._handler.options["closed_ttl"])
+        return ending_with(order.status, error, last_line(self._handler))
 
-    def _end(self, outcome: str | None, reason: str, timeout: float | None) -> bool:
+    def _end(
+        self, outcome: str | None, reason: str, *, kind: LeaveKind = "other", timeout: float | None = SHUTDOWN_SECONDS
+    ) -> bool:
         self._has_ended.set()
         self._standbys.close()
-        self._forget_workers()
+        self._forget_round()
         self._signals.restore()
         # Do not leave the store to the garbage collector: a forked worker of a later job crashes in its destructor.
         self._store = self._agent = None
         try:
             if outcome is None:
-                return self._handler.leave(reason, SHUTDOWN_SECONDS)
-            return self._handler.end(outcome, reason, timeout=timeout)
+                return self._handler.leave(reason, SHUTDOWN_SECONDS, kind=kind)
+            return self._handler.end(outcome, reason, timeout=timeout, kind=kind)
         except Exception:
             logger.exception("Could not leave the rendezvous: the others notice after the keep-alive TTL.")
             return False
@@ -321,26 +409,13 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
     def _state_of_workers(self) -> str | None:
         return None if self._agent is None else str(self._agent.get_worker_group().state.name)
 
-    def _watch_workers(self) -> None:
-        if self._agent is None:
-            return
-        try:
-            self._workers = WorkerMonitor(self._handler, self._agent, self._earlier)
-        except OSError as error:
-            logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
-
-    def _forget_workers(self) -> None:
-        workers, self._workers = self._workers, None
-        if workers is not None:
-            workers.close()
-
     def _take_sigterm(self) -> bool:
         """Return whether the node stays. torch ends it with status 1, which a scheduler takes for a failed job."""
         stays = self._give_notice_at_sigterm()
         if self._workers is not None:
             self._workers.note_sigterm(is_notice=stays)
         if not stays and (self._handler.options["fail_when_drained"] or self._handler.options["leave_notice"]):
-            self._handler.post_leave(TERMINATED)
+            self._handler.post_leave(TERMINATED, kind="preempted")
             raise _terminated()
         return stays
 
@@ -349,7 +424,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         seconds = self._handler.options["leave_notice"]
         if self._sigterm_at is not None:
             return self._clock() - self._sigterm_at < ECHO_SECONDS
-        is_done = self._finish is not None and self._finish.is_genuine
+        is_done = self._round is not None and self._round.state.work is Work.FINISHED
         if not seconds or not (is_done or self._state_of_workers() == "HEALTHY"):
             return False
         self._sigterm_at = self._clock()
@@ -366,6 +441,12 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         watch = partial(watch_command, options["notice_command"], give_notice, self._has_ended)
         self._command = threading.Thread(target=watch, name="rdzv-notice-command", daemon=True)
         self._command.start()
+
+
+def _agents_failure() -> WorkerFailure | None:
+    """Return why the workers have failed, if the agent's last check found that they have."""
+    result = agent.last_result()
+    return max(failures_in(result), key=lambda failure: failure.evidence, default=None) if result else None
 
 
 def _terminated() -> BaseException:

@@ -1,59 +1,93 @@
-"""Looks at child processes, and kills them."""
+"""Looks at child processes, and sends them signals."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-STOPPED = "stopped by a signal"
-_ODD_STATES = {b"T": STOPPED, b"t": "stopped by a debugger", b"D": "stuck in the kernel"}
+STOPPED, IN_KERNEL = "stopped by a signal", "stuck in the kernel"
+_ODD_STATES = {b"T": STOPPED, b"t": "stopped by a debugger", b"D": IN_KERNEL}
+
+_STATE, _PARENT, _THREADS, _STARTED = 0, 1, 17, 19
+"""Places in :func:`_stat`."""
 
 
 def odd_state(pid: int) -> str:
     """Say why a process cannot run; empty if it can, or if the system does not tell."""
     stat = _stat(pid)
-    return _ODD_STATES.get(stat[0], "") if stat else ""
+    return _ODD_STATES.get(stat[_STATE], "") if stat else ""
 
 
-def exists(pid: int) -> bool:
-    """Return whether there is such a process."""
-    return os.path.exists(f"/proc/{pid}")
+def is_alive(pid: int) -> bool:
+    """Return whether a process still holds its memory and files. A zombie does while one of its threads is left."""
+    stat = _stat(pid)
+    return bool(stat) and (stat[_STATE] != b"Z" or int(stat[_THREADS]) > 1)
 
 
-def await_exit(pid: int) -> int | None:
-    """Wait for the end of a child, and leave its status for torch to collect.
-
-    Returns:
-        The exit status, or minus the signal. None if it is no child of this process, or torch was faster.
-    """
-    with suppress(ChildProcessError, AttributeError):  # macOS has no waitid() before Python 3.13
-        if ended := os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT):
-            return ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
+def count_waits(pid: int) -> int | None:
+    """Return how often the main thread has given up the CPU by itself; None if the system does not tell."""
+    with suppress(OSError):
+        if found := re.search(rb"^voluntary_ctxt_switches:\s*(\d+)", Path(f"/proc/{pid}/status").read_bytes(), re.M):
+            return int(found[1])
     return None
 
 
-def kill(pid: int) -> None:
-    """Kill a process, its descendants, and the session that it leads. ``timeout`` starts a process group of its own."""
-    stats = {int(path.name): stat for path in Path("/proc").glob("[0-9]*") if (stat := _stat(int(path.name)))}
-    family = {pid} | {other for other, (_, _, *leaders) in stats.items() if pid in map(int, leaders)}
-    while children := {other for other, (_, parent, *_) in stats.items() if int(parent) in family} - family:
+def waits_for_child(pid: int) -> bool:
+    """Return whether a process waits for the end of another, as a shell or ``timeout`` does."""
+    with suppress(OSError):
+        return re.search(r"do_wait|sigtimedwait|sigsuspend", Path(f"/proc/{pid}/wchan").read_text()) is not None
+    return False
+
+
+def by_session() -> dict[int, set[int]]:
+    """Return all processes of this host, by the id of their session."""
+    sessions: dict[int, set[int]] = {}
+    for pid in _all():
+        with suppress(OSError):
+            sessions.setdefault(os.getsid(pid), set()).add(pid)
+    return sessions
+
+
+def with_descendants(pids: Iterable[int]) -> set[int]:
+    """Return these processes, and all below them."""
+    parents, family = {pid: int(stat[_PARENT]) for pid in _all() if (stat := _stat(pid))}, set(pids)
+    while children := {pid for pid, parent in parents.items() if parent in family} - family:
         family |= children
-    for member in family:
-        with suppress(ProcessLookupError, PermissionError):
-            os.kill(member, signal.SIGKILL)
+    return family
 
 
-def runs_in_session(pid: int, session: int) -> bool:
-    """Return whether a process lives, and belongs to that session."""
+def started_at(pid: int) -> int | None:
+    """Return what tells a process from a later one with the same id; None if there is none."""
     stat = _stat(pid)
-    return bool(stat) and stat[0] != b"Z" and int(stat[3]) == session
+    return int(stat[_STARTED]) if stat else None
+
+
+def send(pids: Iterable[int], *numbers: signal.Signals) -> None:
+    """Send these signals to the processes that are still there."""
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            for number in numbers:
+                os.kill(pid, number)
+
+
+def kill(pid: int) -> None:
+    """Kill a process, the session that it leads, and all below them."""
+    send(with_descendants({pid, *by_session().get(pid, ())}), signal.SIGKILL)
+
+
+def _all() -> list[int]:
+    with suppress(OSError):
+        return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+    return []
 
 
 def _stat(pid: int) -> list[bytes]:
-    """The state, parent, group and session of a process; empty if it has gone."""
+    """The fields of ``/proc/PID/stat`` after the name; empty if the process has gone."""
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()[:4]
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
     except OSError:
         return []

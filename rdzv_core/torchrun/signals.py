@@ -1,9 +1,8 @@
 """Makes the node leave the run as soon as its launcher gets a signal.
 
-When workers die, those of the other nodes fail half a second later, and with ``--max-restarts=0`` that ends the job. If
-the node leaves first, they restart in a new round. So we install signal handlers until torch has its own, and then wrap
-torch's. torch replaces them whenever it starts workers, so the handler wraps them again on each call from the main
-thread.
+The other nodes then know at once that this one is gone, and why, although its workers may need 30 s to end. So we
+install signal handlers until torch has its own, and then wrap torch's. torch replaces them whenever it starts workers,
+so the handler wraps them again on each call from the main thread.
 """
 
 from __future__ import annotations
@@ -18,10 +17,14 @@ from typing import Any
 
 from torch.distributed.elastic.multiprocessing import SignalException
 
+from rdzv_core.events import LeaveKind
 from rdzv_core.torchrun.assumptions import is_torchs_signal_handler
 
 _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 """torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
+
+_FROM_A_TERMINAL = ("SIGINT", "SIGHUP", "SIGQUIT")
+"""Any other signal is a scheduler's, which will replace the node."""
 
 SPREAD_SECONDS = 2.0
 """A signal that the user has added, such as SIGUSR1, asks the workers to save, and reaches other nodes a little later.
@@ -32,11 +35,11 @@ class LeaveSignals:
     """Calls ``leave`` when this process gets a signal that ends its agent.
 
     Args:
-        leave: Called with the reason, in a signal handler: must not block or take a lock.
+        leave: Called with the reason and its kind, in a signal handler: must not block or take a lock.
         postpone: Called first at SIGTERM, once torch has started workers. If it returns True, the signal ends nothing.
     """
 
-    def __init__(self, leave: Callable[[str], None], postpone: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, leave: Callable[[str, LeaveKind], None], postpone: Callable[[], bool] = lambda: False) -> None:
         self._leave = leave
         self._postpone = postpone
         self._pid = os.getpid()
@@ -89,7 +92,8 @@ class LeaveSignals:
     def _got(self, number: int) -> None:
         """Leave because of a signal, unless this is a forked child process."""
         if os.getpid() == self._pid:
-            self._leave(f"its launcher got {signal.Signals(number).name}")
+            name = signal.Signals(number).name
+            self._leave(f"its launcher got {name}", "other" if name in _FROM_A_TERMINAL else "preempted")
 
     def _leave_before(self, handler: Callable[[int, FrameType | None], Any]) -> Callable[..., Any]:
         def leave_first(number: int, frame: FrameType | None) -> Any:

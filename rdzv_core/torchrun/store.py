@@ -6,9 +6,7 @@ launchers would end. This store answers in its place. The agent starts its worke
 round restarts, and stops them again.
 
 An agent whose workers have succeeded waits for all other agents, for up to five minutes. It adds to one key and waits
-for another. This store makes it wait for the outcome of the job instead. The count goes on: if it is complete, all
-members have finished, also while the backend is away. Rank 0 is the last to go on: its store ends with it, and torch
-prints long errors on each node that is still waiting.
+for another. This store lets the supervisor wait for the outcome of the job instead.
 """
 
 from __future__ import annotations
@@ -24,42 +22,36 @@ from typing import Any
 import torch.distributed as dist
 
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.kit.store_call import await_count, call_store
+from rdzv_core.kit.store_call import call_store
 from rdzv_core.kit.tcp_store import await_keys
 from rdzv_core.torchrun.assumptions import RANKS, ROLE, ROLES, TERMINAL, ranks_among_equals
 from rdzv_core.torchrun.failures import torch_errors
-from rdzv_core.torchrun.finish import Finish
-
-PASSED = "rdzv/passed"
-"""The key that counts the nodes which have passed the exit barrier."""
-
-PASS_SECONDS = 3.0
-"""Seconds that rank 0 waits for the others to pass: many times as long as they need, unless one has died."""
 
 
 class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
     """Passes all calls to the store of the round, except those with which agents wait for each other."""
 
-    def __init__(self, store: Any, handler: DynamicRendezvousHandler, rank: int, world: int, finish: Finish) -> None:
+    def __init__(
+        self, store: Any, handler: DynamicRendezvousHandler, rank: int, world: int, await_outcome: Callable[[], None]
+    ) -> None:
         super().__init__()
         self._store = store
         self._handler = handler
-        self._rank = rank
-        self._world = world
-        self._finish = finish
+        self.rank = rank
+        self.world = world
+        self._await_outcome = await_outcome
         self._role: Any = None
         """What this node has written in the exchange of roles."""
-        self.must_restart = False
-        """The exchange of roles ended without an answer, so the workers have ranks that are only assumed."""
+        self.has_ranks = True
+        """False if the exchange of roles ended without an answer, so the workers have ranks that are only assumed."""
 
     def set(self, key: str, value: Any) -> None:
         """Write a value."""
-        if not key.startswith((ROLE, TERMINAL)):
-            self._store.set(key, value)
-            return
         if key.startswith(ROLE):
             self._role = value
-        with suppress(dist.DistError):  # rank 0 has died: the next call finds out
+            with suppress(dist.DistError):  # rank 0 has died: the next call finds out
+                self._store.set(key, value)
+        elif not key.startswith(TERMINAL):
             self._store.set(key, value)
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
@@ -74,7 +66,7 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
             return self._store.get(key)  # type: ignore[no-any-return]
         if ranks := self._exchange([key]):
             return ranks[0]
-        return ranks_among_equals(self._role, self._rank, self._world)
+        return ranks_among_equals(self._role, self.rank, self.world)
 
     def _exchange(self, keys: list[str]) -> list[bytes] | None:
         """Read what others write in the exchange of roles. Return None if the round is over before they have."""
@@ -100,32 +92,19 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
             raise dist.DistStoreError(
                 f"Store timeout: other nodes did not answer within {seconds:g} s; missing keys: {', '.join(keys)}"
             )
-        self.must_restart = self.must_restart or values is None
+        self.has_ranks = self.has_ranks and values is not None
         return values
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a counter. The exit barrier counts this node only if it has finished."""
-        if not key.startswith(TERMINAL):
-            return int(self._store.add(key, amount))
-        if self._finish.judge(has_ranks=not self.must_restart):
-            with suppress(dist.DistError):
-                return call_store(lambda _: int(self._store.add(key, amount)), self._finish.waits) or 0
-        return 0
+        """Add to a counter, except to that of the exit barrier."""
+        return 0 if key.startswith(TERMINAL) else int(self._store.add(key, amount))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Wait for keys. In the exit barrier, wait for the outcome of the job, whatever the timeout."""
-        if not any(key.startswith(TERMINAL) for key in keys):
+        if any(key.startswith(TERMINAL) for key in keys):
+            self._await_outcome()
+        else:
             self._store.wait(keys, *([] if timeout is None else [timeout]))
-            return
-        with suppress(dist.DistError):  # rank 0 has died
-            if call_store(lambda stop: await_keys(self._store, keys, stop.wait), self._is_counting):
-                self._handler.finish(self._world)
-            enough = self._world if self._rank == 0 else 0  # only rank 0 waits
-            await_count(self._store, PASSED, enough, lambda: True, PASS_SECONDS)
-        self._finish.wait()
-
-    def _is_counting(self) -> bool:
-        return self._finish.waits() and self._handler.released is None
 
     def __getattr__(self, name: str) -> Any:
         """Pass on what only this kind of store has."""

@@ -9,11 +9,25 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from functools import cache
+from functools import cache, partial
 from time import monotonic, sleep
 
 from rdzv_core.worker import evidence
-from rdzv_core.worker.board import AT, CALLS, FIRST, PAUSE, PID, RECOUNTED, SAVED, STEP, WORK, Board, Notice, find_board
+from rdzv_core.worker.board import (
+    AT,
+    CALLS,
+    FIRST,
+    PAUSE,
+    PID,
+    RAISED,
+    RECOUNTED,
+    SAVED,
+    STEP,
+    WORK,
+    Board,
+    Notice,
+    find_board,
+)
 from rdzv_core.worker.sigterm import defer_sigterm, protect_loaders
 
 __all__ = ["Notice", "notice", "progress", "saved"]
@@ -101,9 +115,14 @@ def _slot() -> memoryview[float] | None:
     slot = board.slot(int(rank))
     if not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
         slot[PID] = os.getpid()
-        evidence.record_uncaught_exceptions()
+        evidence.record_uncaught_exceptions(partial(_note_raised, slot))
         evidence.offer_stacks()
     return slot
+
+
+def _note_raised(slot: memoryview[float]) -> None:
+    if slot[PID] == os.getpid():  # a fork has inherited the hook
+        slot[PAUSE] = RAISED
 
 
 def _forget_launcher() -> None:

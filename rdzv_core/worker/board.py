@@ -6,6 +6,7 @@ nobody needs a lock. The memory is a file without a name: nothing stays behind w
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import tempfile
@@ -20,6 +21,9 @@ VARIABLE = "RDZV_WORKER_BOARD"
 PAUSE, AT, STEP, CALLS, WORK, SAVED, PID, FIRST = range(8)
 """The places in a slot; see :class:`Slot`."""
 
+RAISED = -math.inf
+"""Stands for the pause of a worker that ends with an uncaught exception."""
+
 RECOUNTED = -2.0
 """Stands for the first step of a worker whose steps have gone down: it counts them anew, as in each epoch."""
 
@@ -33,7 +37,7 @@ class Slot(NamedTuple):
     """What a worker has said last."""
 
     pause: float = 0.0
-    """Seconds that it has announced until its next progress."""
+    """Seconds that it has announced until its next progress, or :data:`RAISED`."""
     at: float = 0.0
     """The ``time.monotonic()`` of its last progress; 0 before the first."""
     step: float = -1.0

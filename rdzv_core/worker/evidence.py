@@ -11,19 +11,25 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 
 
-def record_uncaught_exceptions() -> None:
-    """Write an exception that ends this process to torchrun's error file, as torch's ``@record`` does."""
+def record_uncaught_exceptions(then: Callable[[], None]) -> None:
+    """Write an exception that ends this process to torchrun's error file, as torch's ``@record`` does.
+
+    ``then`` is called when the exception has been printed too.
+    """
     previous = sys.excepthook
 
     def record(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         with suppress(Exception):  # the program's own error must be printed in any case
             _write_error(os.environ["TORCHELASTIC_ERROR_FILE"], error)
         previous(kind, error, trace)
+        if getattr(sys, "last_value", None) is error:  # else a program that goes on has called the hook itself
+            then()
 
     sys.excepthook = record
 

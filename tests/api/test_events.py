@@ -50,6 +50,9 @@ VALUES: dict[str, Any] = {
     "at_work": True,
     "patience": 299.6,
     "revision": 17,
+    "after_loss": False,
+    "outlook": "ready",
+    "kind": "other",
 }
 
 
@@ -83,6 +86,9 @@ class TestEveryEvent:
             "others",
             "hosts",
             "left",
+            "after_loss",
+            "outlook",
+            "kind",
         }
         if kind in (events.RoundStalled, events.NodeFailed):
             elsewhere.add("host")  # its reason names it
@@ -128,6 +134,12 @@ class TestEveryEvent:
         ),
         (
             events.RoundAwaited,
+            {"present": (), "patience": 840.0, "after_loss": True},
+            "Run 'job-7' waits for 1 more node: 2 of at least 3 are here. A lost node needs a replacement: start the "
+            "same torchrun command on any machine, or end the job with `rdzv close job-7`. Giving up in 14 min.",
+        ),
+        (
+            events.RoundAwaited,
             {"min_nodes": 1, "here": 1, "present": ("gpu-a",), "patience": 90.0},
             "Run 'job-7' has 1 node (gpu-a), and starts when the last call is over.",
         ),
@@ -163,11 +175,11 @@ class TestEveryEvent:
             {"admitted_in": None},
             "Node n1 is a spare: run 'job-7' does not need it in round 4.",
         ),
-        (events.MembersLost, {}, "Round 4 of run 'job-7' lost 2 nodes (gpu-b, gpu-c): the others form a new round."),
+        (events.MembersLost, {}, "Round 4 of run 'job-7' lost 2 nodes (gpu-b, gpu-c)."),
         (
             events.MembersLost,
             {"lost": 1, "hosts": ()},
-            "Round 4 of run 'job-7' lost 1 node: the others form a new round.",
+            "Round 4 of run 'job-7' lost 1 node.",
         ),
         (events.NodesWaiting, {}, "Round 4 of run 'job-7' ends to admit 1 node."),
         (

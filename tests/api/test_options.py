@@ -55,6 +55,8 @@ def test_defaults():
         "bootstrap_ports": None,
         "leave_timeout": 300.0,
         "finish_timeout": None,
+        "exit_timeout": 20.0,
+        "kill_timeout": 2.0,
         "connect_timeout": 300.0,
         "store_outage_timeout": 300.0,
         "closed_ttl": 60.0,

@@ -6,6 +6,7 @@ import pytest
 
 from rdzv_core.dynamic.engine.orders import WorkersEnded
 from rdzv_core.dynamic.machine.register import MOST_NAMES
+from rdzv_core.dynamic.wire import read_failure
 from tests.engine.test_stories import Play
 
 
@@ -31,7 +32,9 @@ class Run(Play):
     def end_round(self, failing, step=3, error="KeyError", advanced=False) -> None:
         members = self.members
         for name in members:
-            self.nodes[name].tell(WorkersEnded(step, error if name in failing else "lost its peer", advanced))
+            self.nodes[name].tell(
+                WorkersEnded(step, read_failure(error if name in failing else "lost its peer"), advanced)
+            )
         self.do(f"{' '.join(members)}: join", "wait 2")
 
 

@@ -31,7 +31,7 @@ from rdzv_core.dynamic.machine.record import Claim, Record
 from rdzv_core.dynamic.machine.register import Closed, Register, rewritten
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.machine.rules import Policy
-from rdzv_core.dynamic.wire import decode_record, decode_register, encode_record, encode_register
+from rdzv_core.dynamic.wire import decode_record, decode_register, encode_record, encode_register, read_failure
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -881,7 +881,7 @@ def test_a_new_leader_finds_the_host_of_the_last_one_in_the_history(hall: Hall):
         hall.back_door.remember(entry, 600.0)
     a.over = True
     hall.advance(40.0)
-    assert b.session.follower.last_trouble == "lost: host-a (rank 0, silent)"
+    assert b.session.follower.last_trouble.text == "lost: host-a (rank 0, silent)"
 
 
 def test_rank_0_learns_that_ip_versions_differ_after_a_member_could_not_connect(hall: Hall):
@@ -909,7 +909,7 @@ def test_a_round_uses_tls_if_all_its_members_can(hall: Hall, offers: tuple[bool,
 @pytest.mark.parametrize("text", ['"' * 5000, "\\" * 5000, "\U0001f525" * 5000, "\udcff\n\0"])
 def test_no_text_of_a_failure_keeps_a_node_out(hall: Hall, text: str):
     (node,) = in_a_round(hall, "a")
-    node.tell(WorkersEnded(-1, text))
+    node.tell(WorkersEnded(-1, read_failure(text)))
     again = node.join()
     hall.advance(1.0)
     assert again.result(0).seat.round == 2
@@ -918,7 +918,7 @@ def test_no_text_of_a_failure_keeps_a_node_out(hall: Hall, text: str):
 
 def test_the_last_step_of_stopped_workers_costs_no_call(hall: Hall):
     (node,) = in_a_round(hall, "a")
-    node.tell(WorkersEnded(7, ""))
+    node.tell(WorkersEnded(7))
     hall.settle()
     node.join()
     hall.advance(1.0)
@@ -1007,4 +1007,4 @@ def test_a_node_that_closes_an_old_round_after_a_loss_of_data_does_not_end_the_n
     survivor.cut = False
     hall.advance(6.0)
     assert (hall.register.round, hall.register.closed) == (2, None)
-    assert not survivor.session.follower.is_closed
+    assert survivor.session.follower.news.closed is None

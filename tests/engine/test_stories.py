@@ -35,6 +35,7 @@ from rdzv_core.dynamic.engine.orders import (
 )
 from rdzv_core.dynamic.machine.report import Notice, Place, Stall
 from rdzv_core.dynamic.machine.rules import Policy
+from rdzv_core.dynamic.wire import read_failure
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinGivenUp, NodeJoining, RoundAwaited, RoundCompleted, RoundDecided
 from tests.engine.hall import Hall, Puppet
@@ -97,11 +98,11 @@ class Play:
         node.join(timeout)
 
     def fail(self, node: Puppet, why: str, step: int | None = None) -> None:
-        node.tell(WorkersEnded(step, why))
+        node.tell(WorkersEnded(step, read_failure(why) if why else None))
         self.join(node)
 
     def lose_worker(self, node: Puppet, why: str) -> None:
-        node.tell(WorkersEnded(None, why))
+        node.tell(WorkersEnded(None, read_failure(why)))
 
     def finish(self, node: Puppet) -> None:
         node.tell(Finish())

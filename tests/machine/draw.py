@@ -9,11 +9,12 @@ from hypothesis import strategies as st
 from rdzv_core.dynamic.machine.decide import Fresh, Hold, Timers
 from rdzv_core.dynamic.machine.follow import Me, PageLookup, PageState, Seat
 from rdzv_core.dynamic.machine.record import Claim, Record
-from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Exclusion, Register
 from rdzv_core.dynamic.machine.rules import PLACEMENTS, RESTARTS, Policy, Rules
 from rdzv_core.dynamic.machine.standing import View
 
 IDS = [*"abcdef"]
+FAULTY = Exclusion(reason="faulty")
 ROUND_IDS = ["r1", "r2", "r3", "other"]
 FRESH = Fresh(life="fresh-life", round_id="fresh-round", write_id="fresh-write", by="leader", at="noon")
 TIMES = st.sampled_from([0.0, 0.5, 3.0, 10.0, 15.0, 30.0, 300.0, 1000.0])
@@ -42,7 +43,7 @@ def registers(draw: st.DrawFn) -> Register:
         lost=draw(st.integers(0, 2)) if told else 0,
         finished=draw(st.integers(0, 1)) if told else 0,
         restart=draw(st.booleans()) if told else False,
-        drained=draw(st.sampled_from([{}, {}, {"h1": "faulty"}, {"a": "faulty", "h2": "faulty"}])) if told else {},
+        drained=draw(st.sampled_from([{}, {}, {"h1": FAULTY}, {"a": FAULTY, "h2": FAULTY}])) if told else {},
         rollcall=draw(st.booleans()) if told else False,
         reason="as was said",
         closed=draw(st.sampled_from([None] * 4 + [Closed(by="b", outcome="success", reason="done", at="noon")])),

@@ -9,7 +9,9 @@ A stanza is a title and indented lines. Lines set the scene, each until another 
     round 3: a, b drained=host-b        this host, or node id, must stay out
     empty                               there is no register
     unreadable / readable               the pages of the round cannot, can be read
-    live: a last_round=3, b done              the roster, in order of arrival
+    round 3: a, b once excused          its members have a fixed size and no restarts; one has left after SIGTERM
+    live: a left=3, b done              the roster, in order of arrival
+    live: a rejoins, b final stopped    launchers of today: done; failed with no restart left, and all is reported
     withdrawn: c                        tombstones
     seen done: c                        the leader has seen these report that they have finished
     unfit / fit                         the leader may not, may take silence for death
@@ -27,11 +29,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rdzv_core.dynamic.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_core.dynamic.machine.record import JOB_ATTRIBUTE, Claim, Record
-from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, Claim, Record
+from rdzv_core.dynamic.machine.register import ONLY_ONCE, Bootstrap, Closed, Exclusion, Outlook, Register
+from rdzv_core.dynamic.machine.report import Evidence, Report
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import View
 
+FLAGS = {"steady", "done", "new", "rejoins", "failed", "victim", "final", "stopped", "once"}
+FLAGS |= {"rollcall", "closed", "excused", "planned", "restart"}
 LEADER = "leader"
 AT = "2026-11-30 12:00:00 UTC"
 
@@ -126,11 +131,13 @@ class Scene:
             closed = Closed(by="b", outcome=outcome, reason="all is done", at=AT)
             self.register = replace(self.register, closed=closed)
         if drained := changes.pop("drained", None):
-            self.register = replace(self.register, drained={drained: "it is faulty"})
+            self.register = replace(self.register, drained={drained: Exclusion(reason="it is faulty")})
         if other := changes.pop("rules", None):
             self.register = replace(self.register, rules=rules(other))
-        rollcall = bool(changes.pop("rollcall", None))
-        self.register = replace(self.register, rollcall=rollcall, **{k: int(v) for k, v in changes.items()})
+        if changes.pop("once", None):
+            self.register = replace(self.register, round_id=self.register.round_id + ONLY_ONCE)
+        flags = {name: bool(changes.pop(name, None)) for name in ("rollcall", "excused", "planned", "restart")}
+        self.register = replace(self.register, **flags, **{k: int(v) for k, v in changes.items()})
 
     def records(self) -> tuple[Record, ...]:
         return tuple(record(text, self.rules) for text in self.live.split(",") if text.strip())
@@ -172,6 +179,15 @@ def record(text: str, default: Rules) -> Record:
     (node_id, *_), changes = _split_words(text)
     wants = rules(changes["wants"]) if "wants" in changes else default
     number, _, round_id = changes.get("claim", "").partition("/")
+    has_failed = not changes.keys().isdisjoint(("failed", "victim", "final"))
+    report = Report(
+        round=1,
+        failure=("it lost a peer" if "victim" in changes else "it crashed") if has_failed else "",
+        evidence=Evidence.LOST_PEER if "victim" in changes else Evidence.OWN_ERROR,
+        **{name: name in changes for name in ("final", "stopped", "rejoins")},
+    )
+    has_report = report != Report(round=1)
+    attributes = {"job": JOB_ATTRIBUTE, "command": COMMAND_ATTRIBUTE, "once": ONCE_ATTRIBUTE}
     return Record(
         node_id=node_id,
         seq=1,
@@ -182,9 +198,10 @@ def record(text: str, default: Rules) -> Record:
         claim=Claim(round=int(number), round_id=round_id) if number else None,
         after=changes.get("after", ""),
         steady="steady" in changes,
-        done="done" in changes,
-        minor=int(changes.get("minor", 0)),
-        attrs={JOB_ATTRIBUTE: changes["job"]} if "job" in changes else {},
+        done="done" in changes or (report.rejoins and "left" not in changes),
+        minor=int(changes.get("minor", 3 if has_report or "new" in changes else 0)),
+        attrs={attribute: changes[name] for name, attribute in attributes.items() if name in changes},
+        report=report if has_report else Report(),
         min_nodes=wants.min_nodes,
         max_nodes=wants.max_nodes,
     )
@@ -201,14 +218,16 @@ def told(decision: Decision, before: Register | None) -> str:
     if after.closed is not None:
         return f"closed, {after.closed.outcome}: {after.closed.reason}"
     if decision.seats:
-        return f"round {after.round}: {', '.join(decision.seats)} | {after.reason}"
+        marks = {f" command={after.command}": after.command, " free": after.follows_loss, " once": after.fails_at_loss}
+        marked = "".join(mark for mark, applies in marks.items() if applies)
+        return f"round {after.round}: {', '.join(decision.seats)}{marked} | {after.reason}"
     if before is not None and after.rollcall and not before.rollcall:
         return f"rollcall{again}: {after.reason}"
     if before is not None and after.done != before.done:
         return f"listed as finished{again}: bits {after.done}"
     counts = f"waiting={after.waiting} lost={after.lost}"
-    finished = f" finished={after.finished}" if after.finished else ""
-    return f"told {counts}{finished}{again}: {after.reason}".removesuffix(": ")
+    outlook = "" if after.outlook is Outlook.READY else f" {after.outlook.value}"
+    return f"told {counts}{outlook}{again}: {after.reason}".removesuffix(": ")
 
 
 def _split_words(text: str) -> tuple[list[str], dict[str, str]]:
@@ -218,7 +237,7 @@ def _split_words(text: str) -> tuple[list[str], dict[str, str]]:
         key, equals, value = word.partition("=")
         if equals:
             changes[key] = value
-        elif key in ("steady", "done", "rollcall", "closed"):
+        elif key in FLAGS:
             changes[key] = "success" if key == "closed" else "1"
         elif key:
             ids.append(key)

@@ -7,6 +7,7 @@ import pytest
 from rdzv_core.dynamic.machine.causes import failure_cause, stall_cause
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.report import Place, Report, Stall
+from rdzv_core.dynamic.wire import read_failure
 
 OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
 BARE, ABORTED, KILLED = "rank 1 exited with status 1", "rank 1 was killed by SIGABRT", "rank 1 was killed by SIGKILL"
@@ -51,7 +52,10 @@ def stalled(*places) -> list[Record]:
     ],
 )
 def test_the_errors_decide_and_not_their_order(failures, host):
-    assert failure_cause(members({"failure": text} for text in failures), 1).host == host
+    assert (
+        failure_cause(members({"failure": text, "evidence": read_failure(text).evidence} for text in failures), 1).host
+        == host
+    )
 
 
 @pytest.mark.parametrize(

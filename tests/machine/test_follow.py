@@ -21,7 +21,7 @@ from rdzv_core.dynamic.machine.follow import (
     Seat,
     follow,
 )
-from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Exclusion, Register
 from tests.machine.draw import known_registers, lookups, nodes, registers
 from tests.machine.script import rules
 
@@ -77,7 +77,7 @@ def register(text: str) -> Register | None:
         bootstrap=Bootstrap(addr="h", port=1) if "boot" in said else None,
         waiting=int(said.get("waiting", 0)),
         lost=int(said.get("lost", 0)),
-        drained={said["drained"]: "it is faulty"} if "drained" in said else {},
+        drained={said["drained"]: Exclusion(reason="it is faulty")} if "drained" in said else {},
         rollcall="rollcall" in said,
         reason="as was said",
         after=said.get("after", ""),

@@ -1,4 +1,4 @@
-"""The two verdicts: the outcome of a run, and the exit status of a launcher."""
+"""The exit status of a launcher, and which of two ends of a run counts."""
 
 from __future__ import annotations
 
@@ -10,29 +10,11 @@ from pathlib import Path
 import pytest
 
 from rdzv_core import errors
-from rdzv_core.dynamic.machine.outcome import run_outcome
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
-from rdzv_core.torchrun.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
+from rdzv_core.dynamic.machine.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
 
 OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
-
-
-@pytest.mark.parametrize(
-    ("members", "finished", "lost", "outcome"),
-    [
-        (3, 3, 0, "success"),
-        (1, 1, 0, "success"),
-        (3, 2, 0, None),
-        (3, 2, 1, "failed"),
-        (3, 1, 1, None),
-        (3, 1, 2, "failed"),
-        (3, 0, 3, None),
-        (0, 0, 0, None),
-    ],
-)
-def test_the_outcome(members, finished, lost, outcome):
-    assert run_outcome(members=members, finished=finished, lost=lost) == outcome
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ PLACES = {
     "returned": "returned",
     "newcomers": "newcomer",
     "overstayers": "overstayer",
-    "finished": "finished",
+    "retired": "retired",
 }
 
 

@@ -38,6 +38,17 @@ def test_the_table_of_backends_says_which_have_a_history_and_a_list():
     assert rows == [(name, has(kind, "history"), has(kind, "runs")) for name, kind in BACKENDS.items()]
 
 
+def test_the_first_job_of_several_nodes_on_each_page_survives_a_crash():
+    pages = [
+        ROOT / "README.md",
+        *(page for at in ("docs", "examples", "plugins") for page in (ROOT / at).rglob("*.md")),
+    ]
+    texts = {page: page.read_text().replace("\\\n", " ") for page in pages}
+    firsts = {page: re.search(r"torchrun .*--nnodes=(?!1\b[^:]).*", text) for page, text in texts.items()}
+    assert sum(map(bool, firsts.values())) > 8
+    assert not [page for page, first in firsts.items() if first and "--max-restarts=" not in first[0]]
+
+
 def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
     (shown,) = re.findall(r"```toml\n(.*?)```", README, flags=re.DOTALL)
     assert shown in (ROOT / "plugins/rdzv_testing/src/rdzv_testing/template/pyproject.toml").read_text()

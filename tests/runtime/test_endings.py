@@ -266,7 +266,7 @@ def test_finished_nodes_are_released_when_all_the_others_are_lost(party: Party):
     guests[2].handler.leave("crashed")
     party.until("both are released", lambda: all(guest.handler.released for guest in guests[:2]))
     assert party.register.closed.outcome == "failed"
-    assert "2 of 3 members of round 1 have finished; lost: " in guests[0].handler.released
+    assert "2 of 3 members of round 1 have finished" in guests[0].handler.released
 
 
 def test_the_success_of_one_member_neither_closes_the_run_nor_restarts_it(party: Party):
@@ -316,7 +316,7 @@ def test_those_left_behind_by_the_finished_are_told_that_they_cannot_go_on(party
     party.meet(*guests)
     guests[0].handler.finish()
     party.until("it says that it is done", lambda: party.seen(guests[0]).done)
-    with pytest.raises(RendezvousClosedError, match="1 of at least 2 nodes are left to go on after round 1"):
+    with pytest.raises(RendezvousClosedError, match="too few nodes can restart; 1 of 2 members"):
         guests[1].handler.next_rendezvous()
 
 

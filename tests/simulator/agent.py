@@ -1,15 +1,20 @@
-"""The launcher on a node, as torch's elastic agent behaves: join, run workers, ask, restart, and the exit barrier."""
+"""The launcher on a node. The real supervisor decides; this class carries its orders out on simulated workers."""
 
 from __future__ import annotations
 
+import math
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
 from rdzv_core.dynamic.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
 from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
-from rdzv_core.dynamic.machine.causes import STALLED
-from rdzv_core.dynamic.machine.report import Notice, Place, Stall
+from rdzv_core.dynamic.machine import supervise as supervisor
+from rdzv_core.dynamic.machine.record import ONCE_ATTRIBUTE
+from rdzv_core.dynamic.machine.register import Restart
+from rdzv_core.dynamic.machine.report import Evidence, Notice, Place, Stall, WorkerFailure
+from rdzv_core.dynamic.machine.supervise import Ending, Exit, Facts, Limits, State, Work
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
+from rdzv_core.events import LeaveKind
 from tests.simulator.job import Crew
 from tests.simulator.plan import STALL_TIMEOUT
 
@@ -23,12 +28,15 @@ MONITOR_INTERVAL = 0.1
 
 LEAVE_SECONDS = 2.0
 
+CRASH = WorkerFailure(text="it crashed", evidence=Evidence.OWN_ERROR, symptom="it crashed")
+LOST_PEER = WorkerFailure(text="Connection closed by peer", evidence=Evidence.LOST_PEER, symptom="closed")
+
 
 class Agent:
     """One launcher.
 
     Attributes:
-        state: ``joining``, ``running``, ``stopping``, ``barrier``, ``closing``, ``leaving`` or ``gone``.
+        state: ``joining``, ``running``, ``stopping``, ``barrier`` (done), ``closing``, ``leaving`` or ``gone``.
         since: Since when it is in that state.
         deaf: The main thread is stuck.
         outcome: How it ended, for people.
@@ -53,11 +61,25 @@ class Agent:
         self.saves_in: Crew | None = None
         """The round in which its workers have begun to save after a notice."""
         self.saved_in: Crew | None = None
-        self._joined_well = False
-        self._restarts_left = node.world.plan.max_restarts
-        self._workers: str | None = None
-        self._got_sigterm = self._has_counted = self._is_impatient = False
-        self._looking = False
+        self.faults = 0
+        """The truth: how often its workers have failed in a round that had lost no member."""
+        self.was_preempted = False
+        plan = node.world.plan
+        self._limits = Limits(
+            exit_timeout=plan.exit_timeout,
+            verdict_timeout=2 * plan.ttl,
+            finish_timeout=plan.finish_timeout,
+        )
+        self._memory = State()
+        self._restarts_left = plan.max_restarts
+        self._work = Work.RUNNING
+        self._sigterm_at: float | None = None
+        self._has_processes = self._has_counted = self._looking = False
+        self._seen: object = None
+        """What the supervisor knew when it last said to wait."""
+        self._wake_at = math.inf
+        if plan.min_nodes == plan.max_nodes and not plan.max_restarts:
+            node.session.presence.describe({ONCE_ATTRIBUTE: "1"})
 
     def _turn(self, state: str) -> None:
         self.state = state
@@ -70,13 +92,17 @@ class Agent:
         """It has returned from a round, and has neither gone back to the barrier nor left."""
         return self.state in ("running", "stopping", "barrier", "closing")
 
+    @property
+    def has_no_restart(self) -> bool:
+        """It has used up ``--max-restarts``."""
+        return self._restarts_left <= 0
+
     # --- joining -----------------------------------------------------------------------------------------
 
     def join(self) -> None:
         """``next_rendezvous()``."""
         self._turn("joining")
-        self._joined_well = False
-        self.joined = self.crew = self._workers = None
+        self.joined = self.crew = None
         promise: Future[Joined] = Future()
         promise.add_done_callback(self.world.guarded(self._join_ended))
         self.world.laws.joins(self.node)
@@ -90,13 +116,14 @@ class Agent:
             self.world.laws.join_failed(self.node, error)
             spare = isinstance(error, RendezvousGracefulExitError)
             self.outcome = f"{'was not needed' if spare else 'did not join'}: {str(error).splitlines()[0]}"
-            by_hand = self.node.session.follower.outcome == "closed"
+            by_hand = self.node.session.follower.news.outcome == "closed"
             self.is_final = spare or by_hand or isinstance(error, RendezvousTimeoutError | RendezvousVetoError)
             self._leave("its join failed")
             return
         self.joined = joined = promise.result()
         self.world.laws.returned(self.node, joined)
-        self._joined_well = True
+        self._restarts_left -= supervisor.costs_restart(self._memory, follows_loss=joined.follows_loss)
+        self._memory, self._work, self._has_processes, self._has_counted = State(), Work.RUNNING, True, False
         self._turn("running")
         self.crew = self.world.job.crew(joined.seat.round_id, joined.seat.world)
         self.world.agenda.after(self.world.chance.uniform(0.02, 0.3), self.node.happen, self._spawn, self.crew)
@@ -111,7 +138,8 @@ class Agent:
     def workers_ended(self, crew: Crew, *, success: bool) -> None:
         """The workers of a round have ended here."""
         if crew is self.crew:
-            self._workers = "succeeded" if success else "failed"
+            self._work, self._has_processes = Work.FINISHED if success else Work.FAILED, False
+            self.faults += not success and not crew.has_lost_member
             self.look()
 
     def stalled(self, crew: Crew, step: int) -> None:
@@ -130,135 +158,179 @@ class Agent:
         if self.state == "running" and session.follower.workers.notice is not None and self.saves_in is not self.crew:
             self.saves_in = self.crew
             self.world.agenda.after(self.world.chance.uniform(0.1, 8.0), self.node.happen, self._saved, self.crew)
-        has_ended = self._workers in ("succeeded", "failed")
-        news = (self.state == "running" and (has_ended or self._must_restart or session.failure)) or (
-            self.state == "barrier" and (self._may_go or self._sees_all_finished)
-        )
-        if news and not self._looking and self.node.alive:
+        if self._is_supervised and not self._looking and self.node.alive and self._sight() != self._seen:
             self._looking = True
             self.world.agenda.after(self.world.chance.random() * MONITOR_INTERVAL, self.node.happen, self._monitor)
 
+    @property
+    def _is_supervised(self) -> bool:
+        return self.state in ("running", "stopping", "barrier")
+
+    def _sight(self) -> object:
+        """All that the supervisor's order depends on, but for the time."""
+        session, crew = self.node.session, self.crew
+        workers = self._work, self._has_processes, crew, crew is not None and crew.open
+        return workers, session.follower.news, self._has_notice, session.failure, self._sigterm_at
+
+    @property
+    def _has_notice(self) -> bool:
+        workers = self.node.session.follower.workers
+        return workers.notice is not None or workers.own_notice is not None
+
+    def _wake(self, at: float) -> None:
+        if at == self._wake_at:
+            self._seen, self._wake_at = None, math.inf
+            self.look()
+
     def _monitor(self) -> None:
-        now, session = self.world.agenda.now, self.node.session
+        now = self.world.agenda.now
         if now < self.deaf_until:
             self.world.agenda.at(self.deaf_until + MONITOR_INTERVAL, self.node.happen, self._monitor)
             return
+        while self._is_supervised:
+            self._seen = self._sight()
+            self._memory, order = supervisor.supervise(self._memory, self._facts(now), self._limits)
+            if isinstance(order, supervisor.Wait) and order.until < math.inf and order.until != self._wake_at:
+                self._wake_at = order.until
+                self.world.agenda.at(order.until, self.node.happen, self._wake, order.until)
+            if isinstance(order, supervisor.GoOn | supervisor.Wait):
+                break
+            self._carry_out(order)
         self._looking = False
-        if self.state == "running":
-            if self._workers == "succeeded" and not self._may_finish():
-                self._workers = "gave up"
-                self._saved(self.crew)
-            if self._workers == "succeeded":
-                self._finish()
-            elif self._workers == "failed":
-                if self._restarts_left:
-                    self._restarts_left -= 1
-                    self._restart()
-                else:
-                    self._shutdown("failed", "workers failed")
-            elif session.failure is not None:
-                self._shutdown("failed", "the store was away for too long")
-            elif self._must_restart:
-                self._restart()
-        elif self.state == "barrier" and self._may_go:
-            self._pass_barrier()
-        elif self.state == "barrier" and self.crew is not None and self._sees_all_finished:
+        if self.state == "barrier" and self.crew is not None and self.crew.open and not self._has_counted:
             self._has_counted = True
             self.node.post(Finish(self.crew.world))
+        self.look()
+
+    def _facts(self, now: float) -> Facts:
+        session = self.node.session
+        is_slow = self.state == "stopping" and self._has_processes and self.world.plan.slow_stop > 0
+        return Facts(
+            now=now,
+            news=session.follower.news,
+            work=self._work,
+            has_workers=self._has_processes,
+            has_processes=self._has_processes,
+            wrote_at=now if is_slow else -math.inf,
+            restarts_left=self._restarts_left,
+            has_notice=self._has_notice,
+            sigterm_at=self._sigterm_at,
+            store_error=session.failure,
+            hosts_store=self.joined is not None and self.joined.seat.rank == 0,
+        )
+
+    def _carry_out(self, order: supervisor.Order) -> None:
+        match order:
+            case supervisor.ReportEnd(work=Work.FINISHED):
+                self._finish()
+            case supervisor.ReportEnd(work=Work.GAVE_UP):
+                self._saved(self.crew)
+            case supervisor.ReportEnd(is_final=True) if self.world.plan.closes_at_once:
+                self._shutdown("failed", "workers failed")
+            case supervisor.ReportEnd():
+                self._report()
+            case supervisor.ReportStop():
+                self._report(stopped=True)
+            case supervisor.Terminate():
+                self._terminate()
+            case supervisor.Kill():
+                self._has_processes = False
+            case supervisor.Rejoin():
+                self._report()
+                self.join()
+            case Exit():
+                self._exit(order)
 
     def preempt(self, seconds: float) -> None:
         """SIGTERM to the launcher and its workers, with ``leave_notice``."""
         if self.state != "running" or self.crew is None:
             self.leave("was preempted")
             return
-        self._got_sigterm = True
+        self._sigterm_at, self.was_preempted = self.world.agenda.now, True
         self.node.post(Notice(seconds=seconds, reason="it is preempted"))
+        self._go_missing()
         self.crew.give_up(self)
 
-    def _may_finish(self) -> bool:
-        return self.node.session.follower.may_finish and not self._got_sigterm
-
-    @property
-    def _must_restart(self) -> bool:
-        return self.node.session.follower.waiting > 0 or (self._workers == "gave up" and self._may_finish())
-
-    def _restart(self) -> None:
+    def _terminate(self) -> None:
         self._turn("stopping")
         self._report_evidence()
         self._stop_workers()
-        slowest = max(0.3, self.world.plan.slow_stop)
-        self.world.agenda.after(self.world.chance.uniform(0.02, slowest), self.node.happen, self._again)
+        if self._has_processes:
+            seconds = self.world.chance.uniform(0.02, max(0.3, self.world.plan.slow_stop))
+            self.world.agenda.after(seconds, self.node.happen, self._processes_ended, self.crew)
+
+    def _processes_ended(self, crew: Crew) -> None:
+        if crew is self.crew:
+            self._has_processes = False
+            self.look()
 
     def _report_evidence(self) -> None:
         assert self.crew is not None
         assert self.joined is not None
-        if self.crew.hangs and (self.node.session.follower.told or "").startswith(STALLED):
+        if self.crew.hangs and self.node.session.follower.news.restart is Restart.STALL:
             rank, waits = self.joined.seat.rank, self.crew.hung is not self
             place = Place(rank=rank, where="all_reduce" if waits else "__next__", waits=waits)
             self.node.post(
                 WorkersStalled(Stall(rank=rank, step=7 if waits else 8, seconds=STALL_TIMEOUT, places=(place,)))
             )
-        lost_peer = "Connection closed by peer" if self._workers == "failed" else ""
-        self.node.post(WorkersEnded(None, "it crashed" if self in self.crew.raised else lost_peer))
+        self._report()
 
-    def _again(self) -> None:
-        if self.state == "stopping":
-            self.join()
+    def _report(self, *, stopped: bool = False) -> None:
+        assert self.crew is not None
+        failure = CRASH if self in self.crew.raised else LOST_PEER if self._work is Work.FAILED else None
+        self.node.post(WorkersEnded(None, failure, final=self._memory.is_final, stopped=stopped))
 
     def _stop_workers(self) -> None:
         if self.crew is not None:
             self.crew.stop(self)
 
+    def _go_missing(self) -> None:
+        if self.crew is not None and self.state == "running":
+            self.crew.lose_member()
+
     # --- ending ------------------------------------------------------------------------------------------
 
     def _finish(self) -> None:
         self._turn("barrier")
-        self.node.post(Finish())
+        self.node.post(Finish(rejoins=True))
         assert self.crew is not None
         assert self.joined is not None
         self.finished = self.joined.seat.round_id
         self.crew.sign_in(self)
-        if self.world.plan.finish_timeout is not None:
-            self.world.agenda.after(self.world.plan.finish_timeout, self.node.happen, self._lose_patience)
-        self.look()
 
-    def _lose_patience(self) -> None:
-        self._is_impatient = True
-        self.look()
-
-    @property
-    def _sees_all_finished(self) -> bool:
-        return self.crew is not None and self.crew.open and not self._has_counted
-
-    @property
-    def _may_go(self) -> bool:
-        session = self.node.session
-        is_needed = self.joined is not None and self.joined.seat.rank == 0 and not session.follower.released
-        leaves_early = self._is_impatient and session.follower.may_depart and not is_needed
-        return bool(session.follower.outcome or session.failure or leaves_early)
-
-    def _pass_barrier(self) -> None:
-        outcome = self.node.session.follower.outcome
-        if outcome == "success":
+    def _exit(self, order: Exit) -> None:
+        outcome = self.node.session.follower.news.outcome
+        if order.status == 0:
             self.world.laws.succeeded(self.node)
             self._shutdown("success", "workers succeeded")
+        elif order.ending is Ending.NO_RESTART or (outcome == "failed" and self._work is Work.FAILED):
+            self._shutdown("failed", "workers failed")
+        elif order.ending is Ending.FINISH_TIMEOUT:
+            self._turn("closing")
+            self.outcome, self.is_final = "finished; the job: unknown", True
+            self._depart(self.world.agenda.now + self.world.plan.close_timeout)
         else:
-            self.outcome, self.is_final = f"finished; the job: {outcome or 'unknown'}", outcome is None
-            self._leave("workers succeeded")
+            self.outcome = f"{order.ending.value}; the job: {outcome or 'unknown'}"
+            is_done = self._memory.work is Work.FINISHED
+            self.is_final = outcome == "closed" or order.ending is Ending.SIGTERM or (is_done and outcome is None)
+            self._leave(order.ending.value, "preempted" if order.ending is Ending.SIGTERM else "other")
+
+    def _depart(self, deadline: float) -> None:
+        """Leave when the leader has noted the report, as :meth:`rdzv_core.DynamicRendezvousHandler.end` does."""
+        if self.node.session.follower.may_depart or self.world.agenda.now >= deadline:
+            self._leave("workers succeeded", "finish_timeout")
+        else:
+            self.world.agenda.after(MONITOR_INTERVAL, self.node.happen, self._depart, deadline)
 
     def _shutdown(self, outcome: str, reason: str) -> None:
         """``shutdown()``, as :meth:`rdzv_core.DynamicRendezvousHandler.end` does it."""
         self._turn("closing")
-        self._stop_workers()
         self.outcome = outcome
         self.world.laws.disturb(self.world.agenda.now + self.shutdown_delay)
         self.world.agenda.after(self.shutdown_delay, self.node.happen, self._close, outcome, reason)
 
     def _close(self, outcome: str, reason: str) -> None:
         if self.state != "closing":
-            return
-        if not self._joined_well or self.node.session.follower.left_behind is not None:
-            self._leave(reason)
             return
         promise: Future[bool] = Future()
         promise.add_done_callback(lambda _: self._closed(promise, reason))
@@ -268,19 +340,20 @@ class Agent:
         self.could_close = promise.exception() is None
         self._leave(reason)
 
-    def _leave(self, reason: str) -> None:
+    def _leave(self, reason: str, kind: LeaveKind = "other") -> None:
         if self.state in ("leaving", "gone"):
             return
         self._turn("leaving")
-        self.node.post(LeaveOrder(reason, LEAVE_SECONDS))
+        self.node.post(LeaveOrder(reason, LEAVE_SECONDS, kind))
 
     def leave(self, reason: str) -> None:
         """SIGTERM: withdraw at once; the workers are stopped a moment later."""
         if self.state in ("leaving", "gone"):
             return
         self.outcome = self.outcome or reason
-        self.could_close = False
-        self._leave(reason)
+        self.could_close, self.was_preempted = False, True
+        self._go_missing()
+        self._leave(reason, "preempted")
         self.world.agenda.after(self.world.chance.uniform(0.0, 0.5), self._stop_workers)
 
     def session_ended(self) -> None:
@@ -291,6 +364,7 @@ class Agent:
 
     def died(self, *, orphans: bool) -> None:
         """SIGKILL."""
+        self._go_missing()
         self.state = "gone"
         self.outcome = "killed"
         if not orphans:

@@ -302,6 +302,7 @@ def _lost_race_of_a_shutdown(chance: Random, plan: Plan) -> Plan:
         min_nodes=min(plan.min_nodes, max(1, len(plan.nodes) - 1)),
         leave_timeout=12.0,
         max_restarts=0,
+        closes_at_once=True,
         collective="hang",
         work=70.0,
         faults=(
@@ -370,6 +371,7 @@ def _run_again(chance: Random, plan: Plan) -> Plan:
         again_after=round(chance.uniform(0.1, 5.0), 3),
         slow_stop=chance.choice((0.0, 0.0, 5.0, 30.0)),
         max_restarts=chance.choice((0, 0, 1)),
+        closes_at_once=chance.random() < 0.5,
         faults=(*plan.faults, *faults),
     )
 

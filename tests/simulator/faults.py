@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rdzv_testing.memory import Snapshot
 
-from rdzv_core.dynamic.machine.register import Closed, closing
+from rdzv_core.dynamic.machine.register import Closed, Exclusion, closing
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.wire import encode_register
 from tests.simulator.plan import (
@@ -173,7 +173,9 @@ def _spoil(world: World, fault: Fault) -> None:
                 world.register, revision=world.register.revision + 1, write_id="rival", restart=fault.restart
             )
             if fault.drain is not None and fault.drain < len(world.plan.nodes):
-                register = replace(register, restart=True, drained={world.address(fault.drain): "it is faulty"})
+                register = replace(
+                    register, restart=True, drained={world.address(fault.drain): Exclusion(reason="it is faulty")}
+                )
             world.store.poke(world.run_id, encode_register(register))
 
 

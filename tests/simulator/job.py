@@ -45,6 +45,8 @@ class Crew:
         self.job = job
         self.world = world
         self.broken = self.hangs = False
+        self.has_lost_member = False
+        """A launcher died or left before anything else went wrong."""
         self.began: float | None = None
         self._running: list[Agent] = []
         self.hung: Agent | None = None
@@ -78,6 +80,10 @@ class Crew:
             return
         self._running.remove(agent)
         self._break()
+
+    def lose_member(self) -> None:
+        """The launcher of a member dies, or is told to leave."""
+        self.has_lost_member |= not (self.broken or self.hangs or self._ended == self.world)
 
     @property
     def is_at_work(self) -> bool:

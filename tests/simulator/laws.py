@@ -1,8 +1,8 @@
 """The invariants of the protocol, checked on what the store was told, what sessions returned, and how long it took.
 
 The names are those of the design: I1 agreement, I2 validity, I3 monotone, I4 no overlap, I5 final, I6 no zombies,
-I7 progress, I8 economy, I9 truth. Two more watch the simulator's own subject: ``calm`` (restarts come to an end when
-the faults do), and ``sound`` (a session neither breaks nor spins).
+I7 progress, I8 economy, I9 truth, I10 resilience. Two more watch the simulator's own subject: ``calm`` (restarts come
+to an end when the faults do), and ``sound`` (a session neither breaks nor spins).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.wire import decode_page, decode_record, decode_register
 from rdzv_core.errors import RendezvousTimeoutError
 from tests.simulator.journal import Broken
-from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, Weather
+from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, Stall, Weather
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -80,6 +80,7 @@ class Laws:
         self.closed: dict[str, Register] = {}
         """By life."""
         self._ends: set[Closed] = set()
+        self._closed_at = 0.0
         self._seats: dict[str, dict[str, int]] = {}
         self._records: dict[str, Record] = {}
         """By id, the last record that made a node a candidate."""
@@ -213,6 +214,8 @@ class Laws:
         if after.closed is not None:
             if before is None or before.closed is None:
                 self._closed(node, after, before, asked)
+                self._may_fail(node, after)
+                self._closed_at = self.world.agenda.now
             self.closed.setdefault(after.life, after)
             self._ends.add(after.closed)
         if after.round_id and after.round_id not in self.rounds:
@@ -240,6 +243,26 @@ class Laws:
         if not self.world.job.crew(round_id, register.world).has_finished:
             raise Broken("I9", f"{claim} as a success, but the workers of round {register.round} have not finished")
 
+    def _may_fail(self, node: Node, after: Register) -> None:
+        """I10: a job that has restarts and enough nodes does not fail, and a loss costs no restart."""
+        assert after.closed is not None
+        if after.closed.outcome != "failed" or after.closed in self._ends or (after.ledger and after.ledger.gave_up):
+            return
+        members = [self.world.by_id[name] for name in self._seats.get(after.round_id, ())]
+        if any(member.agent.faults > self.plan.max_restarts for member in members):
+            return
+        gone = [m for m in members if m.node_id in self._withdrawn_at or m.unwell_at > 0 or not m.agent.is_in_round]
+        if gone and self.plan.restart_on_node_loss != "always":
+            return  # its owner has asked for no restart at a loss
+        # Without its store, a node can neither say why it leaves, nor learn that its peer was lost.
+        was_cut_off = self.world.data_lost_at is not None or any(n.unwell_at > 0 for n in self.world.by_id.values())
+        is_blind = was_cut_off or any(isinstance(fault, Stall | Weather | Deaf) for fault in self.plan.faults)
+        if after.fails_at_loss and gone and (is_blind or not all(m.agent.was_preempted for m in gone)):
+            return
+        if (is_blind or self.plan.closes_at_once) and any(member.agent.has_no_restart for member in members):
+            return
+        raise Broken("I10", f"{node} closed a job that has restarts as failed: {after.closed.reason}")
+
     def _begins_anew(self, node: Node, after: Register, before: Register) -> None:
         """I3, I5: another life begins only when one has ended, and only with nodes that came after its end."""
         if after.round_id in self.rounds and after.after == before.life and not before.is_closed_by_hand:
@@ -257,6 +280,8 @@ class Laws:
             m.stage.last_round >= after.round or m.agent.state in ("leaving", "gone") or m.node_id in self._withdrawn_at
             for m in members
         ):
+            return
+        if any(m.stage.own_report.failure for m in members):
             return
         if any(m.fine_since is None or m.unwell_at > self.world.agenda.now - silent_for for m in members):
             return
@@ -643,6 +668,8 @@ class Laws:
 
     def _after_the_end(self, register: Register, nodes: list[Node], joining: list[Node], quiet: float) -> None:
         """I7: nodes of the run are told that it has ended. Newcomers begin it anew when those have left."""
+        if self.world.agenda.now < self._closed_at + AT_ONCE:
+            return  # the news is on its way
         newcomers = [n for n in joining if n.stage.after == register.life]
         enough = len(newcomers) >= self.plan.min_nodes and len(newcomers) == len(nodes)
         for node in joining:

@@ -18,6 +18,7 @@ from rdzv_testing.memory import Change, MemoryBackend
 from rdzv_core.backend import KeepAliveAnswer, Token
 from rdzv_core.dynamic.engine import following as acting
 from rdzv_core.dynamic.engine import leading
+from rdzv_core.dynamic.engine import workers as engine_workers
 from rdzv_core.dynamic.engine.contact import Contact
 from rdzv_core.dynamic.engine.following import Follower
 from rdzv_core.dynamic.engine.leading import Tenure
@@ -26,11 +27,10 @@ from rdzv_core.dynamic.engine.losses import Losses
 from rdzv_core.dynamic.engine.presence import Presence
 from rdzv_core.dynamic.engine.session import Session
 from rdzv_core.dynamic.engine.stage import Joining
-from rdzv_core.dynamic.machine import causes, verdicts
 from rdzv_core.dynamic.machine import decide as deciding
 from rdzv_core.dynamic.machine import follow as following
+from rdzv_core.dynamic.machine import outcome, supervise, verdicts
 from rdzv_core.dynamic.machine.register import Register
-from tests.simulator.agent import Agent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +110,11 @@ class RevivesTheDead(MemoryBackend):
 def _never_seated(self: Session) -> Iterator[Any]:
     yield from self.replica.read()
     return False
+
+
+def _never_rejoins() -> tuple[Edit, ...]:
+    stays_done = without(Follower, "finish", ("rejoins=message.rejoins", "rejoins=False"))
+    return stays_done, constant(supervise, "_is_needed_again", lambda _: False)
 
 
 LOSSES = ("Wipe", "Rollback", "LoseRegister", "LosePages", "loss and death")
@@ -201,16 +206,14 @@ MUTATIONS = {
     "nobody is told of a lost member": Mutation(
         rule="8",
         says="survivors of a lost member are told",
-        changes=lambda: (constant(deciding, "_lost", lambda *_: 0),),
+        changes=lambda: (constant(deciding, "losses_to_tell", lambda *_: 0),),
         kinds=("Crash",),
         laws=frozenset({"I7"}),
     ),
     "a superseded node is not told": Mutation(
         rule="8",
         says="num_nodes_waiting() answers 1 when the round is superseded",
-        changes=lambda: (
-            without(Follower, "_superseded", ("self.waiting = max(1, self.waiting)", "self.waiting = 0")),
-        ),
+        changes=lambda: (without(Follower, "_superseded", ("waiting=1, restart=Restart.LOSS", "waiting=0")),),
         kinds=("Pause", "Partition"),
         laws=frozenset({"I6"}),
     ),
@@ -289,25 +292,46 @@ MUTATIONS = {
         laws=frozenset({"I6", "I7"}),
         make_backend=RevivesTheDead,
     ),
-    "the finished wait for nodes that are all gone": Mutation(
+    "a node that is done never restarts": Mutation(
         rule="15",
-        says="the run fails if too few nodes are left, because others have finished",
-        changes=lambda: (constant(deciding, "_fall_short", lambda *_: None),),
-        kinds=("uneven end",),
-        laws=frozenset({"I7"}),
-        first=379,
+        says="a member that is done joins the next round with the others",
+        changes=_never_rejoins,
+        kinds=("last seconds",),
+        laws=frozenset({"I10"}),
+    ),
+    "a victim's failure ends the job": Mutation(
+        rule="15",
+        says="with no restart left, the job fails only when no member can turn out to be lost",
+        changes=lambda: (
+            without(
+                outcome,
+                "_out_of_restarts",
+                ("all(record.done or", "any(record.done or"),
+            ),
+        ),
+        kinds=("PowerOff",),
+        laws=frozenset({"I10"}),
+    ),
+    "SIGTERM is no excuse": Mutation(
+        rule="15",
+        says="a job without restarts waits for the replacement of a node that has left after SIGTERM",
+        changes=lambda: (constant(Follower, "excuse", lambda *_: ()),),
+        kinds=("leaving",),
+        laws=frozenset({"I10"}),
     ),
     "a lost member has finished": Mutation(
         rule="15",
         says="a success needs the report of every member",
-        changes=lambda: (without(deciding, "run_outcome", ('return "failed" if', 'return "success" if')),),
+        changes=lambda: (
+            without(deciding, "end_of_job", ("if standing.done >=", "if standing.done + standing.lost >=")),
+        ),
         kinds=("last seconds",),
         laws=frozenset({"I9"}),
     ),
     "status 0 is enough": Mutation(
         rule="15",
         says="workers that end after a signal or a notice have not finished",
-        changes=lambda: (constant(Agent, "_may_finish", lambda _: True),),
+        changes=lambda: (without(supervise, "_judge", ("if has_finished else", "if True else")),),
         kinds=("Preempt",),
         laws=frozenset({"I9"}),
     ),
@@ -371,7 +395,7 @@ MUTATIONS = {
     "victims are suspects": Mutation(
         rule="18",
         says="a worker that has only lost a peer is not blamed",
-        changes=lambda: (constant(causes, "evidence", lambda _: causes.Evidence.OWN_ERROR),),
+        changes=lambda: (without(engine_workers, "_with_failure", ("evidence=failure.evidence, ", "")),),
         kinds=("BadHost",),
         laws=frozenset({"fair"}),
     ),
@@ -476,7 +500,8 @@ MUTATIONS = {
         rule="found",
         says="a run whose members have all finished ends, also if others wait",
         changes=lambda: (
-            without(leading, "decide", ("finish = _finish(view, standing, timers, now, fresh)", "finish = None")),
+            without(leading, "decide", ("end = end_of_job(view, standing, policy)", "end = None")),
+            *_never_rejoins(),
         ),
         kinds=("newcomer at the end",),
         laws=frozenset({"I5"}),

@@ -367,6 +367,7 @@ class Plan:
     closed_ttl: float = 20.0
     close_timeout: float = 10.0
     finish_timeout: float | None = None
+    exit_timeout: float = 20.0
     placement: str = "sorted"
     restart_on_node_loss: str = "always"
     work: float = 20.0
@@ -378,6 +379,8 @@ class Plan:
     slow_stop: float = 0.0
     """How long it may take a launcher to stop its workers."""
     max_restarts: int = 100
+    closes_at_once: bool = False
+    """A launcher with no restart left closes the run itself, as programs and older releases do."""
     again_after: float | None = None
     """Seconds after which a launcher that ended with an error is started again, as in a loop around torchrun."""
     peer_connections: bool = True

@@ -163,14 +163,17 @@ def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
 
 
 def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_with_the_reason(make):
-    job = make("3", worker="alone")
+    job = make("3", worker="alone", conf={**CONF, "exit_timeout": 1})
     for name in "abc":
         job.start(name, *(["--fail-at=50"] if name == "a" else []))
 
     assert job.statuses() == {"a": 1, "b": 1, "c": 1}
-    for name in "bc":
-        last = job.nodes[name].log().splitlines()[-1]
-        assert "(failed): its workers have failed, and no restart was left" in last
+    for node in job.nodes.values():
+        (error,) = re.findall(r"^\[rdzv\] .* ERROR .*", node.log(), re.MULTILINE)
+        assert re.search(
+            r"ERROR Failed: the workers on 127.0.0.1 failed: rank \d exited with status 1; no restart", error
+        )
+        assert node.log().splitlines()[-1] == error
 
 
 def test_an_error_that_ends_the_launcher_is_told_once(make):

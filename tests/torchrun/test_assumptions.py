@@ -27,6 +27,8 @@ NOTICED = {
     r"result.=.agent\.run\(\)>agent.run()": "how the launcher ends",
     r"rdzv_handler\.shutdown>rdzv_handler.close": "how the launcher ends",
     r"\brun_id\b>job_id": "how the launcher makes up a run id",
+    "_remaining_restarts>_left": "how the agent watches its workers",
+    "subprocess_handlers>children": "the processes of the workers",
     "_pcontext>_processes": "where workers record their errors",
     "_popen>_spawn": "how the agent starts a worker",
 }
@@ -112,7 +114,7 @@ def test_a_hang_and_a_failure_are_noticed_whatever_the_agent_calls_its_methods(e
         time.sleep(100)
     """
     log = torchrun(HARMLESS, endpoint, program, RDZV_STALL_TIMEOUT="1").stderr
-    assert "no restart was left: rank 0 exited with status 7" in log
+    assert "rank 0 exited with status 7; no restart was left" in log
     assert "does not recognize" not in log
 
 

@@ -73,7 +73,7 @@ def test_a_hang_ends_and_costs_no_restart(make, end, fault):
     wait_for_history(job, "rank 2 on 127.0.0.3 is " + ("stopped by a signal" if fault == "stopped" else "in main"))
     wait_for_history(job, "2 ranks wait in all_reduce (resume.py:")
     assert "in all_reduce\n" in job.nodes["a"].log()
-    assert "Set max_rounds_without_progress" in bad.log()
+    assert "set max_rounds_without_progress" in bad.log()
     assert "Unable to shutdown" not in bad.log(), "torch has waited for the worker"
     end.touch()
     job.expect_to_end_well()
@@ -117,16 +117,15 @@ def test_a_job_that_gets_nowhere_ends_on_all_nodes(make):
 
 
 def test_a_failure_counts_although_its_node_comes_back_last(make):
-    job = make("2", worker="alone", workers_per_node=2, max_restarts=1, conf={**STEADY, "leave_notice": 1})
-    follower, bad = start(job, "a"), start(job, "b")
-    job.wait(lambda: follower.lives() == bad.lives() == 2, "all workers")
-    wait_until_all_say(job, WATCHES)
+    program = (
+        "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(600)"
+    )
+    job = make("2", worker="snippet", workers_per_node=2, max_restarts=1, conf={**STEADY, "kill_timeout": 600})
+    follower, bad = start(job, "a", "import time; time.sleep(600)"), start(job, "b", program)
+    job.wait(lambda: follower.lives() == bad.log().count("deaf") == 2, "all workers")
     failing, slow_to_end = bad.worker_pids()
 
-    os.kill(slow_to_end, signal.SIGSTOP)
     os.kill(failing, signal.SIGKILL)
-    job.let_pass(2)
-    os.kill(follower.worker_pids()[0], signal.SIGTERM)
     job.wait(lambda: "after round 1" in follower.log(), "the other node at the barrier")
     os.kill(slow_to_end, signal.SIGKILL)
     wait_for_history(job, "the workers on 127.0.0.2 failed")

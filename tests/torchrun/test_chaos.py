@@ -8,7 +8,6 @@ import shutil
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -22,6 +21,7 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_core.kit.servers import ProgramServer, free_port
 from rdzv_core.runs import read_events
 from tests.simulator.journal import Journal
+from tests.torchrun import same_model
 from tests.torchrun.launcher import FEWER_AT_FIRST, TTL, Job, MakeJob, Node, Progress
 from tests.torchrun.looking import work_in_one_round
 
@@ -161,6 +161,35 @@ def test_a_job_survives_faults_that_are_drawn_by_lot(store: Store, make_job: Mak
     check_journals(job)
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_the_model_is_that_of_an_undisturbed_job(store: Store, make_job: MakeJob, seed: int):
+    """Workers wait as NCCL's do. Faults come at any moment: at the start, in a restart, in the last save."""
+    lot, steps = random.Random(seed), 150
+    where = {"backend": store.backend, "endpoint": store.endpoint}
+    job = make_job(lot.choice(["2", "1:2"]), workers_per_node=2, conf=FEWER_AT_FIRST, max_restarts=10, **where)
+    same_model.train(job, steps, "--save=2", f"--linger={lot.random():.2f}")
+    alive, said = [job.start(f"n{number}") for number in range(2)], []
+    job.wait(lambda: all(node.lives() for node in alive), "the first workers")
+    for _ in range(5):
+        job.let_pass(lot.uniform(0.0, 3.0))
+        if any(node.process.poll() is not None for node in alive):
+            break
+        victim, fault = lot.choice(alive), lot.choice([kill_node, preempt, crash_worker, freeze])
+        said.append(f"{victim.name} {fault(job, victim, store, lot)}")
+        if fault in (kill_node, preempt):
+            alive.remove(victim)
+            alive.append(job.start(f"n{len(job.nodes)}"))
+
+    def has_succeeded() -> bool:
+        return any("(success)" in node.log() for node in job.nodes.values())
+
+    job.wait(has_succeeded, f"the success after {said}")
+    # A replacement that comes after the end is the first node of the next job.
+    members = [node.name for node in alive if "(success)" in node.log() and "starts again" not in node.log()]
+    job.expect_to_end_well(*members) if members else None
+    job.wait(lambda: same_model.has_undisturbed_model(job, steps), f"the model after {said}")
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_no_success_unless_the_work_is_done(store: Store, make_job: MakeJob, seed: int):
     """I9: some nodes have finished when a fault strikes. The workers' own files say whether the job has."""
@@ -191,10 +220,14 @@ def test_no_success_unless_the_work_is_done(store: Store, make_job: MakeJob, see
 
 def preempt(job: Job, node: Node, store: Store, lot: random.Random) -> str:
     """SIGTERM to all its processes; the workers exit with 0."""
-    for pid in (node.process.pid, *node.worker_pids()):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
+    same_model.preempt(node)
     return "preempted"
+
+
+def crash_worker(job: Job, node: Node, store: Store, lot: random.Random) -> str:
+    """One of its workers is killed."""
+    same_model.crash_worker(node)
+    return "lost a worker"
 
 
 def last_word(node: Node) -> tuple[int, str] | None:

@@ -29,7 +29,8 @@ from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
 from rdzv_core.dynamic.machine.jobs import are_different, of_one_job
-from rdzv_core.dynamic.machine.reach import UNREACHABLE
+from rdzv_core.dynamic.machine.news import Trouble
+from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.events import JoinGivenUp, NodeSpare
@@ -51,16 +52,16 @@ if importlib.util.find_spec("torch") is not None:
 
     from rdzv_core.torchrun import arrival, building, entry, failures
     from rdzv_core.torchrun import handler as torchrun_handler
-    from rdzv_core.torchrun import store as agent_stores
+    from rdzv_core.torchrun import tally as tallies
     from rdzv_core.torchrun.agent import under_the_launcher
     from rdzv_core.torchrun.arguments import choose_endpoint, tag_job
     from rdzv_core.torchrun.arrival import all_arrive
     from rdzv_core.torchrun.failures import as_torch_error, torch_errors
-    from rdzv_core.torchrun.finish import Finish
     from rdzv_core.torchrun.handler import TorchrunHandler, ending
     from rdzv_core.torchrun.recorder import TorchRecorder
     from rdzv_core.torchrun.signals import LeaveSignals
     from rdzv_core.torchrun.store import AgentStore
+    from rdzv_core.torchrun.tally import Tally
 
 pytestmark = pytest.mark.needs_torch
 
@@ -292,9 +293,11 @@ class Told:
     """What a leave was told, and what torch's handler did after it."""
 
     said: list[str] = field(default_factory=list)
+    kinds: list[str] = field(default_factory=list)
 
-    def __call__(self, sentence: str) -> None:
+    def __call__(self, sentence: str, kind: str) -> None:
         self.said.append(sentence)
+        self.kinds.append(kind)
 
 
 @pytest.fixture
@@ -387,6 +390,7 @@ def test_a_wrapped_signal_is_a_leave_and_then_torchs(told: Told, number: signal.
     with pytest.raises(SignalException) as seen:
         kill(number)
     assert seen.value.sigval == number
+    assert told.kinds == ["preempted" if number == signal.SIGTERM else "other"]
     assert told.said == [f"its launcher got {number.name}"]
 
 
@@ -500,27 +504,17 @@ def test_a_signal_in_the_first_wait_withdraws_the_node(party: Party, told: Told)
 class Rendezvous:
     """Stands in for the handler behind a store."""
 
-    world: int
     finished: int = 0
-    released: str | None = None
-    outcome: str | None = None
+    """How often the store has waited for the outcome."""
     round_is_current: bool = True
-    may_finish: bool = True
-    options: dict[str, Any] = field(default_factory=lambda: {"leave_notice": 0, "finish_timeout": None})
 
-    def finish(self, count: int = 1) -> None:
-        self.finished = count
-        if count == self.world:
-            self.outcome = "success"
-
-    def num_nodes_waiting(self) -> int:
-        return 0
+    def await_outcome(self) -> None:
+        self.finished += 1
 
 
 def agent_store(below: Any = None, rank: int = 1, world: int = 2) -> tuple[AgentStore, Rendezvous]:
-    rendezvous = Rendezvous(world)
-    finish = Finish(rendezvous, rank, lambda: False)
-    return AgentStore(below if below is not None else dist.HashStore(), rendezvous, rank, world, finish), rendezvous
+    rendezvous, below = Rendezvous(), below if below is not None else dist.HashStore()
+    return AgentStore(below, rendezvous, rank, world, rendezvous.await_outcome), rendezvous
 
 
 def test_a_store_passes_everything_on():
@@ -584,11 +578,11 @@ def test_a_store_works_under_torchs_prefix():
 
 def test_an_ordinary_wait_has_its_own_timeout():
     store, rendezvous = agent_store()
-    rendezvous.released = "nobody else is there"
     began = time.monotonic()
     with pytest.raises(dist.DistStoreError):
         store.wait(["not there"], timedelta(seconds=0.4))
-    assert time.monotonic() - began >= 0.3, "a release is for the exit barrier only"
+    assert time.monotonic() - began >= 0.3
+    assert rendezvous.finished == 0
 
 
 def exchange_roles(store: Any, rank: int, workers: int = 2) -> list[tuple[int, int, int, int]]:
@@ -614,14 +608,14 @@ def test_agents_do_not_wait_for_the_role_of_a_member_that_is_lost(rank):
     rendezvous.round_is_current = False
     first = 2 * rank
     assert waiting.result(within=SOON) == [(first, 4, first, 4), (first + 1, 4, first + 1, 4)]
-    assert store.must_restart
+    assert not store.has_ranks
 
 
 def test_workers_with_assumed_ranks_are_restarted_even_if_the_round_stands_again(party: Party):
     handler = dressed(party, 1, 1, stores=hash_stores())
     store = handler.next_rendezvous().store
     assert handler.num_nodes_waiting() == 0
-    store.must_restart = True
+    store.has_ranks = False
     assert handler.num_nodes_waiting() == 1
 
 
@@ -651,49 +645,55 @@ def exit_barrier(store: Any, world: int, timeout: float = 60.0) -> None:
     torch_store.barrier(store=store, world_size=world, key_prefix=BARRIER, barrier_timeout=timeout)
 
 
-def test_the_exit_barrier_of_torch_says_that_this_node_is_done():
-    store, rendezvous = agent_store(world=1)
-    exit_barrier(store, 1)
-    assert rendezvous.finished == 1
-
-
-def test_the_last_member_of_the_exit_barrier_lets_all_go_at_once():
+def test_the_exit_barrier_of_torch_waits_for_the_outcome_and_not_for_the_store():
     below = dist.HashStore()
-    stores = [agent_store(below)[0] for _ in range(2)]
-    first = Waiting(lambda: exit_barrier(stores[0], 2))
-    eventually("the first has come", lambda: below.num_keys(), within=SOON)
-    Waiting(lambda: exit_barrier(stores[1], 2)).result(within=SOON)
-    first.result(within=SOON)
+    store, rendezvous = agent_store(below)
+    exit_barrier(store, 2, timeout=0.001)
+    assert (rendezvous.finished, below.num_keys()) == (1, 0)
 
 
-def test_the_exit_barrier_lasts_until_the_job_has_an_outcome():
-    store, rendezvous = agent_store()
-    waiting = Waiting(lambda: exit_barrier(store, 2, timeout=0.001))
-    eventually("it has come", lambda: rendezvous.finished, within=SOON)
-    rendezvous.released = "round 1 was superseded by round 2"
-    eventually("it no longer counts", lambda: store.check([agent_stores.PASSED]), within=SOON)
-    assert waiting.blocks()
-    rendezvous.outcome = "failed"
-    waiting.result(within=SOON)
+def test_the_last_member_that_finishes_tells_all():
+    below, complete = dist.HashStore(), [threading.Event(), threading.Event()]
+    first = Tally(below, 1, 2, complete[0].set)
+    eventually("the first is counted", below.num_keys, within=SOON)
+    assert not complete[0].is_set()
+    last = Tally(below, 0, 2, complete[1].set)
+    assert all(event.wait(SOON) for event in complete)
+    first.close(), last.close()
 
 
-def test_rank_0_leaves_the_exit_barrier_last(monkeypatch):
+def test_a_count_that_is_given_up_is_no_success():
+    complete = Mock()
+    Tally(dist.HashStore(), 1, 2, complete).close()
+    complete.assert_not_called()
+
+
+def test_rank_0_leaves_last_after_a_success(monkeypatch):
     """Its store ends with it."""
-    monkeypatch.setattr(agent_stores, "PASS_SECONDS", 1000.0)
+    monkeypatch.setattr(tallies, "PASS_SECONDS", 1000.0)
+    monkeypatch.setattr(tallies, "END_SECONDS", SOON)
     below = dist.HashStore()
-    host = Waiting(lambda: exit_barrier(agent_store(below, rank=0)[0], 2))
-    exit_barrier(below, 2)  # another node that has yet to see that all are there
+    host = Waiting(lambda: Tally(below, 0, 2, Mock()).close(has_succeeded=True))
     assert host.blocks()
-    below.add(agent_stores.PASSED, 1)
+    Tally(below, 1, 2, Mock()).close(has_succeeded=True)
     host.result(within=SOON)
 
 
-def test_a_node_that_dies_in_the_exit_barrier_does_not_hold_rank_0(monkeypatch):
-    monkeypatch.setattr(agent_stores, "PASS_SECONDS", 0.1)
-    below = dist.HashStore()
-    host = Waiting(lambda: exit_barrier(agent_store(below, rank=0)[0], 2))
-    exit_barrier(below, 2)
-    host.result(within=SOON)
+def test_a_node_that_dies_after_its_report_does_not_hold_rank_0(monkeypatch):
+    monkeypatch.setattr(tallies, "PASS_SECONDS", 0.1)
+    Waiting(lambda: Tally(dist.HashStore(), 0, 2, Mock()).close(has_succeeded=True)).result(within=SOON)
+
+
+def test_the_exit_barrier_lasts_until_the_job_has_an_outcome(party: Party):
+    stores = hash_stores()
+    first, last = handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
+    info, _ = together([handler.next_rendezvous for handler in handlers])
+    waiting = Waiting(lambda: exit_barrier(info.store, 2, timeout=0.001))
+    eventually("it is done", lambda: any(record.done for record in party.records.values()), within=SOON)
+    assert waiting.blocks()
+    last.set_closed()
+    waiting.result(within=SOON)
+    assert first._handler.outcome == "closed"
 
 
 def test_a_whole_round_passes_the_exit_barrier(party: Party):
@@ -871,13 +871,15 @@ def test_all_tries_share_one_join_timeout_but_the_time_as_a_spare_does_not_count
     def next_rendezvous(timeout: float | None = None) -> Any:
         if is_spare and not asked:
             ours._session.reporter.tell(NodeSpare, round=1, admitted_in=None)
-        ours._session.follower.last_trouble = "lost: host-b" if asked else f"host-b {UNREACHABLE}"
+        ours._session.follower.last_trouble = (
+            Trouble("lost: host-b") if asked else Trouble("host-b is walled in", Restart.UNREACHABLE)
+        )
         asked.append(timeout)
         return RendezvousInfo(dist.HashStore(), 0, 2, None)
 
     monkeypatch.setattr(ours, "next_rendezvous", next_rendezvous)
     monkeypatch.setattr(torchrun_handler, "all_arrive", lambda *_: False)
-    with pytest.raises(torch_api.RendezvousTimeoutError, match=f"In 600 s, .* no round .* host-b {UNREACHABLE}"):
+    with pytest.raises(torch_api.RendezvousTimeoutError, match=r"In 600 s, .* no round .* host-b is walled in"):
         handler.next_rendezvous()
     assert asked == timeouts
 

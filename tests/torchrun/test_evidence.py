@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from rdzv_core.torchrun import processes, stacks
-from rdzv_core.torchrun.workers import recorded_error
+from rdzv_core.torchrun.exits import recorded_error
 from rdzv_core.worker.board import RECOUNTED, LauncherBoard
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

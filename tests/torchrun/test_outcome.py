@@ -53,34 +53,45 @@ def finishes_first(job: Job, node: Node) -> None:
     says(job, node, "has finished, and waits")
 
 
-@pytest.mark.parametrize(("last", "restarts"), [(0, 0), (1, 0), (1, 3)])
-def test_a_launcher_that_is_done_and_a_spare_exit_with_the_outcome_of_the_last_save(run, last, restarts):
-    job, a, b = run("2", "ab", {"last_call_timeout": 1}, max_restarts=restarts)
-    if not restarts:
-        says(job, job.start("s"), "spare")
+@pytest.mark.parametrize("last", [0, 1])
+def test_a_launcher_that_is_done_and_a_spare_exit_with_the_outcome_of_the_last_save(run, last):
+    job, a, b = run("2", "ab", {"last_call_timeout": 1})
+    says(job, job.start("s"), "spare")
     finishes_first(job, b)
     assert "not finished: 127.0.0.1 (rank 0)" in b.log()
     ends(a, last)
     assert set(job.statuses().values()) == {last}, job.story()
-    assert ("rank 0 exited with status 1" in b.log()) == bool(last)
+    for node in job.nodes.values():
+        cause = "ERROR Failed: the workers on 127.0.0.1 failed: rank 0 exited with status 1"
+        assert (cause in node.log().splitlines()[-1]) == bool(last)
 
 
-def test_a_launcher_that_is_done_waits_through_a_later_round(run):
-    job, a, b = run("1:2", "ab", max_restarts=1)
+@pytest.mark.parametrize("nnodes", ["1:2", "2"])
+def test_a_launcher_that_is_done_restarts_when_the_last_save_fails(run, nnodes):
+    job, a, b = run(nnodes, "ab", max_restarts=1)
     finishes_first(job, a)
     ends(b, 1)
-    job.wait(lambda: b.lives() == 2, "a second round")
-    ends(b, 1)
-    assert job.statuses() == {"a": 1, "b": 1}
+    job.wait(lambda: a.lives() == b.lives() == 2, "a second round")
+    ends(a), ends(b)
+    job.expect_to_end_well()
+    assert [life["world"] for life in b.progress("begun")] == [2, 2]
 
 
-@pytest.mark.parametrize("policy", ["always", "never"])
-def test_a_lost_member_has_not_finished(run, policy):
-    job, a, b = run("1:2", "ab", {"restart_on_node_loss": policy})
+def test_a_launcher_that_is_done_restarts_without_a_lost_member(run):
+    job, a, b = run("1:2", "ab")
+    finishes_first(job, a)
+    b.kill()
+    job.wait(lambda: a.lives() == 2, "a second round")
+    ends(a)
+    job.expect_to_end_well("a")
+
+
+def test_a_lost_member_has_not_finished(run):
+    job, a, b = run("1:2", "ab", {"restart_on_node_loss": "never"})
     finishes_first(job, a)
     b.kill()
     assert job.statuses("a") == {"a": 1}
-    assert "1 of 2 members of round 1 have finished; lost: 127.0.0.2" in a.log()
+    assert "lost: 127.0.0.2 (rank 1); 1 of 2 members of round 1 have finished" in a.log()
 
 
 def test_a_node_that_leaves_early_disturbs_nobody_and_rank_0_stays(run):
@@ -117,7 +128,7 @@ def test_after_sigterm_a_launcher_that_is_done_waits_for_as_long_as_its_notice(r
 
 
 def test_sigterm_with_leave_notice_gives_143_also_between_rounds(run):
-    job, a, b = run("2", "ab", {"leave_notice": 600})
+    job, a, b = run("2", "ab", {"leave_notice": 600, "exit_timeout": 0}, max_restarts=1)
     b.kill()
     job.wait(lambda: a.log().count(" joins run ") == 2, "its next join")
     a.signal(signal.SIGTERM)
@@ -152,3 +163,34 @@ def test_a_second_job_with_the_default_id_is_refused_and_a_spare_is_not(run):
     ends(a)
     job.expect_to_end_well("a", "spare")
     assert "which has ended without it" in spare.log()
+
+
+def test_a_spare_whose_command_no_member_has_run_does_not_exit_with_0(run):
+    job, a = run("1", "a")
+    spare, other = job.start("spare"), job.start("other", "--another-experiment")
+    says(job, other, "have another command")
+    says(job, spare, "is a spare")
+    ends(a)
+    assert job.statuses() == {"a": 0, "spare": 0, "other": 1}
+    assert "this node's program has not run" in other.log()
+    assert "another command" not in spare.log()
+
+
+def test_a_spare_with_another_command_may_be_needed(run):
+    job, a = run("1", "a")
+    other = job.start("other", "--its-own-argument")
+    says(job, other, "have another command")
+    a.kill()
+    job.wait(lambda: other.progress("ready"), "its worker")
+    ends(other)
+    job.expect_to_end_well("other")
+
+
+def test_a_spare_may_differ_if_the_members_do(job_over_any_store: MakeJob):
+    job = job_over_any_store("2", worker="obedient", conf=STEADY)
+    a, b = (job.start(name, f"--node={name}") for name in "ab")
+    job.wait(lambda: a.progress("ready") and b.progress("ready"), "all workers")
+    says(job, spare := job.start("spare", "--node=spare"), "is a spare")
+    ends(a), ends(b)
+    job.expect_to_end_well()
+    assert "another command" not in spare.log()

@@ -106,17 +106,17 @@ def test_nobody_waits_in_the_exit_barrier_for_a_dead_member(redis_job):
 
     job.nodes["other"].kill()
     assert job.statuses("done") == {"done": 1}  # torch's barrier would wait for 300 s
-    assert "1 of 2 members of round 1 have finished" in job.nodes["done"].log()
+    assert "a job of fixed size waits for no replacement" in job.nodes["done"].log()
 
 
-def test_a_member_that_restarts_does_not_wait_for_one_in_the_exit_barrier(redis_job, end):
+def test_a_member_that_is_done_restarts_with_one_that_fails(redis_job, end):
     job = redis_job("1:2", worker="alone", max_restarts=1, arguments=["--pace=0.05"])
     job.start("done", "--steps=2")
     job.start("other", "--fail-at=60", "--steps=80")
     job.wait(lambda: in_exit_barrier(job.nodes["done"]), "one node in the exit barrier")
 
     job.expect_to_end_well()
-    assert [world for _, world in rounds(job.nodes["other"])] == [2, 1]
+    assert [[world for _, world in rounds(node)] for node in job.nodes.values()] == [[2, 2], [2, 2]]
 
 
 # --- rank 0 dies before the round is usable ----------------------------------------------------------------------

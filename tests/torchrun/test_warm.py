@@ -52,7 +52,7 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
     (warm.folder / "fail-1").touch()
 
     assert job.statuses() == {"warm": 1, "cold": 1}
-    assert "(exitcode: 42) local_rank: 1" in warm.log()
+    assert "rank 1 exited with status 42" in warm.log()
     assert "cold:" not in warm.log()
     assert "Local rank 1 starts warm" in warm.log()
     job.wait(lambda: not list(job.processes()), "the end of the standbys")

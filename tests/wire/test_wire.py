@@ -17,8 +17,20 @@ from hypothesis import strategies as st
 
 from rdzv_core.dynamic import wire
 from rdzv_core.dynamic.machine.record import Claim, Record
-from rdzv_core.dynamic.machine.register import PAGE_SIZE, Bootstrap, Closed, Failure, Ledger, Page, Register
-from rdzv_core.dynamic.machine.report import Notice, Report, Stall
+from rdzv_core.dynamic.machine.register import (
+    PAGE_SIZE,
+    Bootstrap,
+    Closed,
+    DrainKind,
+    Exclusion,
+    Failure,
+    Ledger,
+    Outlook,
+    Page,
+    Register,
+    Restart,
+)
+from rdzv_core.dynamic.machine.report import Evidence, Notice, Report, Stall
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.errors import RendezvousStateError
 from rdzv_core.hooks.manager import ATTRIBUTES_LIMIT
@@ -158,7 +170,9 @@ def registers(draw: st.DrawFn) -> Register:
         finished=draw(counts),
         restart=draw(st.booleans()),
         planned=draw(st.booleans()),
-        drained=draw(st.dictionaries(hosts, text(max_size=99), max_size=3)),
+        drained=draw(st.dictionaries(hosts, st.builds(Exclusion, reason=text(max_size=99)), max_size=3)),
+        outlook=draw(st.sampled_from(Outlook)),
+        excused=draw(st.booleans()),
         rollcall=draw(st.booleans()),
         reason=draw(text(max_size=1000)),
         closed=draw(st.none() | st.builds(Closed, by=words, outcome=words, reason=text(max_size=99), at=words)),
@@ -192,6 +206,41 @@ pages = st.builds(Page, round_id=ids, ranks=st.dictionaries(ids, counts, max_siz
 @given(registers() | records | pages)
 def test_what_is_written_is_what_is_read(value: Any):
     assert DECODERS[type(value)](ENCODERS[type(value)](value)) == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [
+        (Restart.FAILURE, "the workers on "),
+        (Restart.STALL, "no worker progresses"),
+        (Restart.UNREACHABLE, "no connection to rank 0"),
+    ],
+)
+@pytest.mark.parametrize("is_reworded", [False, True])
+def test_the_kind_of_a_restart_is_stored_in_the_words_that_older_nodes_look_for(kind, words, is_reworded):
+    reason = "gpu-7 is in trouble" if is_reworded else f"{words} gpu-7"
+    data = wire.encode_register(replace(ROUND, waiting=1, reason=reason, trouble=kind))
+    assert json.loads(data)["reason"].startswith(words)
+    assert json.loads(data)["reason"].count(words) == 1
+    assert wire.decode_register(data).restart_kind is kind
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [(DrainKind.FAILURES, "it has ended "), (DrainKind.SLOWNESS, "the steps on "), (DrainKind.REQUEST, "")],
+)
+def test_so_is_the_kind_of_a_drain(kind, words):
+    data = wire.encode_register(replace(ROUND, drained={"gpu-7": Exclusion(reason="any text", kind=kind)}))
+    assert json.loads(data)["drained"] == {"gpu-7": f"{words}any text"}
+    assert wire.decode_register(data).drained["gpu-7"].kind is kind
+
+
+@pytest.mark.parametrize(("minor", "evidence"), [(2, Evidence.UNEXPLAINED), (3, Evidence.LOST_PEER)])
+def test_only_the_failure_of_an_older_node_is_judged_by_its_words(minor, evidence):
+    report = Report(round=1, failure="rank 3 exited with status 1", evidence=Evidence.LOST_PEER)
+    assert (
+        wire.decode_record(wire.encode_record(replace(PLAIN, minor=minor, report=report))).report.evidence is evidence
+    )
 
 
 def test_what_a_terminal_would_obey_does_not_get_into_logs():

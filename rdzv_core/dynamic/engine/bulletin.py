@@ -107,7 +107,7 @@ class Bulletin:
 
     def _verdicts(self, before: Register, register: Register, view: View) -> None:
         number = before.round
-        working = [record for record in view.live_members if not record.done] if view.reporting else []
+        working = view.unfinished if view.reporting else []
         if register.notice and not before.notice:
             self._tell(NoticeGiven, round=number, reason=register.notice.reason)
         if register.round != number or register.closed is not None:  # all members have added their evidence
@@ -117,7 +117,7 @@ class Bulletin:
             elif stall:
                 self._tell(RoundStalled, round=number, host="", reason=stall.reason)
         for name in register.drained.keys() - before.drained.keys():
-            self._tell(HostDrained, round=number, host=name, reason=register.drained[name])
+            self._tell(HostDrained, round=number, host=name, reason=register.drained[name].reason)
 
 
 def _hosts(view: View, node_ids: Iterable[str]) -> tuple[str, ...]:

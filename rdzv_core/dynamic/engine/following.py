@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
+from msgspec import structs
+
 from rdzv_core.dynamic.engine.clock import Clock
 from rdzv_core.dynamic.engine.leading import word
 from rdzv_core.dynamic.engine.lease import Lease
@@ -15,10 +17,12 @@ from rdzv_core.dynamic.engine.lists import publish, read_page, read_roster, read
 from rdzv_core.dynamic.engine.orders import (
     Connect,
     Connected,
+    Finish,
     Host,
     Hosted,
     Join,
     Joined,
+    Leave,
     Steps,
     WorkerNews,
     reject,
@@ -51,22 +55,20 @@ from rdzv_core.dynamic.machine.follow import (
     follow,
 )
 from rdzv_core.dynamic.machine.jobs import are_different
-from rdzv_core.dynamic.machine.outcome import run_outcome
-from rdzv_core.dynamic.machine.reach import UNREACHABLE, ip_versions
-from rdzv_core.dynamic.machine.register import Bootstrap, Register, rewritten
+from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
+from rdzv_core.dynamic.machine.reach import ip_versions, no_connection
+from rdzv_core.dynamic.machine.register import Bootstrap, DrainKind, Register, Restart, rewritten
 from rdzv_core.dynamic.machine.report import Notice
-from rdzv_core.dynamic.machine.verdicts import FOR_FAILURES
 from rdzv_core.errors import (
-    RendezvousClosedError,
     RendezvousConnectionError,
     RendezvousDrainedError,
     RendezvousError,
     RendezvousGracefulExitError,
-    RendezvousNoProgressError,
     RendezvousStateError,
     RendezvousVetoError,
 )
 from rdzv_core.events import (
+    CommandDiffers,
     HostKeptOut,
     JoinGivenUp,
     NodeDrained,
@@ -108,20 +110,16 @@ class Follower:
         self._chance = chance
         self._reporter = reporter
         self.stage = Stage()
-        self.waiting = 0
-        """What ``num_nodes_waiting()`` answers."""
-        self.is_closed = False
-        """The run is closed, as far as this node knows."""
-        self.released: str | None = None
-        """Why this node, whose workers have finished, need not wait for the others; None if it must."""
-        self.left_behind: str | None = None
-        """Why this node, whose workers have finished, must not close the run: the others go on in it."""
-        self.outcome: str | None = None
-        """How this node's job has ended; None while that is open. See ``DynamicRendezvousHandler.outcome``."""
+        self.news = News()
+        self.last_trouble = Trouble()
         self._is_of_other_job = False
         """This node has found a round of another job under its default run id (rule 20)."""
-        self.last_trouble = ""
-        """Why the last round could not start, or had to restart."""
+        self._has_command_run: bool | None = None
+        """Whether a round may have run this node's command (rule 20); None until this node has seen one."""
+        self._entered = 0
+        """The last round that this node has returned from."""
+        self._has_seen_loss = False
+        """That round has lost a member."""
         self.workers = Workers(clock, reporter)
         self._loss_untold = ""
         """The last round that this node has entered, until it has logged a lost member of it."""
@@ -141,20 +139,17 @@ class Follower:
         now = self._clock.monotonic()
         joining = Joining(promise=join.promise, since=now, deadline=now + join.timeout)
         self.stage = self.workers.end(self.stage).joins(joining)
-        self.waiting, self.is_closed, self.released, self.left_behind = 0, False, None, None
-        self._hosted = self.outcome = None
+        self.news, self._hosted = News(), None
         self.obey_own_notice()
 
     @property
-    def told(self) -> str | None:
-        """Why this node's round must restart; None if it need not."""
-        if not self.waiting:
-            return None
-        return self._replica.stored.reason if self._replica.stored is not None else ""
+    def waiting(self) -> int:
+        """What ``num_nodes_waiting()`` answers."""
+        return self.news.waiting
 
     def report(self, news: WorkerNews | Notice) -> None:
         """Tell the leader about the workers, or that this node leaves."""
-        self.stage = self.workers.report(self.stage, news, told=self.told)
+        self.stage = self.workers.report(self.stage, news, restart=self.news.restart)
         self.obey_own_notice()
 
     def obey_own_notice(self) -> None:
@@ -162,8 +157,22 @@ class Follower:
         own = self.workers.own_notice
         if own is not None and self.stage.join is not None:
             self._drained(Drained(why=own.reason))
-        elif self.workers.are_out_of_time and self.stage.member_of is not None:
-            self.waiting = max(1, self.waiting)
+        elif own is not None and self._is_at_work and self.workers.are_out_of_time:
+            self.news = News(waiting=1, restart=Restart.REQUEST, reason=own.reason)
+
+    @property
+    def _is_at_work(self) -> bool:
+        """This node is a member, and nothing has told its workers to stop."""
+        return self.stage.member_of is not None and not (self.stage.done or self.waiting or self.news.is_over)
+
+    def excuse(self, leave: Leave) -> Steps[None]:
+        """Before a member leaves at a scheduler's request: keep a job without restarts from failing (rule 15)."""
+        if leave.kind != "preempted" and self.workers.own_notice is None:
+            return
+        while (register := self._replica.stored) is not None and register.fails_at_loss and self._page.rank is not None:
+            if register.excused or register.closed is not None:
+                return
+            yield from self._replica.write(rewritten(register, word(self._chance), excused=True))
 
     def fail(self, error: RendezvousError) -> None:
         """End the join, if there is one, with an error."""
@@ -179,28 +188,21 @@ class Follower:
     def abandon(self) -> None:
         """The join was interrupted: give up the seat, so that the others do not wait for this node."""
         self.fail(RendezvousError("The wait for a round was interrupted."))
-        self.stage, self.waiting = self.stage.leaves(), 0
+        self.stage, self.news = self.stage.leaves(), structs.replace(self.news, waiting=0, restart=None)
         self._reporter.note("its user was interrupted and does not wait for a round any more")
 
-    def finish(self, count: int) -> None:
-        """The workers have succeeded. With those of ``count`` members in all, the job may have, too (rule 15)."""
-        self.stage = self.stage.finishes()
+    def finish(self, message: Finish) -> None:
+        """The workers have succeeded. If those of all members have, so has the job (rule 15)."""
+        self.stage = self.stage.finishes(rejoins=message.rejoins)
         seat, known = self.stage.member_of, self._replica.known
-        if seat is not None and known is not None and known.round_id == seat.round_id:
-            self.outcome = self.outcome or run_outcome(members=seat.world, finished=count, lost=0)
-
-    @property
-    def may_finish(self) -> bool:
-        """Workers that end well now have finished. After a notice, or when a peer has gone, they may only give up."""
-        known = self._replica.known
-        is_broken = self.waiting and not (known is not None and known.planned)
-        return not (self.workers.notice or self.workers.own_notice or is_broken)
+        if seat is not None and known is not None and known.round_id == seat.round_id and message.count >= seat.world:
+            self.news = structs.replace(self.news, outcome=self.news.outcome or "success")
 
     @property
     def may_depart(self) -> bool:
         """This node has finished, and the others would not take it for lost if it left."""
         seat, known = self.stage.member_of, self._replica.known
-        if seat is None or known is None or self.released or self.outcome:
+        if seat is None or known is None or self.news.is_over or self.news.outcome:
             return True
         return bool(known.done_bits >> seat.rank & 1)
 
@@ -233,16 +235,18 @@ class Follower:
             return
         if stored.drained or self._drained_names:
             self._tell_drained(stored)
+        if self._entered and (stored.lost if stored.round == self._entered else stored.follows_loss):
+            self._has_seen_loss |= stored.round <= self._entered + 1
         if stored.round_id != self._page.round_id:
             self._page = PageLookup(round_id=stored.round_id, since=self._clock.monotonic())
         if stage.join is not None and stage.seat is not None and stage.seat.round_id != stored.round_id:
             self.stage = stage.loses_seat()
 
     def _tell_drained(self, register: Register) -> None:
-        for name, reason in register.drained.items():
+        for name, exclusion in register.drained.items():
             is_own = name in (self._node_id, self._presence.identity.addr)
             if name not in self._drained_names and not is_own and register.closed is None:
-                self._reporter.tell(HostKeptOut, round=register.round, host=name, reason=reason)
+                self._reporter.tell(HostKeptOut, round=register.round, host=name, reason=exclusion.reason)
         self._drained_names = frozenset(register.drained)
 
     def _ask(self) -> Answer:
@@ -303,7 +307,7 @@ class Follower:
         joining, seat, page = self.stage.join, self.stage.seat, self._page
         if joining is None:
             own = self.workers.own_notice
-            return [own.deadline] if own is not None and seat is not None and not self.waiting else []
+            return [own.deadline] if own is not None and self._is_at_work else []
         times = [self._steady_at()] if seat is None else []
         if joining.spare_since is None and self.stage.is_join_timed:
             times.append(joining.deadline)
@@ -326,15 +330,25 @@ class Follower:
         if self._is_of_other_job and spare_for > self._settings.rules.interval / 2 and self._lease.tenure is None:
             self._refuse_shared_id()
             return
+        if joining is not None:
+            self._compare_commands()
         if answer.spare and joining is not None and joining.spare_since is None:
             self.stage = self.stage.becomes_spare(now)
             assert self._replica.stored is not None
             admitted_in = steady_at - now if steady_at is not None and not self._settings.policy.segment else None
             self._reporter.tell(NodeSpare, round=self._replica.stored.round, admitted_in=admitted_in)
+            if self._has_command_run is False and not self._is_of_other_job:
+                self._reporter.tell(CommandDiffers, round=self._replica.stored.round)
         self._reporter.note(answer.why)
         self._tell_restart(is_news=False)
         if steady_at is not None and now >= steady_at:
             self.stage = self.stage.becomes_steady()
+
+    def _compare_commands(self) -> None:
+        """Note whether the members of a round without this node may run its command."""
+        register, own = self._replica.stored, self._presence.identity.command
+        if register is not None and register.round_id and not self._has_command_run:
+            self._has_command_run = not own or register.command in ("", own)
 
     def _refuse_shared_id(self) -> None:
         text = (
@@ -404,7 +418,7 @@ class Follower:
     def _ip_versions(self) -> Steps[frozenset[int]]:
         """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
         assert self._replica.stored is not None
-        if UNREACHABLE in self._replica.stored.reason:
+        if self._replica.stored.trouble is Restart.UNREACHABLE:
             self._versions = ip_versions(readable_records((yield from read_roster())))
         return self._versions if len(self._versions) > 1 else frozenset()
 
@@ -450,12 +464,14 @@ class Follower:
                 self._fatal = _as_rendezvous_error(message.error)
             return
         self.stage = self.stage.enters()
-        self._loss_untold = seat.round_id
+        self._loss_untold, self._has_command_run = seat.round_id, True
+        follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, seat.round, False
         waited = self._clock.monotonic() - joining.since
         self._reporter.tell(
             RoundCompleted, round=seat.round, round_id=seat.round_id, rank=seat.rank, world=seat.world, waited=waited
         )
-        resolve(joining.promise, Joined(seat, message.address or address, message.store, joining.was_spare))
+        joined = Joined(seat, message.address or address, message.store, joining.was_spare, follows_loss)
+        resolve(joining.promise, joined)
 
     def _report_and_fail(self, error: RendezvousError) -> Steps[None]:
         """Write the cause into the register: this node's record may be gone before the leader has read it."""
@@ -465,25 +481,40 @@ class Follower:
             and register.round == self.stage.last_round
             and not (register.disturbed or register.closed)
         ):
-            reason = f"{UNREACHABLE} from {self._presence.identity.addr}: {self.stage.report.unreachable.rstrip('.')}"
-            yield from self._replica.write(rewritten(register, word(self._chance), restart=True, reason=reason))
+            reason = no_connection(self._presence.identity.addr, self.stage.report.unreachable)
+            changes = {"restart": True, "reason": reason, "trouble": Restart.UNREACHABLE}
+            yield from self._replica.write(rewritten(register, word(self._chance), **changes))
         self.fail(error)
 
     def _give_up(self, number: int, why: str) -> None:
         self.stage = self.stage.gives_up(number)
-        self._hosted, self.last_trouble = None, why
+        register = self._replica.stored
+        self._hosted, self.last_trouble = (
+            None,
+            Trouble(why, register.trouble if register and register.disturbed else None),
+        )
         self._reporter.note(f"gives up round {number}: {why}")
         self._reporter.tell(RoundGivenUp, round=number, reason=why)
 
     # --- in a round --------------------------------------------------------------------------------------
 
     def _stay(self, answer: Stay) -> None:
-        assert self.stage.seat is not None
-        if answer.waiting and not self.waiting:
-            self.last_trouble = answer.why
-        self._tell_restart(is_news=bool(answer.waiting and not self.waiting))
-        self.waiting = answer.waiting or int(self.workers.are_out_of_time)
-        self.workers.read_notice(self._replica.stored)
+        register = self._replica.stored
+        assert register is not None
+        is_news = bool(answer.waiting and not self.waiting)
+        if is_news:
+            self.last_trouble = Trouble(answer.why, register.trouble)
+        self._tell_restart(is_news=is_news)
+        self.workers.read_notice(register)
+        if answer.waiting or self.stage.done or not self.workers.are_out_of_time:  # else its own notice stops it
+            self.news = News(
+                waiting=answer.waiting,
+                restart=register.restart_kind,
+                reason=register.reason if answer.waiting else "",
+                is_planned=register.planned,
+                outlook=register.outlook,
+                outcome=self.news.outcome,
+            )
         self._answer_rollcall()
         self._reporter.note(answer.why)
 
@@ -495,7 +526,8 @@ class Follower:
         if register.lost and not register.restart and register.round_id == self._loss_untold:
             self._loss_untold, is_news = "", True
         if is_news:
-            self._reporter.tell(RoundDisturbed, round=register.round, reason=register.reason)
+            outlook = register.outlook.value
+            self._reporter.tell(RoundDisturbed, round=register.round, reason=register.reason, outlook=outlook)
 
     def _answer_rollcall(self) -> None:
         stored = self._replica.stored
@@ -506,15 +538,11 @@ class Follower:
         assert self.stage.seat is not None
         if self.waiting == 0 or not self.stage.claims:
             self._reporter.tell(NodeSuperseded, round=self.stage.seat.round, reason=answer.why)
-        self.waiting = max(1, self.waiting)
         self.claim()
-        stored = self._replica.stored
+        stored, outcome = self._replica.stored, self.news.outcome
         if self.stage.done and stored is not None and stored.life != self.stage.seat.life:
-            self.outcome = self.outcome or "ended"  # nobody remembers how
-        if self.stage.done and self.left_behind is None:
-            self.left_behind = answer.why
-            self.released = self.released or answer.why
-            self._reporter.note(f"need not wait for the others any longer: {answer.why}")
+            outcome = outcome or "ended"  # nobody remembers how
+        self.news = News(waiting=1, restart=Restart.LOSS, reason=answer.why, is_over=True, outcome=outcome)
         self._reporter.note(answer.why)
 
     def _drained(self, answer: Drained) -> None:
@@ -522,7 +550,7 @@ class Follower:
         kind: type[RendezvousError] = RendezvousGracefulExitError
         if self._settings.fail_when_drained:
             kind = RendezvousVetoError
-        elif answer.why.startswith(FOR_FAILURES):
+        elif answer.kind is DrainKind.FAILURES:
             kind = RendezvousDrainedError
         self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
@@ -533,37 +561,34 @@ class Follower:
         stored = self._replica.stored
         if seat is not None and stored is not None and stored.life != seat.life:
             self.claim()  # adrift: the next life must not take this node for a newcomer
-        if not self.is_closed:
+        if self.news.closed is None:
             self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason)
-        self.is_closed = True
-        # torch's agent stops its workers and joins again if nodes are waiting; that join then fails, with the reason.
         is_superseded = seat is not None and known is not None and known.round_id != seat.round_id
-        self.waiting = int(seat is not None and not stage.done and (closed.stops_workers or is_superseded))
-        if stage.done:
-            self.released = self.released or answer.why
-        if self._is_of_other_job:
-            self._refuse_shared_id()
-            return
+        must_stop = seat is not None and not stage.done and (closed.stops_workers or is_superseded)
         gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
         is_own = seat is None or known is None or known.life == seat.life
-        self.outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
-        if gave_up:
-            self.fail(RendezvousNoProgressError(f"Run '{run}' was {answer.why}."))
-            return
-        if answer.spare:
-            self.fail(
-                RendezvousGracefulExitError(
-                    f"This node was a spare of run '{run}', which has ended without it: {answer.why}."
-                )
+        outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
+        has_not_run = self._is_of_other_job or (self._has_command_run is False and outcome == "success")
+        self.news = News(
+            waiting=int(must_stop),
+            reason=answer.why,
+            is_over=True,
+            closed=closed,
+            outcome=None if has_not_run else outcome,
+        )
+        if self._is_of_other_job:
+            self._refuse_shared_id()
+        elif has_not_run:
+            text = (
+                f"Run '{run}' has succeeded, but with another command or working directory: this node's program has "
+                "not run. Give each job its own --rdzv-id."
             )
-            return
-        remedy = "To run the job again, start torchrun again on all nodes."
-        if closed.by_hand:
-            remedy = (
-                f"Its id is free again {self._settings.closed_ttl:g} s after its last node has left; until then use "
-                f"another."
-            )
-        self.fail(RendezvousClosedError(f"Run '{run}' was {answer.why}. {remedy}"))
+            self.fail(RendezvousStateError(text))
+        elif answer.spare and not gave_up:
+            text = f"This node was a spare of run '{run}', which has ended without it: {answer.why}."
+            self.fail(RendezvousGracefulExitError(text))
+        else:
+            self.fail(closed_error(run, closed, outcome, self._settings.closed_ttl))
 
     # --- data that the store has lost --------------------------------------------------------------------
 

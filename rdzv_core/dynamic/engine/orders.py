@@ -17,7 +17,8 @@ from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Bootstrap
-from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.dynamic.machine.report import Notice, Stall, WorkerFailure
+from rdzv_core.events import LeaveKind
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -117,6 +118,8 @@ class Joined(Struct, frozen=True):
     address: Bootstrap
     store: object
     was_spare: bool = False
+    follows_loss: bool = False
+    """The last round that this node was in has lost a member."""
 
 
 class Join(Struct, frozen=True):
@@ -135,6 +138,7 @@ class Leave(Struct, frozen=True):
 
     reason: str
     timeout: float
+    kind: LeaveKind = "other"
 
 
 class Close(Struct, frozen=True):
@@ -151,14 +155,20 @@ class Finish(Struct, frozen=True):
     """This node's workers have succeeded. ``count`` members are known to have reported that, this one included."""
 
     count: int = 1
+    rejoins: bool = False
+    """This node joins the next round if there is one."""
 
 
 class WorkersEnded(Struct, frozen=True):
-    """The workers have got to this step, and have failed for this reason or were stopped."""
+    """The workers have got to this step, and have failed in this way or were stopped."""
 
     step: int | None
-    failure: str
+    failure: WorkerFailure | None = None
     advanced: bool = False
+    final: bool = False
+    """No restart is left for the failure."""
+    stopped: bool = False
+    """This node has nothing more to report, and waits for the leader's verdict."""
 
 
 class WorkersStalled(Struct, frozen=True):

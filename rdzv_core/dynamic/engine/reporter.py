@@ -37,7 +37,7 @@ class Reporter:
         """Pass all further events to one more listener."""
         self._emit = fan_out(self._emit, listener)
 
-    def tell(self, kind: type[Event], **facts: object) -> None:
+    def tell(self, kind: type[Event], /, **facts: object) -> None:
         """Emit an event of this node."""
         at = self._clock.wall()
         self._emit(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))

@@ -259,7 +259,7 @@ class Session:
                 case Close() | Look():
                     self.requests[message] = now + message.timeout
                 case Finish():
-                    self.follower.finish(message.count)
+                    self.follower.finish(message)
                 case Nudge():
                     # A leader may have gone; or the register was lost. A keep-alive finds out either.
                     self.presence.keep_alive_soon(self._chance.random() * GRACE)
@@ -345,6 +345,7 @@ class Session:
 
     def _leave(self, leave: Leave) -> Steps[None]:
         """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
+        yield from self.follower.excuse(leave)
         if self.lease.tenure is not None and self.replica.is_read:
             yield from self.lease.resign(self.replica, fit=self._is_fit())
             if self._is_closed:
@@ -353,7 +354,7 @@ class Session:
             yield from self._withdraw()
             with suppress(RendezvousError):
                 yield from self._note_if_last()
-        self.reporter.tell(NodeLeft, reason=leave.reason)
+        self.reporter.tell(NodeLeft, reason=leave.reason, kind=leave.kind)
         self._is_over = self.has_withdrawn = True
 
     def _note_if_last(self) -> Steps[None]:

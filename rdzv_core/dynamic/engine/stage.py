@@ -121,9 +121,11 @@ class Stage(Struct, frozen=True, kw_only=True):
         """The record names the seat from now on, if there is one."""
         return replace(self, claims=self.seat is not None)
 
-    def finishes(self) -> Stage:
+    def finishes(self, *, rejoins: bool) -> Stage:
         """The workers of this member have succeeded."""
-        return self if self.member_of is None else replace(self, done=True, claims=True)
+        if self.member_of is None or self.done:
+            return self
+        return replace(self.reports(dataclasses.replace(self.own_report, rejoins=rejoins)), done=True, claims=True)
 
     def loses_seat(self) -> Stage:
         """Back at the barrier: the register does not name the round of the seat any more."""

@@ -16,8 +16,8 @@ from rdzv_core.dynamic.engine.replica import Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.machine.attendance import NAMED, attendance
-from rdzv_core.dynamic.machine.reach import UNREACHABLE
 from rdzv_core.dynamic.machine.record import split_by_nnodes
+from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.errors import RendezvousError, visible
 from rdzv_core.events import FinishAwaited, RoundAwaited
@@ -48,18 +48,26 @@ class WaitReports:
         self._reporter = reporter
         self.report_at: float | None = None
         """When :meth:`report` has something to say."""
+        self._had_loss = False
 
     def report(self) -> Steps[None]:
-        """Say what this node waits for: after a second, and then each minute."""
+        """Say what this node waits for: after a second, again after a loss, and then each minute."""
         stage, now = self._follower.stage, self._clock.monotonic()
         awaits_round = stage.join is not None and stage.seat is None and stage.join.spare_since is None
-        if not awaits_round and not (stage.done and self._follower.outcome is None):
+        had_loss, self._had_loss = self._had_loss, self._has_loss
+        if not awaits_round and not (stage.done and self._follower.news.outcome is None):
             self.report_at = None
-        elif self.report_at is None:
+        elif self.report_at is None or (self._had_loss and not had_loss):
             self.report_at = now + 1.0
         elif now >= self.report_at:
             self.report_at = now + REMINDER
             yield from self._report_finish() if stage.join is None else self._report_round(stage.join.due(now) - now)
+
+    @property
+    def _has_loss(self) -> bool:
+        """The last round that this node was in has lost a member."""
+        register = self._replica.stored
+        return register is not None and register.lost > 0 and register.round_id == self._follower.stage.last_round_id
 
     def _report_round(self, patience: float) -> Steps[None]:
         records, rules = self._lease.tenure.records if self._lease.tenure is not None else (), self._settings.rules
@@ -75,6 +83,7 @@ class WaitReports:
             present=tuple(record.addr for record in present),
             others=tuple(record.addr for record in others),
             patience=patience,
+            after_loss=self._has_loss,
         )
 
     def _report_finish(self) -> Steps[None]:
@@ -114,8 +123,8 @@ class WaitReports:
         trouble = self._follower.last_trouble
         if stage.report.attempts:
             cause = stage.report.unreachable
-        elif UNREACHABLE in trouble:
-            cause = f"{trouble}."
+        elif trouble.kind is Restart.UNREACHABLE:
+            cause = f"{trouble.text}."
         else:
             cause = attendance(view, settings.rules, settings.policy.segment)
         return (

@@ -10,15 +10,16 @@ from rdzv_core.dynamic.engine.orders import WorkerNews, WorkersEnded, WorkersPac
 from rdzv_core.dynamic.engine.replica import GRACE
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.stage import Stage
-from rdzv_core.dynamic.machine.causes import FAILED
-from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.dynamic.machine.register import Register, Restart
 from rdzv_core.dynamic.machine.report import (
     LONGEST_PLACE,
+    LONGEST_SYMPTOM,
     LONGEST_TEXT,
     MOST_PLACES,
     Notice,
     Report,
     Stall,
+    WorkerFailure,
     merged,
     shortened,
 )
@@ -61,8 +62,8 @@ class Workers:
         report, self._unwritten, self.notice = self._unwritten, None, None
         return stage if report is None else stage.reports(report)
 
-    def report(self, stage: Stage, news: WorkerNews | Notice, *, told: str | None) -> Stage:
-        """Return ``stage`` with the news in its report. ``told`` is why the round must restart, if it must."""
+    def report(self, stage: Stage, news: WorkerNews | Notice, *, restart: Restart | None) -> Stage:
+        """Return ``stage`` with the news in its report. ``restart`` is why the round must restart, if it must."""
         now, report = self._clock.monotonic(), self._unwritten or stage.own_report
         if isinstance(news, Notice):
             own = Deadline(storable(news.reason), now + news.seconds + GRACE)  # the leader's restart comes first
@@ -70,9 +71,11 @@ class Workers:
                 return stage
             self.own_notice, report = own, replace(report, notice=replace(news, reason=own.reason))
         else:
-            report = _updated(report, news, lasted=now - self._began, told=told)
+            report = _updated(report, news, lasted=now - self._began, restart=restart)
         # A failure cannot wait for the join: stopping the other workers of this node may take long.
-        can_wait = isinstance(news, WorkersEnded) and report.failure == stage.own_report.failure
+        written = stage.own_report
+        is_urgent = (report.failure, report.final, report.stopped) != (written.failure, written.final, written.stopped)
+        can_wait = isinstance(news, WorkersEnded) and not is_urgent
         self._unwritten = report if can_wait else None
         return stage if can_wait else stage.reports(report)
 
@@ -86,27 +89,36 @@ class Workers:
             self._reporter.tell(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
 
 
-def _updated(report: Report, news: WorkerNews, *, lasted: float, told: str | None) -> Report:
+def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restart | None) -> Report:
     """Add news to the report of a member that has been in its round for ``lasted`` seconds.
 
-    Workers that fail after the member was ``told`` to restart are not the cause, unless a failure is the reason.
+    Workers that fail after the member was told to ``restart`` are not the cause, unless a failure is the reason.
     """
     lasted = round(lasted, 3)
     match news:
-        case WorkersEnded(step, failure, advanced):
-            if not report.failure:
-                lasted = lasted if report.stall is None else report.lasted  # the time of the first trouble
-                counts = told is None or told.startswith(FAILED)
-                report = replace(report, lasted=lasted, failure=storable(failure) if counts else "")
-            return replace(report, step=None if step is None else _storable_step(step), advanced=advanced)
+        case WorkersEnded(step, failure, advanced, final, stopped):
+            if not report.failure and report.stall is None:  # else it keeps the time of the first trouble
+                report = replace(report, lasted=lasted)
+            if failure is not None and (final or restart in (None, Restart.FAILURE)):
+                report = _with_failure(report, failure, final=final)
+            step = None if step is None else _storable_step(step)
+            return replace(report, step=step, advanced=advanced, stopped=stopped or report.stopped)
         case WorkersStalled(stall, silent):
-            if told is not None and not (stall and stall.places):
+            if restart is not None and not (stall and stall.places):
                 return report
             return replace(report, stall=stall and _storable_stall(stall), silent=silent, lasted=lasted)
         case WorkersPaced(seconds):
             return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
         case WorkersSaved():
             return replace(report, saved=True)
+
+
+def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:
+    """Keep the failure that says most; of equal ones, the first."""
+    if not report.failure or failure.evidence > report.evidence:
+        text, symptom = storable(failure.text) or "?", storable(failure.symptom, LONGEST_SYMPTOM)
+        report = replace(report, failure=text, evidence=failure.evidence, symptom=symptom)
+    return replace(report, final=final or report.final)
 
 
 def storable(text: str, size: int = LONGEST_TEXT) -> str:

@@ -9,13 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import IntEnum
 
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.report import MOST_PLACES, Place, Stall, merged
-
-FAILED, STALLED = "the workers on ", "no worker progresses"
-"""How the reasons for these restarts begin, in all releases. A member that reads one collects its evidence."""
+from rdzv_core.dynamic.machine.report import MOST_PLACES, Evidence, Place, Stall, merged
 
 _LOST_PEER = re.compile(
     r"\bpeer\b|gloo/transport|connectFullMesh|monitoredBarrier|Dist(Network|Store)Error|Socket Timeout|Broken pipe"
@@ -23,23 +19,25 @@ _LOST_PEER = re.compile(
     r"|communicator was aborted|collective operation timeout",
     re.IGNORECASE,
 )
-# NCCL's watchdog aborts a worker that waits. A shell turns SIGBUS to SIGSEGV into the statuses 135 to 139.
-_UNEXPLAINED = re.compile(r"(exited with status (?!13[5-9])\d+|killed by SIG(ABRT|TERM|PIPE))$")
+"""Phrases of gloo, NCCL and torch's stores."""
+
+_ABRT, _PIPE, _TERM = -6, -13, -15
+_FATAL_IN_SHELL = range(135, 140)
+"""A shell turns SIGBUS to SIGSEGV into these statuses."""
 
 
-class Evidence(IntEnum):
-    """What the failure of a worker says about it, weakest first."""
+def weigh(status: int | None, error: str) -> Evidence:
+    """Judge the failure of a worker.
 
-    LOST_PEER = 0
-    UNEXPLAINED = 1
-    OWN_ERROR = 2
-
-
-def evidence(failure: str) -> Evidence:
-    """Judge the text of a failure."""
-    if _LOST_PEER.search(failure):
-        return Evidence.LOST_PEER
-    return Evidence.UNEXPLAINED if _UNEXPLAINED.search(failure) else Evidence.OWN_ERROR
+    Args:
+        status: Its exit status, or minus the signal that ended it; None if it has not ended.
+        error: One line of the exception that it has recorded; empty without one.
+    """
+    if error:
+        return Evidence.LOST_PEER if _LOST_PEER.search(error) else Evidence.OWN_ERROR
+    # NCCL's watchdog aborts a worker that only waits.
+    is_vague = status is None or status in (_ABRT, _PIPE, _TERM) or (status > 0 and status not in _FATAL_IN_SHELL)
+    return Evidence.UNEXPLAINED if is_vague else Evidence.OWN_ERROR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,21 +60,21 @@ class Cause:
 
 def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
     """Say whose workers have failed by themselves in the round. Of a few such members, it always names the same."""
-    failed = [(record, evidence(text)) for record in members if (text := record.report_on(number).failure)]
+    failed = [record for record in members if record.report_on(number).failure]
     if not failed:
         return None
-    strongest = max(kind for _, kind in failed)
-    suspects = [record for record, kind in failed if kind is strongest]
+    strongest = max(record.report.evidence for record in failed)
+    suspects = [record for record in failed if record.report.evidence is strongest]
     node, count = min(suspects, key=lambda record: record.addr), len(suspects)
     failure = node.report.failure
-    who = FAILED + (node.addr if count == 1 else f"{node.addr} and {count - 1} more")
+    who = "the workers on " + (node.addr if count == 1 else f"{node.addr} and {count - 1} more")
     if strongest is Evidence.LOST_PEER:
         return Cause(reason=f"{who} lost a peer: {failure}")
     if count > 1 and strongest is Evidence.UNEXPLAINED:
         return Cause(reason=f"{who} failed, and recorded no error (torch's @record does): {failure}")
     if not _are_few(suspects, members):
         return Cause(reason=f"{who} failed, so the program is the likely cause: {failure}")
-    return Cause(reason=f"{who} failed: {failure}", node=node, symptom=failure, suspects=count)
+    return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom, suspects=count)
 
 
 def stall_cause(members: Sequence[Record], number: int) -> Cause | None:

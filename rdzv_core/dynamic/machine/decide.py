@@ -6,7 +6,7 @@ at the time that the last decision asked for. It returns the next register, or t
 no clock: ``now`` is the leader's monotonic time.
 
 If several rules apply, this order decides: a closed run stays closed; during a hold (rule 13) nothing is written; if
-all remaining members are done, the run ends, even if other nodes wait; a round forms if it may; only then are members
+the job has an outcome, the run ends, even if other nodes wait; a round forms if it may; only then are members
 told to restart; bad nodes and notices come last.
 """
 
@@ -18,11 +18,23 @@ from dataclasses import dataclass, replace
 from rdzv_core.dynamic.machine.causes import failure_cause
 from rdzv_core.dynamic.machine.fitness import futility
 from rdzv_core.dynamic.machine.jobs import of_one_job
-from rdzv_core.dynamic.machine.outcome import run_outcome
+from rdzv_core.dynamic.machine.outcome import End, describe_loss, end_of_job, losses_to_tell, outlook_of
 from rdzv_core.dynamic.machine.placement import choose, place
 from rdzv_core.dynamic.machine.reach import retry_pause, unreachable
-from rdzv_core.dynamic.machine.record import Record, common_minor, most_common_nnodes
-from rdzv_core.dynamic.machine.register import LISTED_RANKS, WITH_TLS, Closed, Register, closing, rewritten
+from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, ONCE_ATTRIBUTE, Record, common_minor, most_common_nnodes
+from rdzv_core.dynamic.machine.register import (
+    AFTER_LOSS,
+    LISTED_RANKS,
+    ONLY_ONCE,
+    WITH_COMMAND,
+    WITH_TLS,
+    Closed,
+    Outlook,
+    Register,
+    Restart,
+    closing,
+    rewritten,
+)
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import Standing, View, next_life, stand
 from rdzv_core.dynamic.machine.verdicts import intervention, settle_round
@@ -70,8 +82,8 @@ class Timers:
     told_since: float | None = None
     """Since when the members have known that they must restart, or that the run is closed."""
     told_round: str = ""
-    short_since: float | None = None
-    """Since when too few nodes are left for a round, because others are done."""
+    ending_since: float | None = None
+    """Since when the job has had an end that waits for its time."""
     unlisted_since: float | None = None
     """Since when members have finished that the register does not list."""
     hold: Hold | None = None
@@ -140,16 +152,12 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
 
     overstay_at = None if timers.told_since is None else timers.told_since + policy.leave_timeout
     standing = stand(view, overstayed=overstay_at is not None and now >= overstay_at)
-    finish = _finish(view, standing, timers, now, fresh)
-    if finish is not None:
-        return finish
-    completion = _complete(view, standing, rules, policy, timers, now, fresh)
+    end = end_of_job(view, standing, policy)
+    if end is not None and register is not None:
+        return _end(end, register, timers, now, fresh)
+    completion = _complete(view, standing, rules, policy, replace(timers, ending_since=None), now, fresh)
     if completion.register is not None:
         return completion
-    short = _fall_short(view, standing, rules, policy, completion.timers, now, fresh)
-    if short is not None:
-        return short
-    completion = replace(completion, timers=replace(completion.timers, short_since=None))
     told = _tell(view, standing, rules, policy, fresh)
     if told is not None:
         return replace(completion, register=told, why=told.reason or "the round need not restart any more")
@@ -286,8 +294,8 @@ def _form(
     reason = f"round {number} with {len(seats)} {'member' if len(seats) == 1 else 'members'}"
     if register.restart:
         reason += f"; {register.reason}"
-    if trouble := unreachable(standing.returned):
-        reason += f"; in the last one: {trouble}"
+    if no_connection := unreachable(standing.returned):
+        reason += f"; in the last one: {no_connection}"
     if standing.overstayers:
         reason += f"; overstayed in the last one: {_names(standing.overstayers)}"
     formed = Register(
@@ -297,15 +305,29 @@ def _form(
         rules=rules,
         after=register.after,
         round=number,
-        round_id=fresh.round_id + (WITH_TLS if all(r.tls for r in chosen) else ""),
+        round_id=fresh.round_id + _marks(chosen, standing, register),
         world=len(seats),
         drained=register.drained,
         ledger=register.ledger,
         job=chosen[0].job if chosen[0].job and common_minor(view.records) >= 1 else "",
         reason=reason,
+        trouble=Restart.UNREACHABLE if no_connection or register.trouble is Restart.UNREACHABLE else None,
     )
     overstayed = timers.overstayed | {(r.node_id, r.seq) for r in standing.overstayers}
     return Decision(register=formed, seats=seats, timers=replace(timers, overstayed=overstayed), why=reason)
+
+
+def _marks(chosen: Sequence[Record], standing: Standing, last: Register) -> str:
+    """The end of the id of a new round."""
+    command = chosen[0].command
+    has_one_command = bool(command) and all(r.attrs.get(COMMAND_ATTRIBUTE) == command for r in chosen)
+    marks = {
+        WITH_COMMAND + command: has_one_command,
+        AFTER_LOSS: standing.lost > 0 or last.notice is not None,
+        ONLY_ONCE: all(ONCE_ATTRIBUTE in r.attrs for r in chosen),
+        WITH_TLS: all(r.tls for r in chosen),
+    }
+    return "".join(mark for mark, applies in marks.items() if applies)
 
 
 def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
@@ -316,28 +338,12 @@ def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
 # --- rule 15: the end of a job -------------------------------------------------------------------------------
 
 
-def _finish(view: View, standing: Standing, timers: Timers, now: float, fresh: Fresh) -> Decision | None:
-    """Close the run if it has an outcome."""
-    register = view.register
-    if register is None or not register.round_id:
-        return None
-    outcome = run_outcome(members=register.world, finished=standing.done, lost=standing.lost)
-    if outcome is None or (outcome == "failed" and _is_deserted(view, standing)):
-        return None
-    reason = f"{standing.done} of {register.world} members of round {register.round} have finished"
-    if standing.lost:
-        reason += f"; {_told_why(view, standing, 0, standing.lost)}"
-    if outcome == "failed" and any(r.node_id == fresh.by for r in standing.newcomers):
-        # The members that are done may be dead as well. Their records then expire.
-        since = now if timers.short_since is None else timers.short_since
-        if now < (due := since + register.rules.ttl + register.rules.interval):
-            return Decision(wake_at=due, timers=replace(timers, short_since=since), why=reason)
-    return _close(register, outcome, reason, timers, fresh)
-
-
-def _is_deserted(view: View, standing: Standing) -> bool:
-    """Whether only new nodes are here. The job was started again, and must not fail for its last attempt."""
-    return bool(standing.newcomers) and view.members is not None and not view.live_members
+def _end(end: End, register: Register, timers: Timers, now: float, fresh: Fresh) -> Decision:
+    """Close the run, when the time for that has come."""
+    since = now if timers.ending_since is None else timers.ending_since
+    if now < (due := since + end.delay):
+        return Decision(wake_at=due, timers=replace(timers, ending_since=since), why=end.reason)
+    return _close(register, end.outcome, end.reason, timers, fresh)
 
 
 def _list_finished(view: View, standing: Standing, rest: Decision, now: float, fresh: Fresh) -> Decision:
@@ -345,7 +351,7 @@ def _list_finished(view: View, standing: Standing, rest: Decision, now: float, f
     register, members, since = view.register, view.members or {}, rest.timers.unlisted_since
     bits = listed = register.done_bits if register is not None else 0
     if standing.done and common_minor(view.records) >= 1:
-        names = view.departed.union(r.node_id for r in (*standing.inside, *standing.finished) if r.done)
+        names = view.departed.union(r.node_id for r in (*standing.inside, *standing.retired) if r.done)
         ranks = [members.get(name, LISTED_RANKS) for name in names]
         bits |= sum(1 << rank for rank in ranks if rank < LISTED_RANKS)
     if register is None or bits == listed:
@@ -359,33 +365,6 @@ def _list_finished(view: View, standing: Standing, rest: Decision, now: float, f
     return replace(rest, register=rewritten(register, fresh.write_id, done=f"{bits:x}"), timers=timers, why=why)
 
 
-def _fall_short(
-    view: View, standing: Standing, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh
-) -> Decision | None:
-    """Close the run if too few nodes are left to go on, because others are done."""
-    register = view.register
-    if register is None or standing.inside or not standing.settled or _is_deserted(view, standing):
-        return None
-    at_barrier = of_one_job([r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)])
-    candidates = len(choose(at_barrier, rules.max_nodes, policy.segment))
-    # Those of earlier rounds count when nobody else is left: they would wait for ever.
-    finished = max(register.finished, standing.done, 0 if at_barrier else sum(r.done for r in view.records))
-    if not finished or candidates >= rules.min_nodes:
-        return None
-    short_since = now if timers.short_since is None else timers.short_since
-    timers = replace(timers, short_since=short_since)
-    due = short_since + policy.last_call
-    why = (
-        f"{candidates} of at least {rules.min_nodes} nodes are left to go on after round {register.round}, "
-        f"since {finished} had already finished"
-    )
-    if cause := failure_cause(view.live_members, register.round):
-        why += f"; {cause.reason}"
-    if now < due:
-        return Decision(wake_at=due, timers=timers, why=why)
-    return _close(register, "failed", why, timers, fresh)
-
-
 def _close(register: Register, outcome: str, why: str, timers: Timers, fresh: Fresh) -> Decision:
     closed = Closed(by=fresh.by, outcome=outcome, reason=why, at=fresh.at)
     return Decision(register=closing(register, fresh.write_id, closed), timers=timers, why=why)
@@ -395,26 +374,31 @@ def _close(register: Register, outcome: str, why: str, timers: Timers, fresh: Fr
 
 
 def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: Fresh) -> Register | None:
-    """Write ``waiting`` and ``lost`` when they change between zero and not zero, and ``finished`` with them."""
+    """Write ``waiting`` and ``lost`` when they change between zero and not zero, or when the members need more news."""
     register = view.register
     if register is None or not register.round_id:
         return None
-    waiting, lost = _waiting(register, standing, rules, policy), _lost(standing, rules, policy)
-    finished = standing.done if waiting or lost else 0
+    waiting, lost = _waiting(register, standing, rules, policy), losses_to_tell(standing, rules, policy)
+    outlook = outlook_of(view, standing, policy) if waiting or lost or register.restart else Outlook.READY
     same = bool(waiting) == bool(register.waiting) and bool(lost) == bool(register.lost)
+    if standing.inside:
+        holds_the_done = register.planned and bool(standing.done) and standing.broken  # they stay while it is planned
+        same = same and outlook is register.outlook and not holds_the_done
     all_have_left = not view.records and standing.lost == register.world  # the next leader need not wait for them
     if all_have_left:
         same, lost = register.lost == register.world, register.world
-    if same and finished <= register.finished:
+    if same:
         return None
+    reason, trouble = (register.reason, register.trouble) if register.restart else _why(view, standing, waiting, lost)
     return rewritten(
         register,
         fresh.write_id,
         waiting=waiting,
         lost=lost,
-        finished=max(finished, register.finished) if waiting or lost else 0,
-        planned=(bool(waiting) or register.restart) and not (standing.broken or finished),
-        reason=register.reason if register.restart else _told_why(view, standing, waiting, lost),
+        planned=(bool(waiting) or register.restart) and not (standing.broken or standing.done),
+        outlook=outlook,
+        reason=reason,
+        trouble=trouble,
     )
 
 
@@ -424,6 +408,8 @@ def _waiting(register: Register, standing: Standing, rules: Rules, policy: Polic
         finishing = register.notice is not None or standing.done
         # The round ends soon after a notice, or once a member is done: do not restart it to admit a new node.
         newcomers = [] if finishing else [r for r in newcomers if r.steady]
+    if standing.failed:  # they are on their way to the barrier
+        return len(standing.failed) + len(standing.returned) + len(newcomers)
     if policy.segment and not standing.returned:
         grown = choose([*standing.inside, *newcomers], rules.max_nodes, policy.segment)
         if len(grown) <= len(standing.inside):
@@ -434,30 +420,18 @@ def _waiting(register: Register, standing: Standing, rules: Rules, policy: Polic
     return waiting if min(rules.max_nodes, inside + waiting) > inside else 0
 
 
-def _lost(standing: Standing, rules: Rules, policy: Policy) -> int:
-    if policy.restart_on_node_loss == "never":
-        return 0
-    if policy.restart_on_node_loss == "if_possible":
-        left = choose([*standing.inside, *standing.returned, *standing.newcomers], rules.max_nodes, policy.segment)
-        return standing.lost if len(left) >= rules.min_nodes else 0
-    return standing.lost
-
-
-def _told_why(view: View, standing: Standing, waiting: int, lost: int) -> str:
-    parts = []
-    if lost and view.members is not None:
-        silent = {node_id: "" if node_id in view.withdrawn else ", silent" for node_id in view.gone}
-        gone = [f"{view.hosts.get(n, n)} (rank {view.members[n]}{silent[n]})" for n in view.gone]
-        parts.append(f"lost: {some(gone, 4)}")
-    elif lost:
-        parts.append(f"members lost: {lost}")
-    if trouble := unreachable(standing.returned):
-        parts.append(trouble)
+def _why(view: View, standing: Standing, waiting: int, lost: int) -> tuple[str, Restart | None]:
+    """The reason for a restart, and its kind if that is not evident from ``waiting`` and ``lost``."""
+    parts, trouble = [describe_loss(view, standing)] if lost else [], None
+    if no_connection := unreachable(standing.returned):
+        parts.append(no_connection)
+        trouble = Restart.UNREACHABLE
     elif not lost and view.register and (cause := failure_cause(view.live_members, view.register.round)):
         parts.append(cause.reason)
-    elif waiting:
+        trouble = Restart.FAILURE
+    elif waiting and (standing.returned or standing.newcomers):
         parts.append("waiting: " + some([r.addr for r in (*standing.returned, *standing.newcomers)], 4))
-    return "; ".join(parts)
+    return "; ".join(parts), trouble
 
 
 # --- rules 17, 19: bad nodes and notices ---------------------------------------------------------------------

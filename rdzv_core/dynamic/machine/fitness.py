@@ -25,19 +25,30 @@ SLOW = 1.5
 KEPT_FAILURES, KEPT_TEXT = 20, 150
 """The ledger keeps so many failures, and so many bytes of each: all nodes read it."""
 
+NAMED_CAUSES = 5
+"""So many failures fit into the reason of a closed run."""
+
 
 def cause_of_end(view: View, policy: Policy) -> Cause | None:
     """Why the register's round has ended; None if a member was lost, or if it did not fail."""
     register = view.register
     if register is None or view.gone or not view.reporting:
         return None
-    members = [record for record in view.live_members if not record.done]
+    members = view.unfinished
     cause = stall_cause(members, register.round) or failure_cause(members, register.round)
     drain = _aged(register, view, policy).drain
     if cause is not None and drain is not None and _has_come_back(cause, drain, register, view):
         reason = f"draining {drain.name} has not helped, so the program is the likely cause: {cause.reason}"
         return replace(cause, node=None, reason=reason)
     return cause
+
+
+def cause_of_loss(view: View) -> Cause | None:
+    """The loss that has ended the register's round; None after a notice, or if no member says how far it got."""
+    register = view.register
+    if register is None or register.notice or register.restart or not view.gone or not view.reporting:
+        return None
+    return Cause(reason=view.describe_loss())
 
 
 def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -> bool:
@@ -53,7 +64,7 @@ def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -
 
 def drain_for(cause: Cause, node: Record, view: View) -> Drain:
     """What to remember if ``node`` is drained."""
-    symptom = shortened(re.sub(r"^rank [^(]*\(|\d+", "", cause.symptom), KEPT_TEXT)  # what is the same on any host
+    symptom = shortened(re.sub(r"\d+", "", cause.symptom), KEPT_TEXT)  # what is the same on any host
     return Drain(name=name_of(node, view), rank=rank_of(node, view), symptom=symptom, suspects=cause.suspects)
 
 
@@ -123,8 +134,11 @@ def _lasted(view: View) -> float:
 
 
 def futility(ledger: Ledger) -> str:
-    """The reason to close a run that gets nowhere: the last failure of each host."""
-    last = {failure.name: failure.reason for failure in ledger.failures[-ledger.futile :]}
+    """The reason to close a run that gets nowhere: the last failure of each host, newest first."""
+    last: dict[str, str] = {}
+    for failure in reversed(ledger.failures[-ledger.futile :]):
+        last.setdefault(failure.name, failure.reason)
     beyond = "" if ledger.step is None else f" beyond step {ledger.step:,}"
     rounds = "1 round has" if ledger.futile == 1 else f"{ledger.futile} rounds have"
-    return f"{rounds} failed without progress{beyond}: {'; '.join(last.values())}"
+    causes = "; ".join([*last.values()][:NAMED_CAUSES])
+    return f"{causes}; {rounds} failed without progress{beyond} (max_rounds_without_progress)"

@@ -14,7 +14,7 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rdzv_core.dynamic.machine.register import WITH_TLS, Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.register import WITH_TLS, Bootstrap, Closed, DrainKind, Register
 from rdzv_core.dynamic.machine.rules import Rules
 
 PAGE_PATIENCE = 3.0
@@ -139,6 +139,8 @@ class Ended(Answer, frozen=True, kw_only=True):
 class Drained(Answer, frozen=True, kw_only=True):
     """This node must leave the run, and stay out."""
 
+    kind: DrainKind = DrainKind.REQUEST
+
 
 class BeginAnew(Answer, frozen=True, kw_only=True):
     """The run had already ended when this node came: wait until the old nodes have left, then start the next life."""
@@ -212,7 +214,7 @@ def _at_barrier(me: Me, register: Register, page: PageLookup, waited: float) -> 
             why=f"the run uses other settings ({register.rules}) than this node ({me.rules})",
         )
     if register.drained and (drained := register.drain_reason(me.node_id, me.addr)):
-        return Drained(why=drained)
+        return Drained(why=drained.reason, kind=drained.kind)
     if register.round <= me.last_round:
         return Wait(spare=_not_needed(me, register, page), why=f"waiting for a round after {me.last_round}")
     if page.state is PageState.UNREAD:

@@ -9,7 +9,7 @@ from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes
 from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import stragglers
 from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_by_nnodes
-from rdzv_core.dynamic.machine.register import Closed, Register
+from rdzv_core.dynamic.machine.register import Closed, Outlook, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View, next_life, stand
 from rdzv_core.text import count_nodes, some
@@ -118,7 +118,9 @@ def _with_nodes(view: View) -> Overview:
             sentence += f" Its workers have {register.notice.seconds:.0f} s to save: {register.notice.reason}."
         return Overview(state="running", sentence=sentence, nodes=nodes)
     reason = f" ({register.reason})" if register.reason else ""
-    if standing.inside:
+    if register.outlook is Outlook.FAILING:
+        sentence = f"Round {register.round} has failed with no restart left{reason}. Its workers get time to end."
+    elif standing.inside:
         sentence = f"Round {register.round} restarts{reason}. Still running: {_hosts(standing.inside)}."
     else:
         sentence = f"Round {register.round} is over{reason}. {_awaited(waiting, register.rules)}"
@@ -162,8 +164,8 @@ def _troubles(view: View, register: Register) -> dict[str, tuple[str, str]]:
     cause = stall_cause(view.live_members, register.round)
     for record in view.live_members:
         report = record.report_on(register.round)
-        if reason := register.drain_reason(record.node_id, record.addr):
-            found[record.node_id] = "draining", reason
+        if exclusion := register.drain_reason(record.node_id, record.addr):
+            found[record.node_id] = "draining", exclusion.reason
         elif report.failure:
             found[record.node_id] = "failed", report.failure
         elif report.stall and (cause is None or cause.node in (None, record)):
@@ -180,9 +182,9 @@ def _drained(view: View) -> list[NodeOverview]:
             host=view.hosts.get(name, name),
             node_id=name if name in view.hosts else "",
             pid=None,
-            reason=reason,
+            reason=exclusion.reason,
         )
-        for name, reason in (view.register.drained if view.register is not None else {}).items()
+        for name, exclusion in (view.register.drained if view.register is not None else {}).items()
     ]
 
 

@@ -8,9 +8,6 @@ from ipaddress import ip_address
 
 from rdzv_core.dynamic.machine.record import Record
 
-UNREACHABLE = "no connection to rank 0"
-"""In the register's reason if a member could not connect. Nodes of every minor version log a reason."""
-
 LONGEST_RETRY = 30.0
 """Seconds between two rounds that fail in this way."""
 
@@ -21,7 +18,12 @@ def unreachable(returned: Sequence[Record]) -> str:
     if not failed:
         return ""
     more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
-    return f"{UNREACHABLE} from {failed[0].addr}{more}: {failed[0].report.unreachable.rstrip('.')}"
+    return no_connection(failed[0].addr + more, failed[0].report.unreachable)
+
+
+def no_connection(hosts: str, error: str) -> str:
+    """Say that these hosts could not connect."""
+    return f"no connection to rank 0 from {hosts}: {error.rstrip('.')}"
 
 
 def retry_pause(returned: Sequence[Record]) -> float:

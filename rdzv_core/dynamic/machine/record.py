@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -15,7 +16,13 @@ LONGEST_DOMAIN = 64
 JOB_ATTRIBUTE = "rdzv-job"
 """The attribute for the tag of a node's job: see :mod:`~rdzv_core.dynamic.machine.jobs`."""
 
-MINOR = 2
+COMMAND_ATTRIBUTE = "rdzv-command"
+"""The attribute for the checksum of a launcher's command, as eight hexadecimal digits."""
+
+ONCE_ATTRIBUTE = "rdzv-once"
+"""A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
+
+MINOR = 3
 """The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
 
 
@@ -45,7 +52,7 @@ class Record:
     after: str = ""
     """The life that had already ended when this node came. The node waits for the next one."""
     done: bool = False
-    """This node's workers have succeeded. It takes part in no other round."""
+    """This node's workers have finished by themselves."""
     rank_hint: int | None = None
     domain: str = ""
     attrs: dict[str, str] = field(default_factory=dict)
@@ -65,6 +72,17 @@ class Record:
     def job(self) -> str:
         """The tag of this node's job; empty if the user has chosen the run id."""
         return self.attrs.get(JOB_ATTRIBUTE, "")[:64]
+
+    @property
+    def command(self) -> str:
+        """The checksum of this node's command; empty if it does not say."""
+        command = self.attrs.get(COMMAND_ATTRIBUTE, "")
+        return command if re.fullmatch(r"[0-9a-f]{8}", command) else ""
+
+    @property
+    def is_retired(self) -> bool:
+        """It is done, and joins no other round: a launcher of an older release, or a program without one."""
+        return self.done and not self.report.rejoins
 
     @property
     def highest_round(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum
 from typing import Any
 from zlib import crc32
 
@@ -14,14 +15,53 @@ PAGE_SIZE = 8
 """Members per page, on average. A node reads one page to learn its rank, so small pages make a round cheap. A new
 leader reads all pages: 1,250 for 10,000 members."""
 
-WITH_TLS = "tls"
-"""Ends the id of a round whose store uses TLS. A field of the register would keep older nodes from reading it."""
+WITH_COMMAND, AFTER_LOSS, ONLY_ONCE, WITH_TLS = "job", "loss", "once", "tls"
+"""Marks in the id of a round, in this order, for facts that are fixed when it forms. Older nodes would refuse fields of
+the register, or drop them when they write it."""
 
 MOST_NAMES = 32
 """The most entries of each list in the register."""
 
 LISTED_RANKS = 16_000
 """The register has room to say of so many ranks whether they have finished."""
+
+
+class Restart(Enum):
+    """Why a round must restart."""
+
+    ADMISSION = "a node is at the barrier"
+    REQUEST = "a person has asked for it, a notice is over, or a slow host is drained"
+    LOSS = "a member is lost"
+    FAILURE = "the workers of a member have failed"
+    STALL = "no worker progresses"
+    UNREACHABLE = "a member cannot connect to rank 0"
+
+
+class Outlook(Enum):
+    """What follows a round that must end."""
+
+    READY = "ready"
+    """The next round forms when the members have left this one."""
+    SHORT = "short"
+    """Too few nodes are here for the next round."""
+    FAILING = "failing"
+    """A member has failed with no restart left. The job fails, unless a member turns out to be lost."""
+
+
+class DrainKind(Enum):
+    """Why a host or a node must stay out."""
+
+    REQUEST = "a person has asked for it, or the node has given notice"
+    FAILURES = "it has ended too many rounds"
+    SLOWNESS = "it is slow"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Exclusion:
+    """Why a host or a node must stay out of the next rounds."""
+
+    reason: str
+    kind: DrainKind = DrainKind.REQUEST
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,17 +165,19 @@ class Register:
     lost: int = 0
     """Lost members of the round."""
     finished: int = 0
-    """Members whose workers had succeeded when the others were told to restart. They do not return."""
+    """Only leaders of older releases use it: members that were done when the others were told to restart."""
     restart: bool = False
     """Somebody has asked for a new round."""
     planned: bool = False
     """When the members were told to restart, all of them were at work. They stop their workers together."""
-    drained: Mapping[str, str] = field(default_factory=dict)
+    drained: Mapping[str, Exclusion] = field(default_factory=dict)
     """Hosts and node ids that must stay out of the next rounds, and why."""
     rollcall: bool = False
     """The pages are lost: every member must announce again with its claim."""
     reason: str = ""
     """Why this was written, for people."""
+    trouble: Restart | None = None
+    """The kind of ``reason``, if that tells of a failure, a stall or an unreachable rank 0."""
     closed: Closed | None = None
     asked: tuple[str, ...] = ()
     """The ids of members that must show at once that they are alive."""
@@ -145,10 +187,39 @@ class Register:
     """The ranks that have finished, as the bits of a hexadecimal number. This outlasts their records."""
     job: str = ""
     """The tag of the members' job, if the run has a default id."""
+    outlook: Outlook = Outlook.READY
+    excused: bool = False
+    """A member has left because a scheduler has told it to. See :attr:`fails_at_loss`."""
 
     def for_minor(self, minor: int) -> Register:
         """Without the fields that nodes of this minor version do not know."""
-        return self if minor >= 1 else replace(self, asked=(), notice=None, ledger=None, done="", job="")
+        if minor >= 1:
+            return self
+        return replace(self, asked=(), notice=None, ledger=None, done="", job="", outlook=Outlook.READY, excused=False)
+
+    @property
+    def command(self) -> str:
+        """The checksum of the command that all members run; empty if they differ, or one does not say."""
+        return self.round_id.partition(WITH_COMMAND)[2][:8]
+
+    @property
+    def follows_loss(self) -> bool:
+        """The round before this one lost a member, so its failures cost no restart."""
+        return AFTER_LOSS in self.round_id
+
+    @property
+    def fails_at_loss(self) -> bool:
+        """The job has a fixed size and allows no restart, so it waits for no replacement unless it is ``excused``."""
+        return ONLY_ONCE in self.round_id
+
+    @property
+    def restart_kind(self) -> Restart | None:
+        """Why the members were told to restart; None if they were not."""
+        if self.restart:
+            return self.trouble or Restart.REQUEST
+        if self.lost:
+            return Restart.LOSS
+        return (self.trouble or Restart.ADMISSION) if self.waiting else None
 
     @property
     def done_bits(self) -> int:
@@ -170,7 +241,7 @@ class Register:
         """It has no news for the members of its round."""
         return not (self.disturbed or self.closed or self.notice or self.rollcall or self.asked)
 
-    def drain_reason(self, node_id: str, addr: str) -> str | None:
+    def drain_reason(self, node_id: str, addr: str) -> Exclusion | None:
         """Why this node must stay out; None if it need not."""
         return self.drained.get(node_id) or self.drained.get(addr)
 
@@ -197,6 +268,8 @@ class Register:
 
 def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
     """The register with ``changes``, as one more write of the same life."""
+    if "reason" in changes:
+        changes.setdefault("trouble", None)
     return replace(register, revision=register.revision + 1, write_id=write_id, **changes)
 
 

@@ -4,12 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from enum import IntEnum
 
-LONGEST_TEXT = 500
+LONGEST_TEXT, LONGEST_SYMPTOM = 500, 200
 """Bytes of a text in a report."""
 
 MOST_PLACES, LONGEST_PLACE = 4, 100
 """A stall names so many places, with so many bytes each."""
+
+
+class Evidence(IntEnum):
+    """What the failure of a worker says about it, weakest first."""
+
+    LOST_PEER = 0
+    UNEXPLAINED = 1
+    OWN_ERROR = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerFailure:
+    """How one worker has failed."""
+
+    text: str
+    """For people, such as ``rank 3 exited with status 1 (OSError: disk full)``."""
+    evidence: Evidence
+    symptom: str
+    """The part that would be the same on another rank: the exception, or how the process has ended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +77,15 @@ class Report:
     attempts: int = 0
     """In how many rounds in a row it could not."""
     failure: str = ""
-    """Why its workers have failed."""
+    """Why its workers have failed. With the next two fields, it is a :class:`WorkerFailure`."""
+    evidence: Evidence = Evidence.OWN_ERROR
+    symptom: str = ""
+    final: bool = False
+    """It has no restart left for this failure, and stays in the round until the leader has judged it."""
+    stopped: bool = False
+    """Its workers have ended, and it has nothing more to report before that verdict."""
+    rejoins: bool = False
+    """Its workers have finished, and it joins the next round if there is one."""
     step: int | None = None
     """The furthest step of its workers; None if they do not say it."""
     lasted: float = 0.0

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.text import some
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +35,12 @@ class View:
         return tuple(record for record in self.records if record.node_id in members)
 
     @property
+    def unfinished(self) -> list[Record]:
+        """The live members whose workers have not finished in the register's round."""
+        number = self.register.round if self.register is not None else 0
+        return [record for record in self.live_members if not (record.done or record.report_on(number).rejoins)]
+
+    @property
     def reporting(self) -> list[Record]:
         """The live members that have something to report about the register's round. Usually there are none."""
         number, members = self.register.round if self.register is not None else 0, self.members or {}
@@ -51,6 +58,11 @@ class View:
             return set()
         done = self.register.done_bits
         return {name for name in self._not_live if name in self.seen_done or done >> self.members[name] & 1}
+
+    def describe_loss(self) -> str:
+        """Name the members that are gone."""
+        ranks, silent = self.members or {}, {name: "" if name in self.withdrawn else ", silent" for name in self.gone}
+        return "lost: " + some([f"{self.hosts.get(n, n)} (rank {ranks[n]}{how})" for n, how in silent.items()], 4)
 
     @property
     def _not_live(self) -> set[str]:
@@ -83,8 +95,10 @@ class Standing:
     """At the barrier, and not members of the last round."""
     overstayers: tuple[Record, ...]
     """Members that did not leave the round in time (rule 16)."""
-    finished: tuple[Record, ...]
-    """Members whose workers have succeeded. They do not return (rule 15)."""
+    retired: tuple[Record, ...]
+    """Members that are done in a round that must restart, and join no other one (rule 15)."""
+    failed: tuple[Record, ...]
+    """Members that have reported a failure of their workers, and have not left the round yet."""
     done: int
     """The number of members that have finished, whether they are still here or not."""
     absent: int
@@ -99,8 +113,8 @@ class Standing:
 
     @property
     def broken(self) -> bool:
-        """A member has left the round or is lost."""
-        return self.lost > 0 or bool(self.returned)
+        """A member has failed, has left the round or is lost."""
+        return self.lost > 0 or bool(self.returned or self.failed)
 
 
 def stand(view: View, *, overstayed: bool) -> Standing:
@@ -109,10 +123,10 @@ def stand(view: View, *, overstayed: bool) -> Standing:
     inside: list[Record] = []
     returned: list[Record] = []
     newcomers: list[Record] = []
-    finished: list[Record] = []
+    retired: list[Record] = []
     for record in view.records:
         if register is not None and _inside(record, register, view.members):
-            (finished if record.done and register.disturbed else inside).append(record)
+            (retired if record.is_retired and register.disturbed else inside).append(record)
         elif record.claim is not None or record.done:
             continue  # adrift, or done in an earlier round
         elif register is not None and register.drained and register.drain_reason(record.node_id, record.addr):
@@ -122,13 +136,16 @@ def stand(view: View, *, overstayed: bool) -> Standing:
         else:
             newcomers.append(record)
     absent, lost = _missing(view)
+    number = register.round if register is not None else 0
+    done_here = sum(r.done for r in inside) + sum(r.report_on(number).rejoins for r in returned)
     return Standing(
         inside=() if overstayed else tuple(inside),
         returned=tuple(returned),
         newcomers=tuple(newcomers),
         overstayers=tuple(inside) if overstayed else (),
-        finished=tuple(finished),
-        done=len(finished) + sum(record.done for record in inside) + len(view.departed),
+        retired=tuple(retired),
+        failed=tuple(record for record in inside if record.report.failure and record.report.round == number),
+        done=done_here + len(retired) + len(view.departed),
         absent=absent,
         lost=lost,
     )

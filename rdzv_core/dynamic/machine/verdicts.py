@@ -5,20 +5,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from rdzv_core.dynamic.machine.causes import STALLED, stall_cause
-from rdzv_core.dynamic.machine.fitness import cause_of_end, drain_for, name_of, next_ledger, rank_of, stragglers
+from rdzv_core.dynamic.machine.causes import stall_cause
+from rdzv_core.dynamic.machine.fitness import (
+    cause_of_end,
+    cause_of_loss,
+    drain_for,
+    name_of,
+    next_ledger,
+    rank_of,
+    stragglers,
+)
 from rdzv_core.dynamic.machine.placement import choose
 from rdzv_core.dynamic.machine.record import Record, common_minor
-from rdzv_core.dynamic.machine.register import MOST_NAMES, Ledger, Register
+from rdzv_core.dynamic.machine.register import MOST_NAMES, DrainKind, Exclusion, Ledger, Register, Restart
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.dynamic.machine.standing import Standing, View
 
 SLOW_PATIENCE = 180.0
 """Seconds that a node must be slow before it is drained. If all get slower, each reports it within a minute."""
-
-FOR_FAILURES, FOR_SLOWNESS = "it has ended ", "the steps on "
-"""How the reasons for a leader's drains begin, in all releases."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +47,9 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
         return None  # the usual case: no member has anything to report
     working = [record for record in members if not record.done]
     if cause := stall_cause(working, register.round):
-        return Intervention(register=_restarted(register, members, f"{STALLED}: {cause.reason}"))
+        return Intervention(
+            register=_restarted(register, members, f"no worker progresses: {cause.reason}", Restart.STALL)
+        )
     for record in working:
         notice = record.report_on(register.round).notice
         if notice and (register.notice is None or notice.seconds < register.notice.seconds):
@@ -72,9 +79,10 @@ def _drain_slowest(register: Register, view: View, standing: Standing, policy: P
     kept = room_to_drain(register, view)
     if kept is None or not _can_do_without(node, nodes, register, policy):
         return None
-    reason = f"{FOR_SLOWNESS}{node.addr} take {slow[node.node_id]:.1f} times as long as on the others"
+    reason = f"the steps on {node.addr} take {slow[node.node_id]:.1f} times as long as on the others"
     ledger = replace(ledger, slow_ranks=(*ledger.slow_ranks, rank_of(node, view))[-MOST_NAMES:])
-    drained = replace(register, drained={**kept, name_of(node, view): reason}, ledger=ledger)
+    exclusion = Exclusion(reason=reason, kind=DrainKind.SLOWNESS)
+    drained = replace(register, drained={**kept, name_of(node, view): exclusion}, ledger=ledger)
     return Intervention(register=_restarted(drained, standing.inside, reason), delay=SLOW_PATIENCE, about=node.node_id)
 
 
@@ -82,7 +90,7 @@ def settle_round(register: Register, view: View, candidates: Sequence[Record], p
     """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
     if not (policy.max_node_failures or policy.max_futile_rounds) or common_minor(view.records) < 1:
         return register
-    cause = cause_of_end(view, policy)
+    cause = cause_of_end(view, policy) or cause_of_loss(view)
     ledger = next_ledger(register, view, cause, policy)
     if cause is not None and cause.node is not None and (kept := room_to_drain(register, view)) is not None:
         name = name_of(cause.node, view)
@@ -90,19 +98,20 @@ def settle_round(register: Register, view: View, candidates: Sequence[Record], p
         count = len(ledger.failures) - len(others)
         if 0 < policy.max_node_failures <= count and _can_do_without(cause.node, candidates, register, policy):
             rounds = "1 round" if count == 1 else f"{count} rounds"
-            reason = f"{FOR_FAILURES}{rounds}; last, {ledger.failures[-1].reason}"
+            reason = f"it has ended {rounds}; last, {ledger.failures[-1].reason}"
             ledger = replace(
                 ledger,
                 failures=others,  # after `rdzv drain --undo` it starts at zero
                 futile=min(ledger.futile, max(0, policy.max_futile_rounds - count)),  # time to find a second bad host
                 drain=drain_for(cause, cause.node, view),
             )
-            return replace(register, drained={**kept, name: reason}, ledger=ledger)
+            exclusion = Exclusion(reason=reason, kind=DrainKind.FAILURES)
+            return replace(register, drained={**kept, name: exclusion}, ledger=ledger)
     gave_up = cause is not None and 0 < policy.max_futile_rounds <= ledger.futile
     return replace(register, ledger=replace(ledger, gave_up=gave_up) if ledger != Ledger() else None)
 
 
-def room_to_drain(register: Register, view: View) -> dict[str, str] | None:
+def room_to_drain(register: Register, view: View) -> dict[str, Exclusion] | None:
     """Return the drained names with room for one more; None if there is none.
 
     A full list forgets the oldest host that a leader has drained, and that has left.
@@ -111,8 +120,8 @@ def room_to_drain(register: Register, view: View) -> dict[str, str] | None:
     if len(drained) < MOST_NAMES:
         return drained
     present = {name for record in view.records for name in (record.addr, record.node_id)}
-    for name, reason in register.drained.items():
-        if reason.startswith((FOR_FAILURES, FOR_SLOWNESS)) and name not in present:
+    for name, exclusion in register.drained.items():
+        if exclusion.kind is not DrainKind.REQUEST and name not in present:
             del drained[name]
             return drained
     return None
@@ -123,6 +132,6 @@ def _can_do_without(node: Record, nodes: Sequence[Record], register: Register, p
     return len(rest) >= register.rules.min_nodes
 
 
-def _restarted(register: Register, members: Sequence[Record], reason: str) -> Register:
+def _restarted(register: Register, members: Sequence[Record], reason: str, trouble: Restart | None = None) -> Register:
     at_work = sum(not record.done for record in members)
-    return replace(register, restart=True, planned=at_work == register.world, reason=reason)
+    return replace(register, restart=True, planned=at_work == register.world, reason=reason, trouble=trouble)

@@ -50,7 +50,8 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersSaved,
     WorkersStalled,
 )
-from rdzv_core.dynamic.engine.workers import Deadline
+from rdzv_core.dynamic.engine.workers import Deadline, storable
+from rdzv_core.dynamic.machine.news import News, Trouble
 from rdzv_core.dynamic.machine.report import Notice, Stall
 from rdzv_core.dynamic.runtime import slurm
 from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, shares_agent_store
@@ -58,9 +59,10 @@ from rdzv_core.dynamic.runtime.building import build_runner
 from rdzv_core.dynamic.runtime.promises import Reply
 from rdzv_core.dynamic.runtime.runner import Runner
 from rdzv_core.dynamic.runtime.signed import SignedBackend
+from rdzv_core.dynamic.wire import read_failure
 from rdzv_core.endpoint import Endpoint, read_local_addr
 from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
-from rdzv_core.events import JoinVetoed, ProgressResumed
+from rdzv_core.events import JoinVetoed, LeaveKind, ProgressResumed
 from rdzv_core.options import (
     HANDLER_OPTIONS,
     Option,
@@ -108,6 +110,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         endpoint: Where the store is; None if the backend has none.
         options: The handler's options, as they were understood.
         round: The number of the round that this node last returned from; 0 before the first.
+        follows_loss: The round that this node was in before that one has lost a member.
     """
 
     def __init__(
@@ -122,6 +125,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._after_join: list[Callable[[str, str, JoinedRound], str | None]] = []
         self._placements: tuple[PlacementHook, ...] = ()
         self.round = 0
+        self.follows_loss = False
         self._own_notice: Deadline | None = None
         self._joined_well = False
         self._finalizer = weakref.finalize(self, _withdraw_at_exit, runner)
@@ -273,7 +277,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._joined_well = True
         seat, address = joined.seat, joined.address
         self._runner.export_key(seat)
-        self.round = seat.round
+        self.round, self.follows_loss = seat.round, joined.follows_loss
         return RendezvousInfo(joined.store, seat.rank, seat.world, RendezvousStoreInfo(address.addr, address.port))
 
     def is_closed(self) -> bool:
@@ -322,7 +326,9 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     # --- what a launcher can tell more ---------------------------------------------------------------------
 
-    def end(self, outcome: str, reason: str, *, close: bool = True, timeout: float | None = None) -> bool:
+    def end(
+        self, outcome: str, reason: str, *, close: bool = True, timeout: float | None = None, kind: LeaveKind = "other"
+    ) -> bool:
         """Leave, and before that close the run as :meth:`shutdown` does, unless ``close`` is False.
 
         A node does not close the run if others have formed a new round after it finished, or if its last
@@ -335,44 +341,46 @@ class DynamicRendezvousHandler(RendezvousHandler):
         if close and outcome == "success":
             well = self._report_finish(timeout)
             close = self.outcome is not None
-        if close and self._session.follower.left_behind is None:
+        if close:
             try:
                 self._ask(partial(Close, outcome, reason, True, timeout), timeout)
             except RendezvousError:
                 well = False
-        return self.leave(reason, timeout) and well
+        return self.leave(reason, timeout, kind=kind) and well
 
-    def leave(self, reason: str, timeout: float = LEAVE_SECONDS) -> bool:
+    def leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> bool:
         """Withdraw this node, and end the session; the run goes on. Returns whether the store was told in time."""
         if not self._runner.started or not self._runner.is_in_this_process:
             return True
-        self.post_leave(reason, timeout)
+        self.post_leave(reason, timeout, kind=kind)
         ended = self._runner.join(timeout + SLACK_SECONDS)
         self._finalizer.detach()
         self._runner.stores.close()
         return ended and self._session.has_withdrawn
 
-    def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS) -> None:
+    def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> None:
         """Ask the session to leave, and return at once. Safe in a signal handler."""
-        self._runner.post(Leave(reason, timeout))
+        self._runner.post(Leave(reason, timeout, kind))
 
     def abandon(self) -> None:
         """Give back the seat that this node has or waits for: its user was interrupted, and will not take it."""
         self._joined_well = False
         self._runner.post(Abandon())
 
-    def finish(self, count: int = 1) -> None:
+    def finish(self, count: int = 1, *, rejoins: bool = False) -> None:
         """Tell the others that this node's workers have finished by themselves; then wait for the :attr:`outcome`.
 
         Args:
             count: How many members the caller knows this of, for example from a barrier.
+            rejoins: The caller joins again if :meth:`num_nodes_waiting` asks for that. Otherwise the others go on
+                without this node, and the job fails if they are too few.
         """
-        self._runner.post(Finish(count))
+        self._runner.post(Finish(count, rejoins))
 
     @property
     def may_finish(self) -> bool:
         """Whether workers that end well now have finished. After a notice, or the loss of a peer, they must restart."""
-        return self._session.follower.may_finish
+        return self.notice is None and (not self.news.waiting or self.news.is_planned)
 
     @property
     def outcome(self) -> str | None:
@@ -380,14 +388,23 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
         It is ``success``, ``failed``, ``no progress``, ``closed`` (by hand), or ``ended`` if nobody has said how.
         """
-        return self._session.follower.outcome
+        return self.news.outcome
+
+    @property
+    def news(self) -> News:
+        """All that this node knows about its round without asking, as of one moment. For rdzv-core's own launcher."""
+        return self._session.follower.news
 
     def report_end(self, step: int | None, failure: str = "", *, advanced: bool = False) -> None:
         """Before the next join: say how far the workers got, and why they failed; no reason if they were stopped.
 
         With ``advanced``, the round counts as progress even if ``step`` is not the highest so far.
         """
-        self._runner.post(WorkersEnded(step, failure, advanced))
+        self._runner.post(WorkersEnded(step, read_failure(storable(failure)) if failure else None, advanced))
+
+    def report_workers(self, ended: WorkersEnded) -> None:
+        """As :meth:`report_end`, with all that rdzv-core's own launcher knows."""
+        self._runner.post(ended)
 
     def report_stall(self, stall: Stall | None, *, silent: bool = False) -> None:
         """Say that the workers do not progress; None when they do again, or are ``silent`` about their progress.
@@ -427,13 +444,18 @@ class DynamicRendezvousHandler(RendezvousHandler):
     @property
     def round_is_current(self) -> bool:
         """Whether the round that this node last returned from goes on, as far as is known without asking."""
-        return not self._runner.ended and not self._session.follower.is_closed and self.num_nodes_waiting() == 0
+        return not self._runner.ended and self.news.closed is None and self.num_nodes_waiting() == 0
 
     stands = round_is_current  # its first name
 
     @property
     def last_trouble(self) -> str:
         """Why the last round could not start, or had to restart; empty if none had."""
+        return self.trouble.text
+
+    @property
+    def trouble(self) -> Trouble:
+        """:attr:`last_trouble` with its kind."""
         return self._session.follower.last_trouble
 
     @property
@@ -445,7 +467,8 @@ class DynamicRendezvousHandler(RendezvousHandler):
     @property
     def released(self) -> str | None:
         """After :meth:`finish`: why this node's round is over; None while it goes on."""
-        return self._session.follower.released
+        news = self.news
+        return news.reason if news.is_over and self._session.follower.stage.done else None
 
     @property
     def backend(self) -> CoordinationBackend:

@@ -62,7 +62,7 @@ class Stay:
         elif isinstance(event, NodeDrained | JoinVetoed):
             self.left_early = True
         elif isinstance(event, NodeLeft):
-            self.left_early |= "finish_timeout" in event.reason
+            self.left_early |= event.kind in ("finish_timeout", "unfit")
 
 
 class HostedStore:

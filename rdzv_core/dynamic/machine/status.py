@@ -19,7 +19,10 @@ class Part(Enum):
 
     STAYED = "finished, or was stopped or not needed"
     EXCUSED = "was drained by hand or for being slow, or left after `notice_command`"
-    UNFIT = "was refused by a hook, or drained for its failures; with `fail_when_drained`, also as in the row above"
+    UNFIT = (
+        "was refused by a hook, was drained for its failures, or has a process that outlives SIGKILL; with "
+        "`fail_when_drained`, also after any other drain and after `notice_command`"
+    )
     TERMINATED = "got SIGTERM with `leave_notice` or `fail_when_drained`"
     STRANDED = "has `fail_when_drained`, and has waited too long for a round or for the store"
     FAILED = "has failed: its workers with no restart left, or its rendezvous; or a signal stopped its workers"

@@ -1,0 +1,51 @@
+"""Counts the members that have finished in the store of their round, as torch's exit barrier does.
+
+If the count is complete, the job has succeeded, also while the backend is away.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch.distributed as dist
+
+from rdzv_core.kit.store_call import END_SECONDS, await_count
+from rdzv_core.kit.tcp_store import await_keys
+
+FINISHED, ALL_FINISHED, PASSED = "rdzv/finished", "rdzv/all finished", "rdzv/passed"
+
+PASS_SECONDS = 3.0
+"""Seconds that rank 0 waits for the others to pass: many times as long as they need, unless one has died."""
+
+
+class Tally:
+    """Counts this node. A thread calls ``when_complete`` when all ``world`` members are counted."""
+
+    def __init__(self, store: Any, rank: int, world: int, when_complete: Callable[[], None]) -> None:
+        self._store = store
+        self._rank = rank
+        self._world = world
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._count, args=[when_complete], name="rdzv-tally", daemon=True)
+        self._thread.start()
+
+    def _count(self, when_complete: Callable[[], None]) -> None:
+        with suppress(dist.DistError):  # rank 0 has died
+            if self._store.add(FINISHED, 1) == self._world:
+                self._store.set(ALL_FINISHED, "yes")
+            if await_keys(self._store, [ALL_FINISHED], self._stop.wait):
+                when_complete()
+
+    def close(self, *, has_succeeded: bool = False) -> None:
+        """Stop asking the store.
+
+        After a success, rank 0 returns last: its store ends with it, and torch prints long errors on each node that is
+        still asking.
+        """
+        self._stop.set()
+        self._thread.join(END_SECONDS)
+        if has_succeeded and not self._thread.is_alive():
+            await_count(self._store, PASSED, self._world if self._rank == 0 else 0, lambda: True, PASS_SECONDS)
