@@ -10,22 +10,24 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from rdzv_folder import cells, mounts, watching
+from rdzv_folder import cells, files, mounts, watching
 from rdzv_folder.backend import FolderBackend
-from rdzv_folder.names import TRAIL, run_name
+from rdzv_folder.names import TRAIL, Head, run_name
 from rdzv_folder.options import read_endpoint
-from rdzv_folder.sweeping import sweep
+from rdzv_folder.sweeping import ABANDONED, sweep, sweep_neighbours
 from rdzv_testing.suite import Waiting, eventually
 
-from rdzv_core import RendezvousConnectionError, RendezvousParameters, get_rendezvous_handler
+from rdzv_core import RendezvousConnectionError, RendezvousParameters, RendezvousStateError, get_rendezvous_handler
 from rdzv_core.command import main
 from rdzv_core.kit.key_value import REGISTER
 
 LONG = 600.0
+DAYS = 2 * 86400
 
 
 @pytest.fixture
@@ -53,9 +55,11 @@ def mount(folder, tmp_path, monkeypatch):
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The monotonic clock by which keys expire. It stands still."""
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time_ns=time.time_ns, sleep=time.sleep)
-    for module in (cells, watching):
+    """The monotonic clock by which keys expire. It stands still. The time of day is wrong by ``ahead``."""
+    clock = SimpleNamespace(now=0.0, ahead=0, monotonic=lambda: clock.now, sleep=time.sleep)
+    clock.time = lambda: time.time() + clock.ahead
+    clock.time_ns = lambda: time.time_ns() + clock.ahead * 10**9
+    for module in (cells, files, watching):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
@@ -64,9 +68,21 @@ def settle(backend):
     backend._access.get().await_cleaning(60)
 
 
-def make_older(folder, seconds):
+def set_stamps_back(folder, seconds):
     for path in folder.rglob("*"):
         os.utime(path, (time.time() - seconds,) * 2)
+
+
+def make_older(folder, seconds):
+    """As if all was written so much earlier."""
+    for path in [*folder.glob("*/*/*/v1.*")]:
+        head = Head.parse(path.name)
+        path.rename(path.with_name(str(replace(head, version=head.version - seconds * 10**9))))
+    set_stamps_back(folder, seconds)
+
+
+def snapshot(folder):
+    return {path: path.stat().st_mtime_ns for path in [folder, *folder.rglob("*")]}
 
 
 def alive(backend):
@@ -162,7 +178,7 @@ def test_a_leader_does_not_sweep_the_runs_of_other_users(client, folder):
         pytest.skip("needs root")
     client("theirs").set_state(b"state")
     os.chown(folder / run_name("theirs"), 4711, 4711)
-    make_older(folder, 3600)
+    make_older(folder, DAYS)
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     assert (folder / run_name("theirs")).exists()
@@ -200,6 +216,7 @@ def test_files_behind_a_link_are_no_strays(client, folder, tmp_path):
     (group := folder / run_name("job") / "run").mkdir(parents=True)
     (group / "run.register").symlink_to(home)
     client().runs()
+    client().forget()
     assert (home / "thesis").exists()
 
 
@@ -214,7 +231,7 @@ def test_a_damaged_key_does_not_stop_a_sweep(client, folder):
     for number in range(10):
         client().publish(f"g{number}", [b"page"], LONG)
         (folder / run_name("job") / "page" / f"page.x{number}" / "v2.1").mkdir(parents=True)
-    make_older(folder, 3600)
+    make_older(folder, DAYS)
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     assert not [*folder.glob("*/page/*/value")]
@@ -338,10 +355,12 @@ def test_a_value_that_is_swept_while_it_is_written_has_lost_the_race(client, fol
 
 
 @pytest.mark.parametrize("step", ["listdir", "rename", "unlink"])
-def test_a_first_writer_that_goes_on_during_a_sweep_wins_only_with_its_value(client, folder, monkeypatch, step):
+def test_a_first_writer_that_goes_on_during_a_sweep_wins_only_with_its_value(client, clock, monkeypatch, step):
     writer, sweeper = client()._access.get().cells, client()._access.get().cells
+    writer.files.is_writer = sweeper.files.is_writer = True
     value = writer.store("key", 0, "job", b"first")
-    make_older(folder, 3600)
+    sweep(sweeper)
+    clock.now = ABANDONED
     real, won = getattr(os, step), []
 
     def go_on(path, *rest):
@@ -407,11 +426,99 @@ def test_a_new_reader_trusts_time_stamps_as_far_as_the_file_system_has_one_clock
     assert alive(client()) == expected
 
 
-def test_a_reader_with_a_wrong_clock_takes_no_node_for_dead(client, mount, monkeypatch):
+@pytest.mark.parametrize("kind", ["ext4", "nfs", "fuse.seaweedfs"])
+def test_old_time_stamps_take_nothing_from_a_live_run(client, folder, mount, kind):
+    mount(kind)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    token = leader.set_state(b"state")[1]
+    settle(leader)
+    set_stamps_back(folder, DAYS)
+    assert (alive(client()), client().runs()) == (["n1"], ("job",))
+    (neighbour := client("other")).announce("n1", 1, b"", LONG)
+    settle(neighbour)
+    assert not (newcomer := client()).announce("n2", 1, b"", LONG).leads
+    assert (alive(newcomer), newcomer.get_state()) == (["n1", "n2"], (b"state", token))
+
+
+@pytest.mark.parametrize("ahead", [3600, DAYS, -DAYS])
+@pytest.mark.parametrize("first_write", ["announce", "set_state", "forget"])
+def test_a_writer_with_a_wrong_clock_takes_no_node_for_dead(client, mount, clock, ahead, first_write):
     mount("nfs")
-    client().announce("n1", 1, b"", LONG)
-    monkeypatch.setattr(time, "time", lambda: 1e11)
-    assert alive(client()) == ["n1"]
+    (leader := client()).announce("n1", 1, b"", LONG)
+    token = leader.set_state(b"state")[1]
+    settle(leader)
+    clock.ahead = ahead
+    wrong = client()
+    wrong.get_state(), wrong.roster()  # what it believes before its first write must not count afterwards
+    if first_write == "announce":
+        assert not wrong.announce("n2", 1, b"", LONG).leads
+    elif first_write == "set_state":
+        assert wrong.set_state(b"second round 1") == (b"state", token, False)
+    else:
+        with pytest.raises(RendezvousStateError, match="1 of its nodes are alive"):
+            wrong.forget()
+    assert ("n1" in alive(wrong), wrong.get_state()) == (True, (b"state", token))
+
+
+def test_a_key_that_only_looks_expired_is_deleted_when_it_was_watched_for_its_ttl(client, folder, clock):
+    client().announce("dead", 1, b"", 15, lead=False)
+    make_older(folder, 3600)
+    (head,) = folder.glob("*/node/*/v1.*")
+    (heir := client()).announce("heir", 1, b"", LONG)
+    settle(heir)
+    for clock.now in (0, 14, 15):
+        assert alive(heir) == ["heir"]
+        assert head.exists() == (clock.now < 15)
+
+
+def test_a_neighbour_leaves_a_run_alone_that_ended_hours_ago_and_its_id_is_free(client, folder):
+    (ended := client()).announce("dead", 1, b"", 15)
+    ended.set_state(b"closed")
+    settle(ended)
+    make_older(folder, 20 * 3600)
+    before = {*folder.rglob("*")}
+    (neighbour := client("other")).announce("n1", 1, b"", LONG)
+    settle(neighbour)
+    assert before < {*folder.rglob("*")}
+    assert client().runs() == ("other",)
+    assert (successor := client()).announce("heir", 1, b"", LONG).leads
+    assert successor.set_state(b"new")[2]
+    assert (alive(client()), client().get_state()[0]) == (["heir"], b"new")
+
+
+def test_an_unfinished_first_write_is_watched_before_it_is_deleted(client, folder, clock):
+    (draft := folder / run_name("killed") / "node" / "node.x00@0-00000000" / "cell" / "head").mkdir(parents=True)
+    set_stamps_back(folder, DAYS)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    settle(leader)
+    assert draft.exists()
+    clock.now = ABANDONED
+    sweep_neighbours(leader._access.get().cells)
+    assert not (folder / run_name("killed")).exists()
+
+
+@pytest.mark.parametrize("kind", ["ext4", "nfs", "lustre"])
+def test_commands_that_look_change_nothing(client, folder, mount, kind):
+    mount(kind)
+    (writer := client()).announce("n1", 1, b"", 15)
+    writer.set_state(b"state")
+    writer.remember(b"entry", 15)
+    settle(writer)
+    (folder / run_name("job") / "node" / "node.x00").mkdir()
+    litter(folder, ".DS_Store")
+    make_older(folder, DAYS)
+    before = snapshot(folder)
+    for words, status in ((["list", "--all"], 0), (["show", "job"], 1), (["history", "job"], 1)):
+        assert main([*words, f"--endpoint=folder://{folder}"]) == status
+    assert snapshot(folder) == before
+
+
+def test_a_client_that_watches_sees_a_node_die_and_deletes_nothing(client, folder, clock):
+    client().announce("n1", 1, b"", 15, lead=False)
+    watcher, before = client(), snapshot(folder)
+    assert alive(watcher) == ["n1"]
+    clock.now = 15
+    assert (alive(watcher), snapshot(folder)) == ([], before)
 
 
 def test_the_record_of_a_silent_leader_ends_with_its_lease(client, mount, clock):
@@ -454,11 +561,10 @@ def test_the_folder_does_not_grow(client, folder):
 
 def test_a_leader_deletes_what_has_expired_and_nothing_else(client, folder):
     client("ended").set_state(b"state")
-    client("remembered").remember(b"entry", 86400)
+    client("remembered").remember(b"entry", DAYS)
     client().publish("old", [b"page"], LONG)
-    (folder / run_name("ended") / "node" / "node.x00@0-00000000" / "cell" / "head").mkdir(parents=True)
     (folder / "checkpoints" / "run").mkdir(parents=True)
-    make_older(folder, 3600)
+    make_older(folder, DAYS)
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     left = {(path.parent.name.partition(".")[0], path.name) for path in folder.glob("*/*")}

@@ -32,7 +32,7 @@ COUNTED_EXACTLY = 16
 
 
 class FolderBackend(Unpicklable, KeyValueBackend):
-    """One run in a folder that all nodes share.
+    """One run in a folder that all nodes share. Until its first write, it only looks, and deletes nothing.
 
     Args:
         folder: Its full path. The first write creates it, if its parent exists.
@@ -60,22 +60,23 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         """Read a key."""
         access = self._access.get()
         seen = access.call(partial(access.cells.read, key))
-        return (seen.content, seen.head.version) if seen else NOTHING
+        return (seen.content, seen.head.version) if seen and seen.is_live else NOTHING
 
     def write_value(self, key: str, value: bytes, ttl: float, version: int) -> int | None:
         """Write a key. If the bytes are the same, as in a keep-alive, this is one rename."""
         access = self._access.get()
         cells = access.cells
+        self._begin_writing()
         seen = cells.seen.get(key)
         if version != (seen.head.version if seen else 0):
             seen = access.call(partial(cells.look, key))
-            if version != (seen.head.version if seen else 0):
+            if version != (seen.head.version if seen and seen.is_live else 0):
                 return None
         old = seen.head if seen else None
-        if seen and seen.content == value and access.call(partial(cells.has_value, key, seen.head.value)):
+        if version and seen and seen.content == value and access.call(partial(cells.has_value, key, seen.head.value)):
             new = access.call(partial(cells.swap, key, old, seen.head.value, value, ttl), writes=True)
         else:
-            stored = access.call(partial(cells.store, key, version, self.run_id, value))
+            stored = access.call(partial(cells.store, key, old.version if old else 0, self.run_id, value))
             if stored is None:
                 return None
             new = access.call(partial(cells.swap, key, old, stored, value, ttl), writes=True)
@@ -90,14 +91,20 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             access.clean(partial(sweep_neighbours, cells))
         return new.version if new else None
 
+    def _begin_writing(self) -> None:
+        files = self._access.get().cells.files
+        if not files.is_writer:
+            files.is_writer = True
+            self._mirrors.clear()  # they rely on this host's clock
+
     def watch_values(
         self, prefix: str, is_news: Callable[[Mapping[str, Stored]], bool], timeout: float
     ) -> Mapping[str, Stored]:
         """List the group of ``prefix`` until there is news."""
         access, pace, group = self._access.get(), self._pace.get(), group_of(prefix)
-        mirror = self._mirrors.setdefault(group, Mirror())
         deadline = time.monotonic() + timeout
         while True:
+            mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
             values = mirror.refresh(names, prefix, partial(access.map, access.cells.read))
             if is_news(values):
@@ -108,9 +115,15 @@ class FolderBackend(Unpicklable, KeyValueBackend):
                 return values
             pace.pause(min(deadline, mirror.expires_at))
 
+    def forget(self) -> None:
+        """Delete the run, unless nodes are alive."""
+        self._begin_writing()
+        super().forget()
+
     def delete_values(self) -> None:
         """Delete the folder of the run."""
         access = self._access.get()
+        self._begin_writing()
         access.await_cleaning(access.timeout)
         steps = sweep_in_steps(access.cells, everything=True)
         while access.call(lambda: next(steps, False), writes=True):
@@ -153,6 +166,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
     with suppress(UnfitFolderError), ignoring(*READ_ONLY, errno.ENOTDIR):
         cells.files.check_owner(cells.path)
-        keys = (key for group in groups for key in cells.keys(group))
+        # An ended run keeps its expired records for a day. In a large run that lives, the lease is found first.
+        keys = (key for group in groups for key in cells.keys(group)[:COUNTED_EXACTLY])
         return next(filter(None, map(cells.read_run_id, keys)), None)
     return None

@@ -4,6 +4,11 @@ A writer stores its value, and renames the head. Only one rename finds the old n
 writer renames a whole cell into place, which works only if there is none, or an empty one.
 
 A key expires when a reader has seen the same head for its TTL. The reader deletes that head, so all nodes agree.
+
+A new reader has watched nothing. It takes a key for expired if the time in the head's name says so, and the time stamp
+of the cell agrees. Clocks and stamps may be wrong, so it leaves that head in place, unless it is ``VERY_OLD``.
+
+A client that has not begun to write deletes nothing.
 """
 
 from __future__ import annotations
@@ -28,6 +33,9 @@ from .files import (
 )
 from .names import ANY_HEAD, KEY, TRAIL, Head, group_of, replaces
 
+VERY_OLD = 86400.0
+"""Seconds after its end from which a key is deleted without watching it. This is more than a wrong time zone."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sighting:
@@ -35,7 +43,11 @@ class Sighting:
 
     head: Head
     since: float
-    """The head was written at this time or earlier."""
+    """The head was written at this time or earlier. This client has watched that."""
+    dated: float
+    """When it was written, according to clocks and time stamps. Never after ``since``."""
+    by_writer: bool
+    """This client was a writer when it dated the head, so it could read the clock of the file server."""
     at: float
     """The head was current at this time or later."""
     content: bytes | None = None
@@ -44,7 +56,17 @@ class Sighting:
     @property
     def expires_at(self) -> float:
         """Unless the key is written again."""
-        return self.since + self.head.ttl
+        return self.dated + self.head.ttl
+
+    @property
+    def is_live(self) -> bool:
+        """If not, readers find no value, and a first write replaces the head."""
+        return self.at < self.expires_at
+
+    @property
+    def may_be_deleted(self) -> bool:
+        """It was watched for its TTL, or is very old."""
+        return self.at >= min(self.since + self.head.ttl, self.expires_at + VERY_OLD)
 
 
 class Cells:
@@ -80,9 +102,9 @@ class Cells:
     # --- reading
 
     def read(self, key: str) -> Sighting | None:
-        """Like :meth:`look`, with the content."""
+        """Like :meth:`look`, with the content of a live key."""
         seen = self.look(key)
-        while seen and seen.content is None:
+        while seen and seen.is_live and seen.content is None:
             if (stored := self.files.read(f"{self.path_of(key, seen.head.value)}/value")) is not None:
                 seen = self.seen[key] = replace(seen, content=stored.partition(b"\n")[2])
                 break
@@ -98,7 +120,7 @@ class Cells:
     def read_run_id(self, key: str) -> str | None:
         """Return the id of the run, if it has this key."""
         for _ in range(ATTEMPTS):
-            if not (seen := self.look(key)):
+            if not (seen := self.look(key)) or not seen.is_live:
                 break
             with suppress(ValueError, RecursionError):
                 stored = self.files.read(f"{self.path_of(key, seen.head.value)}/value") or b""
@@ -106,12 +128,12 @@ class Cells:
         return None
 
     def look(self, key: str) -> Sighting | None:
-        """Read the head of a key, and delete it if it has expired. Return None if there is none."""
+        """Read the head of a key, which may have expired. Return None if there is none, or this call deleted it."""
         for _ in range(ATTEMPTS):
             began = time.monotonic()
             if head := self._read_head(key):
                 seen = self.seen[key] = self._sight(key, head, began)
-                if began < seen.expires_at:
+                if not (self.files.is_writer and seen.may_be_deleted):
                     return seen
                 with ignoring(*READ_ONLY):
                     self.delete(key, head)
@@ -128,8 +150,12 @@ class Cells:
             heads = [head for name in names if (head := Head.parse(name))]
             if len(heads) == 1:
                 return heads[0]
-            if not any(map(ANY_HEAD.match, names)) and self._remove(cell, has_strays=bool(names)):
-                return None
+            if not any(map(ANY_HEAD.match, names)):
+                if self.files.is_writer:
+                    if self._remove(cell, has_strays=bool(names)):
+                        return None
+                elif attempt == ATTEMPTS - 1 or not os.path.isdir(cell):
+                    return None
             time.sleep(0.001 * attempt)
         if names and not heads:
             raise UnfitFolderError(
@@ -138,12 +164,13 @@ class Cells:
         raise OSError(f"{cell} has {len(heads)} entries instead of one. If this stays so, delete it")
 
     def _sight(self, key: str, head: Head, began: float) -> Sighting:
-        last = self.seen.get(key)
+        last, is_writer = self.seen.get(key), self.files.is_writer
         if last and last.head.version == head.version:
+            if is_writer and not last.by_writer and last.dated < last.since:
+                last = replace(last, dated=min(last.since, self._date(key, head)), by_writer=True)
             return replace(last, at=began)
         is_watched = last and began - last.at < head.ttl / 2
-        age = 0.0 if is_watched else self.files.age(self.path_of(key), self.path)
-        since = time.monotonic() - age
+        since = time.monotonic()
         # A write is at least as old as a later one of its writer. So a leader's record ends with its lease.
         latest, latest_since = self._writers.get(head.writer, (0, since))
         if head.version > latest:
@@ -152,8 +179,15 @@ class Cells:
             self._writers[head.writer] = head.version, since
         elif not is_watched:
             since = min(since, latest_since)
+        dated = since if is_watched else min(since, self._date(key, head))
         content = last.content if last and last.head.value == head.value else None
-        return Sighting(head=head, since=since, at=began, content=content)
+        return Sighting(head=head, since=since, dated=dated, by_writer=is_writer, at=began, content=content)
+
+    def _date(self, key: str, head: Head) -> float:
+        """Return the later of two times: a clock may be wrong, and some file systems never stamp a folder again."""
+        by_name = (time.time_ns() - head.version) / 1e9 - self.files.clock_margin
+        age = min(by_name, self.files.age(self.path_of(key), self.path)) if by_name > 0 else 0.0
+        return time.monotonic() - age
 
     # --- writing
 
@@ -191,7 +225,7 @@ class Cells:
 
     def swap(self, key: str, old: Head | None, value: str, content: bytes, ttl: float) -> Head | None:
         """Make a stored value current, if the head is still ``old``. Return the new head, or None."""
-        # The time of day only puts nodes in their order of arrival.
+        # The time of day puts nodes in their order of arrival, and dates the head for new readers.
         version = max(self._version, old.version if old else 0, time.time_ns()) + 1 + secrets.randbelow(1000)
         self._version = version
         trail = (secrets.token_hex(4), *(old.trail if old else ()))[:TRAIL]
@@ -199,7 +233,8 @@ class Cells:
         began = time.monotonic()
         if not self._rename(key, old, new):
             return new if self._has_worked(key, old, new) else None
-        self.seen[key] = Sighting(head=new, since=time.monotonic(), at=began, content=content)
+        now = time.monotonic()
+        self.seen[key] = Sighting(head=new, since=now, dated=now, by_writer=True, at=began, content=content)
         return new
 
     def _rename(self, key: str, old: Head | None, new: Head) -> bool:
@@ -243,6 +278,11 @@ class Cells:
             with ignoring(*GONE, *READ_ONLY):
                 self.files.delete_files(cell)
         return remove_if_empty(cell)
+
+    def is_being_written(self, key: str, value: str) -> bool:
+        """Return whether a first value still waits for its rename. Its writer may be dead."""
+        names = self.files.names(self.path_of(key, value))
+        return "cell" in names or "value" not in names
 
     def revoke(self, key: str, value: str) -> bool:
         """Take the cell from a first value, so that its writer can no longer win. Return whether the value may go.

@@ -66,10 +66,14 @@ class Files:
         self.root = root
         self.mount = Mount()
         """Known after :meth:`check`."""
+        self.is_writer = False
+        """Until this is set, reads change nothing in the folder."""
         self._has_seen_root = False
         self._mode = stat.S_IRWXU
         self._listed: dict[str, tuple[tuple[int, int], float, bool]] = {}
         """By folder: its inode and time stamp, when these were first seen, and whether the cached listing is final."""
+        self._watched: dict[str, float] = {}
+        """By path: when :meth:`watch` was first called."""
         self._clock = -math.inf, 0.0
         """A time of the monotonic clock, and the file system's time then."""
 
@@ -118,7 +122,7 @@ class Files:
     def names(self, path: str) -> list[str]:
         """List a folder as it is now. One that does not exist is empty, and so is a stray file."""
         parent, name = os.path.split(path)
-        for _ in range(ATTEMPTS):
+        for attempt in range(ATTEMPTS):
             try:
                 with ignoring(*GONE):
                     return self._list(path)
@@ -131,8 +135,9 @@ class Files:
                 if path == self.root and self._has_seen_root:
                     raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
                 return []
-            with suppress(OSError):
-                os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new time stamp
+            if self.is_writer or (self.mount.is_nfs and attempt):
+                with suppress(OSError):
+                    os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new stamp
         return self._list(path)
 
     def _list(self, path: str) -> list[str]:
@@ -152,22 +157,39 @@ class Files:
         self._listed[path] = stamp, since, now - since > TICK
         return names
 
+    def watch(self, path: str) -> float:
+        """Return the seconds since the first call with this path."""
+        if len(self._watched) > MOST_REMEMBERED:
+            self._watched.clear()
+        now = time.monotonic()
+        return now - self._watched.setdefault(path, now)
+
+    @property
+    def _has_one_clock(self) -> bool:
+        return self.mount.is_local or self.mount.is_nfs
+
+    @property
+    def clock_margin(self) -> float:
+        """Seconds by which a time in the folder must be in the past to count."""
+        return TICK if self._has_one_clock else CLOCK_SKEW
+
     def age(self, path: str, probe: str) -> float:
-        """Return the seconds for which a folder has surely not changed. May touch the folder ``probe``."""
-        now = self._read_clock(probe)
+        """Return the seconds since a folder changed, by its time stamp. A writer may touch the folder ``probe``."""
+        now = self._read_clock(probe) - self.clock_margin
         with ignoring(*GONE), _opened(path) as folder:
             return max(0.0, now - os.fstat(folder).st_mtime)
         return 0.0
 
     def _read_clock(self, probe: str) -> float:
-        """Return a time that no time stamp from now on is earlier than."""
-        if self.mount.is_local or self.mount.is_nfs:
-            with suppress(OSError):  # this user may only read
+        """Return the file system's time, if this client can read it; otherwise its own."""
+        if self.is_writer and self._has_one_clock:
+            with suppress(OSError):
                 if time.monotonic() - self._clock[0] > TICK:
                     os.utime(probe)
                     self._clock = time.monotonic(), os.stat(probe).st_mtime
-                return self._clock[1] - TICK
-        return time.time() - CLOCK_SKEW
+                return self._clock[1]
+            return time.time() - CLOCK_SKEW
+        return time.time()
 
     def make_root(self) -> None:
         """Create the user's folder, unless it was there before. Its parent must exist: a mount may be missing."""

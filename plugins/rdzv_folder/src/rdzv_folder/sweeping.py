@@ -15,7 +15,7 @@ NEIGHBOURS = 10
 """How many other runs one sweep visits. Each job adds one run, so more than one is enough."""
 
 ABANDONED = 60.0
-"""Seconds after which a value without a cell is taken for a leftover, and not for a first write."""
+"""Seconds for which an unfinished first write is watched, before it is taken for a leftover."""
 
 
 def find_runs(files: Files) -> list[Cells]:
@@ -65,6 +65,7 @@ def _sweep_key(cells: Cells, key: str, values: set[str], patience: float) -> Non
         if seen:
             is_needed = value == seen.head.value or replaces(value, seen.head.version)
         else:
-            is_needed = replaces(value, 0) and cells.files.age(cells.path_of(key, value), cells.path) < patience
+            is_pending = replaces(value, 0) and cells.is_being_written(key, value)
+            is_needed = is_pending and cells.files.watch(cells.path_of(key, value)) < patience
         if not is_needed and (not replaces(value, 0) or cells.revoke(key, value)):
             cells.discard(key, value)

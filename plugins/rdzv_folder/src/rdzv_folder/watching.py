@@ -74,7 +74,8 @@ class Mirror:
             key: old
             for key, old in self._known.items()
             if key in values and old.seen.head.value in values[key] and values[key] <= old.decided
-            if now < min(old.seen.expires_at, old.seen.at + max(shortest, old.seen.head.ttl / LOOKS_PER_TTL))
+            if now < old.seen.at + max(shortest, old.seen.head.ttl / LOOKS_PER_TTL)
+            if now < old.seen.expires_at or not old.seen.is_live
         }
         due = [key for key in values if key not in known]
         for key, seen in zip(due, read(due), strict=True):
@@ -82,5 +83,6 @@ class Mirror:
                 decided = (value for value in values[key] if not replaces(value, seen.head.version))
                 known[key] = _Known(seen, frozenset(decided))
         self._known = known  # replaced as a whole, so threads need no lock
-        self.expires_at = min((each.seen.expires_at for each in known.values()), default=math.inf)
-        return {key: (each.seen.content, each.seen.head.version) for key, each in known.items()}
+        live = {key: each.seen for key, each in known.items() if each.seen.is_live}
+        self.expires_at = min((seen.expires_at for seen in live.values()), default=math.inf)
+        return {key: (seen.content, seen.head.version) for key, seen in live.items()}
