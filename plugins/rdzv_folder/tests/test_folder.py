@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from rdzv_folder import cells, files, mounts, watching
+from rdzv_folder import access, cells, files, mounts, watching
 from rdzv_folder.backend import FolderBackend
 from rdzv_folder.names import TRAIL, Head, run_name
 from rdzv_folder.options import read_endpoint
@@ -246,6 +246,8 @@ def test_a_damaged_key_does_not_stop_a_sweep(client, folder):
         (("fuse.gcsfuse",), r"mounted bucket \(gcsfuse\)"),
         (("fuse", "rw", "mountpoint-s3"), "mounted bucket"),
         (("nfs4", "rw,nocto"), "nocto"),
+        (("fuse.sshfs",), "with sshfs"),
+        (("fuse", "rw", "sshfs#me@login:/home"), "with sshfs"),
     ],
 )
 def test_unsound_mounts_are_refused(client, mount, entry, cause):
@@ -253,6 +255,53 @@ def test_unsound_mounts_are_refused(client, mount, entry, cause):
     with pytest.raises(RendezvousConnectionError, match=cause) as raised:
         client().get_state()
     assert raised.value.permanent
+
+
+@pytest.mark.parametrize("name", ["team-training-data", "nfs"])
+def test_a_bucket_on_gke_is_known_by_its_size(client, mount, monkeypatch, name):
+    mount("fuse", source=name)
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=2**33, f_files=2**50))
+    with pytest.raises(RendezvousConnectionError, match=r"mounted bucket \(gcsfuse\)"):
+        client().get_state()
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "warnings"),
+    [
+        ("fuse", "team-training-data", 1),
+        ("lustre", "server", 1),
+        ("fuse", "mfs#server:9421", 0),
+        *((kind, "server", 0) for kind in ("xfs", "nfs4", "ceph", "cifs", "fuse.glusterfs", "fuse.juicefs")),
+    ],
+)
+def test_a_node_warns_once_of_a_file_system_that_was_not_tested(client, mount, caplog, kind, source, warnings):
+    mount(kind, source=source)
+    node = client()
+    assert node.announce("n1", 1, b"", LONG).leads
+    assert node.keep_alive("n1", 1, LONG).leads
+    assert alive(client()) == ["n1"]
+    assert caplog.text.count("was not tested") == warnings
+    assert sum("was not tested" in finding.advice for finding in node.examine(2)) == warnings
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "seconds"),
+    [("nfs", {}, 3), ("ceph", {}, 10), ("fuse.ceph-fuse", {}, 10), ("ceph", {"read_timeout": 3}, 3)],
+)
+def test_cephfs_has_a_longer_timeout_from_the_first_call_on(folder, mount, monkeypatch, kind, options, seconds):
+    mount(kind)
+    waited = []
+
+    def never_in_time(futures, timeout):
+        waited.append(timeout)
+        futures[0].result(60)
+        return SimpleNamespace(done=set())
+
+    monkeypatch.setattr(access, "wait", never_in_time)
+    handler = get_rendezvous_handler(RendezvousParameters("folder", str(folder), "job", 1, 1, **options))
+    with closing(handler.backend), pytest.raises(RendezvousConnectionError, match=f"no answer within {seconds} s"):
+        handler.backend.get_state()
+    assert sum(waited) == seconds
 
 
 def test_a_full_disk_ends_a_join_but_not_a_running_job(client, monkeypatch):

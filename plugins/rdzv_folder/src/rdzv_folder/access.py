@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
@@ -11,9 +12,13 @@ from typing import TypeVar
 from rdzv_core import RendezvousConnectionError
 
 from .cells import Cells
+from .examination import UNTESTED, describe_mount
 from .files import Files, UnfitFolderError
 from .names import run_name
+from .options import CEPH_READ_TIMEOUT, READ_TIMEOUT
 from .threads import Threads
+
+logger = logging.getLogger("rdzv_core.folder")
 
 THREADS = 12
 AT_ONCE = 4
@@ -39,9 +44,10 @@ T = TypeVar("T")
 class Access:
     """The way of one process to the folder of a run."""
 
-    def __init__(self, root: str, run_id: str, timeout: float) -> None:
+    def __init__(self, root: str, run_id: str, timeout: float | None) -> None:
         self.cells = Cells(Files(root), run_name(run_id))
-        self.timeout = timeout
+        self.timeout = READ_TIMEOUT if timeout is None else timeout
+        self._has_default_timeout = timeout is None
         self._run_id = run_id
         self._threads = Threads(THREADS)
         self._cleaner = Threads(1)
@@ -56,7 +62,10 @@ class Access:
             RendezvousConnectionError: They failed, or did not end in time.
         """
         result = self._result(self._submit(call), writes=writes)
-        self._has_written |= writes
+        if writes and not self._has_written:
+            self._has_written, files = True, self.cells.files
+            if not files.mount.is_tested:
+                logger.warning("run '%s': %s %s", self._run_id, describe_mount(files.root, files.mount), UNTESTED)
         return result
 
     def map(self, read: Callable[[A], T], items: Sequence[A]) -> Iterator[T]:
@@ -83,6 +92,8 @@ class Access:
         def checked() -> T:
             if not self._is_checked:
                 self.cells.files.check()
+                if self._has_default_timeout and self.cells.files.mount.is_ceph:
+                    self.timeout = CEPH_READ_TIMEOUT
                 self.cells.files.check_owner(self.cells.path)
                 self._is_checked = True
             return call()
@@ -91,7 +102,8 @@ class Access:
 
     def _result(self, future: Future[T], *, writes: bool = False) -> T:
         try:
-            if not wait([future], self.timeout).done:
+            first = self.timeout  # the first call finds the file system, which may raise it
+            if not (wait([future], first).done or wait([future], self.timeout - first).done):
                 future.cancel()
                 raise TimeoutError(f"no answer within {self.timeout:g} s. Check the file server, or raise read_timeout")
             return future.result()

@@ -20,7 +20,7 @@ from .examination import examine
 from .files import READ_ONLY, UnfitFolderError, ignoring
 from .mounts import Mount
 from .names import group_of
-from .options import FOLDER_OPTIONS, READ_TIMEOUT
+from .options import FOLDER_OPTIONS
 from .sweeping import find_runs, sweep, sweep_in_steps, sweep_neighbours
 from .watching import Mirror, Pace
 
@@ -37,13 +37,13 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     Args:
         folder: Its full path. The first write creates it, if its parent exists.
         run_id: The run.
-        timeout: Seconds for one read or write.
+        timeout: Seconds for one read or write; None for the default of the file system.
     """
 
     name = "folder"
     options = FOLDER_OPTIONS
 
-    def __init__(self, folder: str, run_id: str, timeout: float = READ_TIMEOUT) -> None:
+    def __init__(self, folder: str, run_id: str, timeout: float | None = None) -> None:
         super().__init__(run_id)
         self.folder = folder
         self._access = PerProcess(partial(Access, folder, run_id, timeout))

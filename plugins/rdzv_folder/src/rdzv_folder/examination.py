@@ -13,6 +13,11 @@ from .mounts import Mount
 LITTLE_SPACE = 100 * 2**20
 """Bytes."""
 
+UNTESTED = (
+    "This type was not tested. It must rename folders atomically, and show each change to all nodes at once. "
+    "A mounted bucket does not: use a file system such as NFS instead."
+)
+
 
 def doubt_on_sharing(folder: str, mount: Mount) -> str:
     """Say why a node may be alone in its folder."""
@@ -22,6 +27,11 @@ def doubt_on_sharing(folder: str, mount: Mount) -> str:
             "unless this one exports it."
         )
     return f"Is the folder {folder} ({mount.kind}) shared with the other nodes?"
+
+
+def describe_mount(folder: str, mount: Mount) -> str:
+    """Name the file system of a folder."""
+    return f"The folder {folder} is on a file system of the type {mount.kind}."
 
 
 def examine(files: Files, nodes: int) -> Iterator[Finding]:
@@ -41,8 +51,6 @@ def _check_kind(folder: str, mount: Mount, nodes: int) -> Finding:
     if mount.is_local and nodes > 1:
         advice = "Choose a folder that all nodes mount. With --peer on two nodes, this command tests that."
         return Finding(level="warning", check="folder", text=doubt_on_sharing(folder, mount), advice=advice)
-    text = f"The folder {folder} is on a file system of the type {mount.kind}."
-    if mount.is_local or mount.is_nfs:
-        return Finding(level="ok", check="folder", text=text)
-    advice = "This type was not tested. It must rename folders atomically, and show each change to all nodes at once."
-    return Finding(level="warning", check="folder", text=text, advice=advice)
+    if mount.is_tested:
+        return Finding(level="ok", check="folder", text=describe_mount(folder, mount))
+    return Finding(level="warning", check="folder", text=describe_mount(folder, mount), advice=UNTESTED)

@@ -23,7 +23,8 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
 
     def connect(values: OptionValues) -> tuple[FolderBackend, None]:
         nonlocal backend
-        backend = FolderBackend(folder, params.run_id, values["read_timeout"])
+        timeout = None if values.sources["read_timeout"] == "default" else values["read_timeout"]
+        backend = FolderBackend(folder, params.run_id, timeout)
         return backend, None
 
     handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS)

@@ -11,6 +11,8 @@ from rdzv_core.text import clean, show, unexpanded
 __all__ = ["FOLDER_OPTIONS"]
 
 READ_TIMEOUT = 3.0
+CEPH_READ_TIMEOUT = 10.0
+"""The default on CephFS, where a call may take 5 s when clients share a folder."""
 
 FOLDER_OPTIONS: tuple[Option, ...] = (
     Option(
@@ -19,7 +21,7 @@ FOLDER_OPTIONS: tuple[Option, ...] = (
         default=READ_TIMEOUT,
         unit="s",
         above=0,
-        sentence="Timeout of one read or write in the folder.",
+        sentence="Timeout of one read or write in the folder. On CephFS the default is 10 s.",
     ),
 )
 
