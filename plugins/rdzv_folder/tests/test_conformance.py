@@ -25,10 +25,11 @@ class LocalBackDoor(BackDoor):
         return sum(str(path).startswith(str(self.folder)) for path in self.opened)
 
     def cut(self):
-        self.folder.rename(self.aside)
+        """Like an unmount. Nodes would make the folder again, if its parent stayed."""
+        self.folder.parent.rename(self.folder.parent.with_suffix(".cut"))
 
     def mend(self):
-        self.aside.rename(self.folder)
+        self.folder.parent.with_suffix(".cut").rename(self.folder.parent)
 
     def lose_next_answer(self):
         self.settle()
@@ -47,7 +48,8 @@ class TestLocalFolder(FolderLaws):
 
     @pytest.fixture
     def back_door(self, tmp_path, monkeypatch):
-        return LocalBackDoor(tmp_path / "shared", monkeypatch)
+        (tmp_path / "mount").mkdir()
+        return LocalBackDoor(tmp_path / "mount" / "shared", monkeypatch)
 
     @pytest.fixture
     def views(self, back_door):

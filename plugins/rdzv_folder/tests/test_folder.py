@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import stat
 import subprocess
 import sys
@@ -235,6 +236,46 @@ def test_a_damaged_key_does_not_stop_a_sweep(client, folder):
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     assert not [*folder.glob("*/page/*/value")]
+
+
+# --- folders that are deleted or copied
+
+
+@pytest.fixture
+def output(tmp_path):
+    """A running node, and the parent of its folder."""
+    (out := tmp_path / "out").mkdir()
+    with closing(FolderBackend(str(out / "rdzv"), "job", 60)) as node:
+        node.announce("n1", 1, b"", LONG)
+        node.set_state(b"state")
+        settle(node)
+        yield node, out
+
+
+def test_a_node_makes_its_folder_again_when_the_parent_is_back(output):
+    node, out = output
+    shutil.rmtree(out)
+    with pytest.raises(RendezvousConnectionError, match=f"run `mkdir -p {out}/rdzv`") as raised:
+        node.announce("n1", 2, b"", LONG)
+    assert not raised.value.permanent
+    assert not out.exists()
+    out.mkdir()
+    assert (node.get_state(), node.keep_alive("n1", 1, LONG).known) == (None, False)
+    assert node.announce("n1", 2, b"", LONG).leads
+    assert node.set_state(b"restored")[2]
+    assert node.runs() == ("job",)
+
+
+def test_a_node_makes_no_folder_on_the_disk_below_a_mount_that_is_gone(output, monkeypatch):
+    node, out = output
+    shutil.rmtree(out / "rdzv")
+    real = os.stat
+    monkeypatch.setattr(os, "stat", lambda path, **more: real("/proc" if path == str(out) else path, **more))
+    for call in (node.get_state, lambda: node.write_value("key", b"", LONG, 0)):
+        with pytest.raises(RendezvousConnectionError, match="unmounted") as raised:
+            call()
+        assert not raised.value.permanent
+    assert not [*out.iterdir()]
 
 
 # --- errors

@@ -216,6 +216,7 @@ class Cells:
         for _ in range(ATTEMPTS):  # any node may delete an empty folder
             with ignoring(*GONE):
                 return self.files.make_folder(folder)
+            self.files.make_root(again=True)
             with ignoring(*GONE):
                 self.files.make_folder(self.path)
                 self.files.check_owner(self.path)

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from shlex import quote
 
 from .mounts import Mount, find_mount
 
@@ -68,7 +69,8 @@ class Files:
         """Known after :meth:`check`."""
         self.is_writer = False
         """Until this is set, reads change nothing in the folder."""
-        self._has_seen_root = False
+        self._device: int | None = None
+        """The device of the user's folder, once that was seen."""
         self._mode = stat.S_IRWXU
         self._listed: dict[str, tuple[tuple[int, int], float, bool]] = {}
         """By folder: its inode and time stamp, when these were first seen, and whether the cached listing is final."""
@@ -88,10 +90,19 @@ class Files:
             self._take_rights()
 
     def _take_rights(self) -> None:
-        mode = os.stat(self.root).st_mode
-        if mode & stat.S_ISGID:  # without it, files would belong to whichever group the user has
-            self._mode = stat.S_IRWXU | stat.S_ISGID | mode & stat.S_IRWXG
-        self._has_seen_root = True
+        found = os.stat(self.root)
+        has_group = found.st_mode & stat.S_ISGID  # without it, files would belong to whichever group the user has
+        self._mode = stat.S_IRWXU | (found.st_mode & (stat.S_ISGID | stat.S_IRWXG) if has_group else 0)
+        self._device = found.st_dev
+
+    def _check_mounted(self) -> None:
+        """The user's folder is gone. After an unmount, a new one would be on this node's own disk."""
+        parent = os.path.dirname(self.root)
+        with ignoring(*GONE):
+            if self._device is None or self._device == os.stat(parent).st_dev:
+                return
+        advice = f"Mount it again; if it was deleted, run `mkdir -p {quote(self.root)}`"
+        raise FileNotFoundError(errno.ENOENT, f"it was unmounted, or deleted with its parent. {advice}")
 
     def check_owner(self, path: str) -> None:
         """Refuse what another user may have put in the place of a run's folder."""
@@ -132,8 +143,8 @@ class Files:
                 self.names(parent)  # the user's folder may be the file
                 return []
             if name not in self.names(parent):
-                if path == self.root and self._has_seen_root:
-                    raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
+                if path == self.root:
+                    self._check_mounted()
                 return []
             if self.is_writer or (self.mount.is_nfs and attempt):
                 with suppress(OSError):
@@ -191,10 +202,11 @@ class Files:
             return time.time() - CLOCK_SKEW
         return time.time()
 
-    def make_root(self) -> None:
-        """Create the user's folder, unless it was there before. Its parent must exist: a mount may be missing."""
-        if self._has_seen_root:
+    def make_root(self, *, again: bool = False) -> None:
+        """Create the user's folder; if it was seen, only with ``again``. Its parent must exist: it may be a mount."""
+        if self._device is not None and (not again or os.path.isdir(self.root)):
             return
+        self._check_mounted()
         try:
             with suppress(FileExistsError):
                 os.mkdir(self.root, stat.S_IRWXU)
