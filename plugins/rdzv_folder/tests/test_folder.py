@@ -278,6 +278,52 @@ def test_a_node_makes_no_folder_on_the_disk_below_a_mount_that_is_gone(output, m
     assert not [*out.iterdir()]
 
 
+@pytest.fixture
+def copied_twice(folder, tmp_path):
+    """``folder`` is the copy. Each key there has two heads."""
+    with closing(FolderBackend(str(tmp_path / "original"), "job", 60)) as node:
+        token = None
+        for seq, state in enumerate((b"older", b"newer")):
+            node.announce("n1", seq, state, 15)
+            token = node.set_state(state, token)[1]
+            settle(node)
+            shutil.copytree(node.folder, folder, dirs_exist_ok=True)
+    assert len([*folder.glob("*/run/run.register/*")]) == 2
+
+
+def test_a_look_at_a_copy_with_two_heads_shows_the_newer_and_leaves_both(client, folder, copied_twice):
+    before = snapshot(folder)
+    assert (client().runs(), client().get_state()[0]) == (("job",), b"newer")
+    assert snapshot(folder) == before
+
+
+def test_a_job_goes_on_in_a_copy_with_two_heads_and_the_older_never_returns(client, folder, clock, copied_twice):
+    node = client()
+    node.announce("n2", 1, b"", LONG)
+    assert node.roster().records[0].record == b"newer"
+    clock.now = 15
+    assert node.keep_alive("n2", 1, LONG).leads
+    assert alive(node) == alive(client()) == ["n2"]
+    assert node.set_state(b"next", node.get_state()[1])[2]
+    assert len([*folder.glob("*/run/run.register/*")]) == 1
+    node.withdraw("n2", 2, LONG)
+    node.forget()
+    assert not [*folder.iterdir()]
+
+
+def test_listings_that_show_both_names_of_a_rename_lose_no_write(client, monkeypatch):
+    writer, other = client(), client()
+    other.write_value("other", b"", LONG, 0)
+    version = writer.write_value("key", b"old", LONG, 0)
+    old = str(writer._access.get().cells.seen["key"].head)
+    version = writer.write_value("key", b"new", LONG, version)
+    real = files.Files.names
+    with monkeypatch.context() as patch:
+        patch.setattr(files.Files, "names", lambda self, path: [*real(self, path), old])
+        assert other.read_value("key") == (b"new", version)
+    assert writer.write_value("key", b"next", LONG, version)
+
+
 # --- errors
 
 

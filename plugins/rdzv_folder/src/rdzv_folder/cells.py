@@ -19,6 +19,7 @@ import secrets
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from shlex import quote
 
 from .files import (
     ATTEMPTS,
@@ -157,11 +158,22 @@ class Cells:
                 elif attempt == ATTEMPTS - 1 or not os.path.isdir(cell):
                     return None
             time.sleep(0.001 * attempt)
-        if names and not heads:
+        if heads:
+            return self._keep_newest(cell, heads)
+        if names:
             raise UnfitFolderError(
-                f"{cell} has files of another program, or of a later rdzv-folder. Delete it, or use another run id"
+                f"{cell} has files of another program, or of a later rdzv-folder. Use another run id, or run "
+                f"`rm -r {quote(cell)}`"
             )
-        raise OSError(f"{cell} has {len(heads)} entries instead of one. If this stays so, delete it")
+        raise OSError(f"{cell} looks empty, but cannot be deleted. If this stays so, run `rm -r {quote(cell)}`")
+
+    def _keep_newest(self, cell: str, heads: list[Head]) -> Head:
+        """A folder that was copied twice to one place has the heads of both times."""
+        *older, newest = sorted(heads, key=lambda head: (head.version, str(head)))
+        if self.files.is_writer:  # or an older one would be current again when the newest expires
+            for head in older:
+                self._remove_head(f"{cell}/{head}")
+        return newest
 
     def _sight(self, key: str, head: Head, began: float) -> Sighting:
         last, is_writer = self.seen.get(key), self.files.is_writer
@@ -265,11 +277,13 @@ class Cells:
 
     def delete(self, key: str, head: Head) -> None:
         """Delete a key, if this is still its head. Its value stays."""
-        path = f"{self.path_of(key)}/{head}"
+        self._remove_head(f"{self.path_of(key)}/{head}")
+        remove_if_empty(self.path_of(key))
+
+    def _remove_head(self, path: str) -> None:
         with ignoring(*GONE):
             with ignoring(*NOT_EMPTY):
                 os.rmdir(path)
-                remove_if_empty(self.path_of(key))
                 return
             self.files.delete_files(path)
             os.rmdir(path)
