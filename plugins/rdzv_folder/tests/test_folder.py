@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -157,6 +160,56 @@ def test_files_are_private_unless_the_folder_belongs_to_a_group(client, folder, 
     folder.chmod(mode)
     client().set_state(b"state")
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.rglob("*")} == expected
+
+
+@pytest.mark.parametrize(
+    ("parent", "umask", "expected"),
+    [
+        (0o2775, 0o002, 0o770),
+        (0o2775, 0o022, 0o750),
+        (0o2775, 0o077, 0o700),
+        *((parent, 0o002, 0o700) for parent in (0o775, 0o2755, 0o3775, 0o1777)),
+    ],
+)
+def test_a_new_folder_is_private_unless_its_parent_belongs_to_a_team(client, folder, request, parent, umask, expected):
+    folder.parent.chmod(parent)
+    request.addfinalizer(partial(os.umask, os.umask(umask)))
+    client().set_state(b"state")
+    assert {path.stat().st_mode & 0o777 for path in (folder, folder / run_name("job"))} == {expected}
+
+
+def test_a_colleague_uses_the_folder_or_learns_what_helps():
+    if os.geteuid():
+        pytest.skip("needs root")
+    program = """if True:
+        import os, sys
+        from rdzv_folder.backend import FolderBackend
+        team = sys.argv[1]
+
+        def write(user, umask, folder, run):
+            os.seteuid(0), os.setgroups([]), os.setegid(5000), os.seteuid(user), os.umask(umask)
+            try:
+                print(FolderBackend(f"{team}/{folder}", run, 60).set_state(b"state")[2])
+            except Exception as error:
+                print(error.permanent, error)
+
+        write(0, 0o077, "imports", "a")  # other users may not be able to read this Python
+        for umask, folder in ((0o002, "open"), (0o022, "closed")):
+            write(5001, umask, folder, "a")
+            write(5002, umask, folder, "b")
+        os.seteuid(0), os.system(f"chmod g+rwxs {team}/closed")
+        write(5002, 0o022, "closed", "b")
+        os.seteuid(0), os.system(f"chmod g-rwx {team}/closed/a.*")
+        write(5002, 0o022, "closed", "a")
+    """
+    with tempfile.TemporaryDirectory() as team:  # other users cannot enter tmp_path
+        os.chown(team, 0, 5000)
+        os.chmod(team, 0o2775)
+        said = subprocess.check_output([sys.executable, "-c", program, team], text=True, timeout=60).splitlines()
+    *allowed, kept_out, after_chmod, same_id = said
+    assert [*allowed, after_chmod] == ["True"] * 5
+    assert re.match(rf"True .* {team}/closed belongs to the user \w+\. .*`chmod g\+rwxs {team}/closed`", kept_out)
+    assert re.match(rf"True .*/{run_name('a')} belongs to the user \w+\. Use another run id", same_id)
 
 
 def test_root_does_not_write_what_the_owner_of_a_run_cannot_read(client, folder):

@@ -90,15 +90,24 @@ class Access:
 
     def _submit(self, call: Callable[[], T]) -> Future[T]:
         def checked() -> T:
-            if not self._is_checked:
-                self.cells.files.check()
-                if self._has_default_timeout and self.cells.files.mount.is_ceph:
-                    self.timeout = CEPH_READ_TIMEOUT
-                self.cells.files.check_owner(self.cells.path)
-                self._is_checked = True
-            return call()
+            try:
+                if not self._is_checked:
+                    self._check()
+                return call()
+            except PermissionError as error:
+                if cause := self.cells.files.explain_denial(self.cells.path):
+                    raise UnfitFolderError(cause) from error
+                raise
 
         return self._threads.submit(checked)
+
+    def _check(self) -> None:
+        files = self.cells.files
+        files.check()
+        if self._has_default_timeout and files.mount.is_ceph:
+            self.timeout = CEPH_READ_TIMEOUT
+        files.check_owner(self.cells.path)
+        self._is_checked = True
 
     def _result(self, future: Future[T], *, writes: bool = False) -> T:
         try:

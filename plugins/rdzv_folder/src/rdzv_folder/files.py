@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import pwd
 import stat
 import tempfile
 import time
@@ -17,6 +18,9 @@ from .mounts import Mount, find_mount
 GONE = errno.ENOENT, errno.ESTALE
 NOT_EMPTY = errno.ENOTEMPTY, errno.EEXIST
 READ_ONLY = errno.EACCES, errno.EPERM, errno.EROFS
+
+TEAM = stat.S_ISGID | stat.S_IWGRP
+"""The mode bits of a folder that belongs to a team."""
 
 TICK = 1.0
 """Seconds in which a file server may give two changes the same time stamp."""
@@ -130,6 +134,17 @@ class Files:
                         f"{path} belongs to the user {owner}, who cannot read what root writes. Run this as that user"
                     )
 
+    def explain_denial(self, run: str) -> str | None:
+        """Say whose folder keeps this user out, if that is ``root`` or the folder of the run."""
+        for path in (self.root, run):
+            with suppress(OSError):
+                owner = os.stat(path).st_uid
+                if owner != os.geteuid() and not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+                    share = f"Use another folder, or ask them to share it with its group: `chmod g+rwxs {quote(path)}`"
+                    advice = "Use another run id" if path == run else share
+                    return f"permission denied. {path} belongs to the user {_user_name(owner)}. {advice}"
+        return None
+
     def names(self, path: str) -> list[str]:
         """List a folder as it is now. One that does not exist is empty, and so is a stray file."""
         parent, name = os.path.split(path)
@@ -207,11 +222,13 @@ class Files:
         if self._device is not None and (not again or os.path.isdir(self.root)):
             return
         self._check_mounted()
+        parent = os.path.dirname(self.root)
         try:
+            # A group that may replace this folder gains little if it may also write there. The umask decides.
+            is_for_team = os.stat(parent).st_mode & (TEAM | stat.S_ISVTX) == TEAM
             with suppress(FileExistsError):
-                os.mkdir(self.root, stat.S_IRWXU)
+                os.mkdir(self.root, stat.S_IRWXU | (stat.S_IRWXG if is_for_team else 0))
         except FileNotFoundError:
-            parent = os.path.dirname(self.root)
             raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
         self.names(self.root)  # NFS may still remember that it is missing
         self._take_rights()
@@ -248,6 +265,12 @@ class Files:
         with ignoring(*GONE), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             return file.read(min(LARGEST, os.fstat(file.fileno()).st_size))
         return None
+
+
+def _user_name(uid: int) -> str:
+    with suppress(KeyError):
+        return pwd.getpwuid(uid).pw_name
+    return str(uid)
 
 
 @contextmanager
