@@ -7,10 +7,11 @@ import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
 
+from rdzv_core.backend import CoordinationBackend
 from rdzv_core.command.parser import Action, add_store_arguments
 from rdzv_core.command.screen import print_json, screen, table
-from rdzv_core.errors import RendezvousConnectionError, visible
-from rdzv_core.runs import look, open_run, read_history, sentences
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
+from rdzv_core.runs import Overview, look, open_run, read_history, sentences
 
 SECONDS = 1.0
 """Between two looks of ``rdzv watch``."""
@@ -31,10 +32,7 @@ def _list(given: Namespace) -> None:
         ended = handler.backend.remembered_runs() if given.all else ()
         if ended is None:
             sys.stderr.write(f"rdzv: the backend '{handler.get_backend()}' cannot list the runs that have ended\n")
-    found = {}
-    for run in sorted({*runs, *(ended or ())}):
-        with open_run(given.endpoint, run, given.backend) as handler:
-            found[run] = look(handler.backend)
+        found = {run: _look_at_listed(given, run, handler.backend) for run in sorted({*runs, *(ended or ())})}
     if given.json:
         print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, seen in found.items()])
     elif found:
@@ -42,6 +40,16 @@ def _list(given: Namespace) -> None:
         sys.stdout.write("\n".join(table(("RUN", "STATE", "NODES", ""), rows)) + "\n")
     else:
         sys.stderr.write(f"rdzv: there are no runs{'' if given.all else '; --all lists those that have ended'}\n")
+
+
+def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> Overview:
+    """One run that cannot be read does not end the list. A store that no longer answers does."""
+    try:
+        with open_run(given.endpoint, run, given.backend) as handler:
+            return look(handler.backend)
+    except (RendezvousError, ValueError) as error:
+        store.runs()
+        return Overview(state="unreadable", sentence=visible(str(error)), nodes=())
 
 
 def show_command(parser: ArgumentParser) -> Action:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import re
 import shutil
@@ -595,6 +596,43 @@ def test_the_doctor_names_the_cause_and_leaves_nothing(folder, mount, capsys):
     assert main([*doctor, f"folder://{folder}"]) == 0
     assert "It is not shared" in capsys.readouterr().out
     assert not [*folder.iterdir()]
+
+
+@pytest.mark.parametrize("damage", ["later format", "loop of links"])
+def test_one_bad_run_does_not_end_the_list(client, folder, capsys, damage):
+    """``bad`` has one damaged key. ``worse`` has no other, so its id is unknown."""
+    for run in ("bad", "good"):
+        (node := client(run)).announce("n1", 1, b"", LONG)
+        settle(node)
+    for run in ("bad", "worse"):
+        (group := folder / run_name(run) / "run").mkdir(parents=True, exist_ok=True)
+        if damage == "loop of links":
+            (group / REGISTER).symlink_to(REGISTER)
+        else:
+            (group / REGISTER / "v2.1").mkdir(parents=True)
+    assert main(["list", "--json", f"--endpoint=folder://{folder}"]) == 0
+    bad, good = json.loads(capsys.readouterr().out)
+    assert (bad["run"], bad["state"], good["run"]) == ("bad", "unreadable", "good")
+    assert "Cannot use the folder" in bad["sentence"]
+    assert good["state"] != "unreadable"
+
+
+def test_a_value_with_a_wrong_run_id_adds_no_run_to_the_list(client, folder):
+    client().set_state(b"state")
+    next(folder.rglob("value")).write_bytes(b'""\n')
+    assert client().runs() == ()
+
+
+def test_a_folder_that_goes_during_the_list_ends_it(client, folder, capsys, monkeypatch):
+    client().set_state(b"state")
+
+    def unmount(backend):
+        shutil.rmtree(folder)
+        raise RendezvousConnectionError("It does not answer.")
+
+    monkeypatch.setattr(FolderBackend, "get_state", unmount)
+    assert main(["list", f"--endpoint=folder://{folder}"]) == 1
+    assert "does not exist" in capsys.readouterr().err
 
 
 def test_a_misspelt_folder_is_no_empty_list(client):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import errno
 import math
+import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -17,9 +17,8 @@ from rdzv_core.kit.key_value import HISTORY, LEASE, NODES, NOTHING, REGISTER, St
 from .access import Access
 from .cells import Cells
 from .examination import examine
-from .files import READ_ONLY, UnfitFolderError, ignoring
 from .mounts import Mount
-from .names import group_of
+from .names import group_of, run_name
 from .options import FOLDER_OPTIONS
 from .sweeping import find_runs, sweep, sweep_in_steps, sweep_neighbours
 from .watching import Mirror, Pace
@@ -164,9 +163,14 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
 
 def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
-    with suppress(UnfitFolderError), ignoring(*READ_ONLY, errno.ENOTDIR):
+    """A run or key that cannot be read is left out: it must not hide the others."""
+    with suppress(OSError):
         cells.files.check_owner(cells.path)
-        # An ended run keeps its expired records for a day. In a large run that lives, the lease is found first.
-        keys = (key for group in groups for key in cells.keys(group)[:COUNTED_EXACTLY])
-        return next(filter(None, map(cells.read_run_id, keys)), None)
+        for group in groups:
+            # An ended run keeps its expired records for a day. In a large run that lives, the lease is found first.
+            for key in cells.keys(group)[:COUNTED_EXACTLY]:
+                with suppress(OSError):
+                    run_id = cells.read_run_id(key)
+                    if run_id is not None and run_name(run_id) == os.path.basename(cells.path):
+                        return run_id
     return None
