@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,6 +12,10 @@ from rdzv_core.discovery import PluginError
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean
+
+PATH = re.compile(r"[/~]|\.\.?(/|$)")
+FILE = "file"
+"""The backend that declares this scheme also gets the endpoints that are paths."""
 
 
 @contextmanager
@@ -41,7 +46,11 @@ def open_run(
 def _backend_of(endpoint: str) -> str:
     scheme, is_url, _ = endpoint.partition("://")
     if is_url:
+        if scheme.lower() == FILE and FILE in registry.names():  # a backend of that name keeps its URLs
+            return FILE
         return registry.backend_of(scheme.lower())
+    if PATH.match(endpoint) and (backend := registry.backend_of(FILE)) in registry.names():
+        return backend
     installed = f"Installed backends: {', '.join(registry.names()) or 'none'}."
     if not endpoint:
         raise ValueError(f"Say where the nodes meet: --endpoint BACKEND://HOST:PORT, or RDZV_ENDPOINT. {installed}")

@@ -30,6 +30,7 @@ from rdzv_testing.suite import Waiting, eventually
 from rdzv_core import RendezvousConnectionError, RendezvousParameters, RendezvousStateError, get_rendezvous_handler
 from rdzv_core.command import main
 from rdzv_core.kit.key_value import REGISTER
+from rdzv_core.registry import rendezvous_handler_registry
 
 LONG = 600.0
 DAYS = 2 * 86400
@@ -123,6 +124,26 @@ def test_ways_to_name_the_folder(typed, monkeypatch):
 def test_what_is_no_path_is_refused(typed):
     with pytest.raises(ValueError, match="The endpoint"):
         read_endpoint(typed)
+
+
+@pytest.mark.parametrize(
+    "typed", ["{}", "file://{}", "FILE://{}", "~/shared rdzv", "./shared rdzv", "../{.parent.name}/shared rdzv"]
+)
+def test_the_command_takes_a_path(client, folder, monkeypatch, capsys, typed):
+    monkeypatch.setenv("HOME", str(folder.parent))
+    monkeypatch.chdir(folder.parent)
+    client().set_state(b"state")
+    assert main(["list", "--json", "--endpoint", typed.format(folder)]) == 0
+    assert [row["run"] for row in json.loads(capsys.readouterr().out)] == ["job"]
+
+
+def test_a_backend_with_the_name_file_keeps_its_urls(monkeypatch, capsys):
+    def refuse(params):
+        raise ValueError("the other backend")
+
+    monkeypatch.setitem(rendezvous_handler_registry._creators, "file", refuse)
+    assert main(["list", "--endpoint=file:///shared"]) == 1
+    assert "the other backend" in capsys.readouterr().err
 
 
 def test_the_name_of_a_run_is_part_of_the_format():
