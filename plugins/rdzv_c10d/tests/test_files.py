@@ -7,6 +7,7 @@ import gc
 import os
 
 import pytest
+import torch.distributed
 from rdzv_c10d import create_backend, create_handler
 from rdzv_testing.suite import Waiting, eventually
 
@@ -67,6 +68,37 @@ def test_calls_end_while_another_node_keeps_the_lock_and_work_again_afterwards(t
     assert not told.value.permanent
     backend._store._timeout = 20
     assert backend.get_state() is None
+
+
+def test_no_thread_opens_a_store_while_another_checks_its_file(tmp_path, monkeypatch):
+    """torch's constructor waits for the file's lock with the GIL, which the checking thread needs to unlock it."""
+    path, link = tmp_path / "meet", tmp_path / "link"
+    link.symlink_to(path)
+    other, _ = create_backend(parameters(link))
+    real, errors = torch.distributed.FileStore, []
+
+    def open_store(name):
+        other._store._timeout = 0.1
+        try:
+            other.get_state()
+        except RendezvousConnectionError as error:
+            errors.append(error)
+        return real(name)
+
+    monkeypatch.setattr(torch.distributed, "FileStore", open_store)
+    open_file_store(str(path))
+    assert errors, "another thread locked the file while a store was being opened"
+    other._store._timeout = 20
+    assert other.get_state() is None
+
+
+def test_a_file_that_stays_locked_holds_up_no_other_file(tmp_path):
+    stuck, _ = create_backend(parameters(tmp_path / "stuck", call_timeout=0.1))
+    with open(tmp_path / "stuck") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        with pytest.raises(RendezvousConnectionError, match="has the lock"):
+            stuck.get_state()
+        assert create_backend(parameters(tmp_path / "free"))[0].get_state() is None
 
 
 def test_an_entry_that_is_cut_short_later_ends_the_calls_and_hangs_no_destructor(tmp_path):

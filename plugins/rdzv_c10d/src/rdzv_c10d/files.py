@@ -11,6 +11,7 @@ import os
 import stat
 import sys
 import tempfile
+import threading
 import weakref
 from collections.abc import Callable
 from concurrent import futures
@@ -29,6 +30,10 @@ from .target import without_scheme
 T = TypeVar("T")
 
 _USE_FOLDER = "--rdzv-backend=folder needs no lock, and survives the loss of any node."
+
+_TURNS: PerProcess[dict[str, threading.Lock]] = PerProcess(dict)
+"""By file: the threads of a process take turns. FileStore's constructor keeps the GIL while it waits for the file's
+lock, so a thread that has that lock for a check could never release it."""
 
 
 class GuardedStore:
@@ -89,10 +94,11 @@ class _File:
         deadline = monotonic() + timeout
 
         def job(_: None) -> T:
-            self._check()
-            if monotonic() > deadline:
-                raise futures.TimeoutError
-            return function()
+            with _TURNS.get().setdefault(os.path.realpath(self._path), threading.Lock()):
+                self._check()
+                if monotonic() > deadline:
+                    raise futures.TimeoutError
+                return function()
 
         try:
             return self._thread.get().submit(job).result(timeout)
