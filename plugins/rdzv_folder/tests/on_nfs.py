@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
+import shutil
 import subprocess
 from contextlib import suppress
 from functools import partial
@@ -90,6 +91,14 @@ class TestCaches(OnNfs):
             assert reader.get_state()[0] == b"%d" % turn
             deleter.forget()
             assert reader.get_state() is None
+
+    def test_all_clients_go_on_after_their_folder_was_deleted(self, clients):
+        for turn in range(6):
+            writer, reader, deleter = (clients[(turn + n) % 3] for n in range(3))
+            assert writer.set_state(b"%d" % turn)[2]
+            assert reader.get_state()[0] == deleter.get_state()[0] == b"%d" % turn
+            shutil.rmtree(deleter.folder)
+            assert writer.get_state() is None
 
     def test_a_reader_that_loses_power_stalls_no_write(self, clients):
         """The server waits 90 s for a delegation, and a call may take 20."""

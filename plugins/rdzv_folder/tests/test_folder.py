@@ -359,7 +359,7 @@ def copied_twice(folder, tmp_path):
     with closing(FolderBackend(str(tmp_path / "original"), "job", 60)) as node:
         token = None
         for seq, state in enumerate((b"older", b"newer")):
-            node.announce("n1", seq, state, 15)
+            node.announce("n1", seq, state, LONG)
             token = node.set_state(state, token)[1]
             settle(node)
             shutil.copytree(node.folder, folder, dirs_exist_ok=True)
@@ -374,9 +374,9 @@ def test_a_look_at_a_copy_with_two_heads_shows_the_newer_and_leaves_both(client,
 
 def test_a_job_goes_on_in_a_copy_with_two_heads_and_the_older_never_returns(client, folder, clock, copied_twice):
     node = client()
-    node.announce("n2", 1, b"", LONG)
+    node.announce("n2", 1, b"", 2 * LONG)
     assert node.roster().records[0].record == b"newer"
-    clock.now = 15
+    clock.now = LONG
     assert node.keep_alive("n2", 1, LONG).leads
     assert alive(node) == alive(client()) == ["n2"]
     assert node.set_state(b"next", node.get_state()[1])[2]
@@ -762,10 +762,10 @@ def test_commands_that_look_change_nothing(client, folder, mount, kind):
 
 
 def test_a_client_that_watches_sees_a_node_die_and_deletes_nothing(client, folder, clock):
-    client().announce("n1", 1, b"", 15, lead=False)
+    client().announce("n1", 1, b"", LONG, lead=False)
     watcher, before = client(), snapshot(folder)
     assert alive(watcher) == ["n1"]
-    clock.now = 15
+    clock.now = LONG
     assert (alive(watcher), snapshot(folder)) == ([], before)
 
 

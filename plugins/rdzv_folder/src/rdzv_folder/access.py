@@ -111,7 +111,7 @@ class Access:
 
     def _result(self, future: Future[T], *, writes: bool = False) -> T:
         try:
-            first = self.timeout  # the first call finds the file system, which may raise it
+            first = self.timeout  # the first call finds the file system, which may have a longer default
             if not (wait([future], first).done or wait([future], self.timeout - first).done):
                 future.cancel()
                 raise TimeoutError(f"no answer within {self.timeout:g} s. Check the file server, or raise read_timeout")

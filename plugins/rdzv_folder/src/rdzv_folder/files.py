@@ -214,7 +214,7 @@ class Files:
                     os.utime(probe)
                     self._clock = time.monotonic(), os.stat(probe).st_mtime
                 return self._clock[1]
-            return time.time() - CLOCK_SKEW
+            return time.time() - CLOCK_SKEW  # it may not touch the folder, and its own clock may be wrong
         return time.time()
 
     def make_root(self, *, again: bool = False) -> None:

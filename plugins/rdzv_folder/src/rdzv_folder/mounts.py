@@ -53,9 +53,7 @@ class Mount:
         if self.kind in BUCKETS:
             return f"it is a mounted bucket ({self.kind}), where a rename is not atomic. Use a file system such as NFS"
         if self.kind == "sshfs":
-            return (
-                "it is mounted with sshfs, which shows what other nodes write too late. Use a file system such as NFS"
-            )
+            return "it is mounted with sshfs, which shows changes too late. Use a file system such as NFS"
         if self.is_nfs and "nocto" in self.options:
             return "it is mounted with 'nocto', which hides what other nodes write. Mount it without that option"
         return None
