@@ -3,29 +3,37 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+import re
+import shutil
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from rdzv_folder import cells, mounts, watching
+from rdzv_folder import access, cells, files, mounts, watching
 from rdzv_folder.backend import FolderBackend
-from rdzv_folder.names import TRAIL, run_name
+from rdzv_folder.names import TRAIL, Head, run_name
 from rdzv_folder.options import read_endpoint
-from rdzv_folder.sweeping import sweep
+from rdzv_folder.sweeping import ABANDONED, sweep, sweep_neighbours
 from rdzv_testing.suite import Waiting, eventually
 
-from rdzv_core import RendezvousConnectionError, RendezvousParameters, get_rendezvous_handler
+from rdzv_core import RendezvousConnectionError, RendezvousParameters, RendezvousStateError, get_rendezvous_handler
 from rdzv_core.command import main
 from rdzv_core.kit.key_value import REGISTER
+from rdzv_core.registry import rendezvous_handler_registry
 
 LONG = 600.0
+DAYS = 2 * 86400
 
 
 @pytest.fixture
@@ -53,9 +61,11 @@ def mount(folder, tmp_path, monkeypatch):
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The monotonic clock by which keys expire. It stands still."""
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time_ns=time.time_ns, sleep=time.sleep)
-    for module in (cells, watching):
+    """The monotonic clock by which keys expire. It stands still. The time of day is wrong by ``ahead``."""
+    clock = SimpleNamespace(now=0.0, ahead=0, monotonic=lambda: clock.now, sleep=time.sleep)
+    clock.time = lambda: time.time() + clock.ahead
+    clock.time_ns = lambda: time.time_ns() + clock.ahead * 10**9
+    for module in (cells, files, watching):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
@@ -64,9 +74,21 @@ def settle(backend):
     backend._access.get().await_cleaning(60)
 
 
-def make_older(folder, seconds):
+def set_stamps_back(folder, seconds):
     for path in folder.rglob("*"):
         os.utime(path, (time.time() - seconds,) * 2)
+
+
+def make_older(folder, seconds):
+    """As if all was written so much earlier."""
+    for path in [*folder.glob("*/*/*/v1.*")]:
+        head = Head.parse(path.name)
+        path.rename(path.with_name(str(replace(head, version=head.version - seconds * 10**9))))
+    set_stamps_back(folder, seconds)
+
+
+def snapshot(folder):
+    return {path: path.stat().st_mtime_ns for path in [folder, *folder.rglob("*")]}
 
 
 def alive(backend):
@@ -102,6 +124,26 @@ def test_ways_to_name_the_folder(typed, monkeypatch):
 def test_what_is_no_path_is_refused(typed):
     with pytest.raises(ValueError, match="The endpoint"):
         read_endpoint(typed)
+
+
+@pytest.mark.parametrize(
+    "typed", ["{}", "file://{}", "FILE://{}", "~/shared rdzv", "./shared rdzv", "../{.parent.name}/shared rdzv"]
+)
+def test_the_command_takes_a_path(client, folder, monkeypatch, capsys, typed):
+    monkeypatch.setenv("HOME", str(folder.parent))
+    monkeypatch.chdir(folder.parent)
+    client().set_state(b"state")
+    assert main(["list", "--json", "--endpoint", typed.format(folder)]) == 0
+    assert [row["run"] for row in json.loads(capsys.readouterr().out)] == ["job"]
+
+
+def test_a_backend_with_the_name_file_keeps_its_urls(monkeypatch, capsys):
+    def refuse(params):
+        raise ValueError("the other backend")
+
+    monkeypatch.setitem(rendezvous_handler_registry._creators, "file", refuse)
+    assert main(["list", "--endpoint=file:///shared"]) == 1
+    assert "the other backend" in capsys.readouterr().err
 
 
 def test_the_name_of_a_run_is_part_of_the_format():
@@ -142,6 +184,56 @@ def test_files_are_private_unless_the_folder_belongs_to_a_group(client, folder, 
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.rglob("*")} == expected
 
 
+@pytest.mark.parametrize(
+    ("parent", "umask", "expected"),
+    [
+        (0o2775, 0o002, 0o770),
+        (0o2775, 0o022, 0o750),
+        (0o2775, 0o077, 0o700),
+        *((parent, 0o002, 0o700) for parent in (0o775, 0o2755, 0o3775, 0o1777)),
+    ],
+)
+def test_a_new_folder_is_private_unless_its_parent_belongs_to_a_team(client, folder, request, parent, umask, expected):
+    folder.parent.chmod(parent)
+    request.addfinalizer(partial(os.umask, os.umask(umask)))
+    client().set_state(b"state")
+    assert {path.stat().st_mode & 0o777 for path in (folder, folder / run_name("job"))} == {expected}
+
+
+def test_a_colleague_uses_the_folder_or_learns_what_helps():
+    if os.geteuid():
+        pytest.skip("needs root")
+    program = """if True:
+        import os, sys
+        from rdzv_folder.backend import FolderBackend
+        team = sys.argv[1]
+
+        def write(user, umask, folder, run):
+            os.seteuid(0), os.setgroups([]), os.setegid(5000), os.seteuid(user), os.umask(umask)
+            try:
+                print(FolderBackend(f"{team}/{folder}", run, 60).set_state(b"state")[2])
+            except Exception as error:
+                print(error.permanent, error)
+
+        write(0, 0o077, "imports", "a")  # other users may not be able to read this Python
+        for umask, folder in ((0o002, "open"), (0o022, "closed")):
+            write(5001, umask, folder, "a")
+            write(5002, umask, folder, "b")
+        os.seteuid(0), os.system(f"chmod g+rwxs {team}/closed")
+        write(5002, 0o022, "closed", "b")
+        os.seteuid(0), os.system(f"chmod g-rwx {team}/closed/a.*")
+        write(5002, 0o022, "closed", "a")
+    """
+    with tempfile.TemporaryDirectory() as team:  # other users cannot enter tmp_path
+        os.chown(team, 0, 5000)
+        os.chmod(team, 0o2775)
+        said = subprocess.check_output([sys.executable, "-c", program, team], text=True, timeout=60).splitlines()
+    *allowed, kept_out, after_chmod, same_id = said
+    assert [*allowed, after_chmod] == ["True"] * 5
+    assert re.match(rf"True .* {team}/closed belongs to the user \w+\. .*`chmod g\+rwxs {team}/closed`", kept_out)
+    assert re.match(rf"True .*/{run_name('a')} belongs to the user \w+\. Use another run id", same_id)
+
+
 def test_root_does_not_write_what_the_owner_of_a_run_cannot_read(client, folder):
     if os.geteuid():
         pytest.skip("needs root")
@@ -162,7 +254,7 @@ def test_a_leader_does_not_sweep_the_runs_of_other_users(client, folder):
         pytest.skip("needs root")
     client("theirs").set_state(b"state")
     os.chown(folder / run_name("theirs"), 4711, 4711)
-    make_older(folder, 3600)
+    make_older(folder, DAYS)
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     assert (folder / run_name("theirs")).exists()
@@ -200,6 +292,7 @@ def test_files_behind_a_link_are_no_strays(client, folder, tmp_path):
     (group := folder / run_name("job") / "run").mkdir(parents=True)
     (group / "run.register").symlink_to(home)
     client().runs()
+    client().forget()
     assert (home / "thesis").exists()
 
 
@@ -214,10 +307,96 @@ def test_a_damaged_key_does_not_stop_a_sweep(client, folder):
     for number in range(10):
         client().publish(f"g{number}", [b"page"], LONG)
         (folder / run_name("job") / "page" / f"page.x{number}" / "v2.1").mkdir(parents=True)
-    make_older(folder, 3600)
+    make_older(folder, DAYS)
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     assert not [*folder.glob("*/page/*/value")]
+
+
+# --- folders that are deleted or copied
+
+
+@pytest.fixture
+def output(tmp_path):
+    """A running node, and the parent of its folder."""
+    (out := tmp_path / "out").mkdir()
+    with closing(FolderBackend(str(out / "rdzv"), "job", 60)) as node:
+        node.announce("n1", 1, b"", LONG)
+        node.set_state(b"state")
+        settle(node)
+        yield node, out
+
+
+def test_a_node_makes_its_folder_again_when_the_parent_is_back(output):
+    node, out = output
+    shutil.rmtree(out)
+    with pytest.raises(RendezvousConnectionError, match=f"run `mkdir -p {out}/rdzv`") as raised:
+        node.announce("n1", 2, b"", LONG)
+    assert not raised.value.permanent
+    assert not out.exists()
+    out.mkdir()
+    assert (node.get_state(), node.keep_alive("n1", 1, LONG).known) == (None, False)
+    assert node.announce("n1", 2, b"", LONG).leads
+    assert node.set_state(b"restored")[2]
+    assert node.runs() == ("job",)
+
+
+def test_a_node_makes_no_folder_on_the_disk_below_a_mount_that_is_gone(output, monkeypatch):
+    node, out = output
+    shutil.rmtree(out / "rdzv")
+    real = os.stat
+    monkeypatch.setattr(os, "stat", lambda path, **more: real("/proc" if path == str(out) else path, **more))
+    for call in (node.get_state, lambda: node.write_value("key", b"", LONG, 0)):
+        with pytest.raises(RendezvousConnectionError, match="unmounted") as raised:
+            call()
+        assert not raised.value.permanent
+    assert not [*out.iterdir()]
+
+
+@pytest.fixture
+def copied_twice(folder, tmp_path):
+    """``folder`` is the copy. Each key there has two heads."""
+    with closing(FolderBackend(str(tmp_path / "original"), "job", 60)) as node:
+        token = None
+        for seq, state in enumerate((b"older", b"newer")):
+            node.announce("n1", seq, state, LONG)
+            token = node.set_state(state, token)[1]
+            settle(node)
+            shutil.copytree(node.folder, folder, dirs_exist_ok=True)
+    assert len([*folder.glob("*/run/run.register/*")]) == 2
+
+
+def test_a_look_at_a_copy_with_two_heads_shows_the_newer_and_leaves_both(client, folder, copied_twice):
+    before = snapshot(folder)
+    assert (client().runs(), client().get_state()[0]) == (("job",), b"newer")
+    assert snapshot(folder) == before
+
+
+def test_a_job_goes_on_in_a_copy_with_two_heads_and_the_older_never_returns(client, folder, clock, copied_twice):
+    node = client()
+    node.announce("n2", 1, b"", 2 * LONG)
+    assert node.roster().records[0].record == b"newer"
+    clock.now = LONG
+    assert node.keep_alive("n2", 1, LONG).leads
+    assert alive(node) == alive(client()) == ["n2"]
+    assert node.set_state(b"next", node.get_state()[1])[2]
+    assert len([*folder.glob("*/run/run.register/*")]) == 1
+    node.withdraw("n2", 2, LONG)
+    node.forget()
+    assert not [*folder.iterdir()]
+
+
+def test_listings_that_show_both_names_of_a_rename_lose_no_write(client, monkeypatch):
+    writer, other = client(), client()
+    other.write_value("other", b"", LONG, 0)
+    version = writer.write_value("key", b"old", LONG, 0)
+    old = str(writer._access.get().cells.seen["key"].head)
+    version = writer.write_value("key", b"new", LONG, version)
+    real = files.Files.names
+    with monkeypatch.context() as patch:
+        patch.setattr(files.Files, "names", lambda self, path: [*real(self, path), old])
+        assert other.read_value("key") == (b"new", version)
+    assert writer.write_value("key", b"next", LONG, version)
 
 
 # --- errors
@@ -229,6 +408,8 @@ def test_a_damaged_key_does_not_stop_a_sweep(client, folder):
         (("fuse.gcsfuse",), r"mounted bucket \(gcsfuse\)"),
         (("fuse", "rw", "mountpoint-s3"), "mounted bucket"),
         (("nfs4", "rw,nocto"), "nocto"),
+        (("fuse.sshfs",), "with sshfs"),
+        (("fuse", "rw", "sshfs#me@login:/home"), "with sshfs"),
     ],
 )
 def test_unsound_mounts_are_refused(client, mount, entry, cause):
@@ -236,6 +417,53 @@ def test_unsound_mounts_are_refused(client, mount, entry, cause):
     with pytest.raises(RendezvousConnectionError, match=cause) as raised:
         client().get_state()
     assert raised.value.permanent
+
+
+@pytest.mark.parametrize("name", ["team-training-data", "nfs"])
+def test_a_bucket_on_gke_is_known_by_its_size(client, mount, monkeypatch, name):
+    mount("fuse", source=name)
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=2**33, f_files=2**50))
+    with pytest.raises(RendezvousConnectionError, match=r"mounted bucket \(gcsfuse\)"):
+        client().get_state()
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "warnings"),
+    [
+        ("fuse", "team-training-data", 1),
+        ("lustre", "server", 1),
+        ("fuse", "mfs#server:9421", 0),
+        *((kind, "server", 0) for kind in ("xfs", "nfs4", "ceph", "cifs", "fuse.glusterfs", "fuse.juicefs")),
+    ],
+)
+def test_a_node_warns_once_of_a_file_system_that_was_not_tested(client, mount, caplog, kind, source, warnings):
+    mount(kind, source=source)
+    node = client()
+    assert node.announce("n1", 1, b"", LONG).leads
+    assert node.keep_alive("n1", 1, LONG).leads
+    assert alive(client()) == ["n1"]
+    assert caplog.text.count("was not tested") == warnings
+    assert sum("was not tested" in finding.advice for finding in node.examine(2)) == warnings
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "seconds"),
+    [("nfs", {}, 3), ("ceph", {}, 10), ("fuse.ceph-fuse", {}, 10), ("ceph", {"read_timeout": 3}, 3)],
+)
+def test_cephfs_has_a_longer_timeout_from_the_first_call_on(folder, mount, monkeypatch, kind, options, seconds):
+    mount(kind)
+    waited = []
+
+    def never_in_time(futures, timeout):
+        waited.append(timeout)
+        futures[0].result(60)
+        return SimpleNamespace(done=set())
+
+    monkeypatch.setattr(access, "wait", never_in_time)
+    handler = get_rendezvous_handler(RendezvousParameters("folder", str(folder), "job", 1, 1, **options))
+    with closing(handler.backend), pytest.raises(RendezvousConnectionError, match=f"no answer within {seconds} s"):
+        handler.backend.get_state()
+    assert sum(waited) == seconds
 
 
 def test_a_full_disk_ends_a_join_but_not_a_running_job(client, monkeypatch):
@@ -338,10 +566,12 @@ def test_a_value_that_is_swept_while_it_is_written_has_lost_the_race(client, fol
 
 
 @pytest.mark.parametrize("step", ["listdir", "rename", "unlink"])
-def test_a_first_writer_that_goes_on_during_a_sweep_wins_only_with_its_value(client, folder, monkeypatch, step):
+def test_a_first_writer_that_goes_on_during_a_sweep_wins_only_with_its_value(client, clock, monkeypatch, step):
     writer, sweeper = client()._access.get().cells, client()._access.get().cells
+    writer.files.is_writer = sweeper.files.is_writer = True
     value = writer.store("key", 0, "job", b"first")
-    make_older(folder, 3600)
+    sweep(sweeper)
+    clock.now = ABANDONED
     real, won = getattr(os, step), []
 
     def go_on(path, *rest):
@@ -389,6 +619,43 @@ def test_the_doctor_names_the_cause_and_leaves_nothing(folder, mount, capsys):
     assert not [*folder.iterdir()]
 
 
+@pytest.mark.parametrize("damage", ["later format", "loop of links"])
+def test_one_bad_run_does_not_end_the_list(client, folder, capsys, damage):
+    """``bad`` has one damaged key. ``worse`` has no other, so its id is unknown."""
+    for run in ("bad", "good"):
+        (node := client(run)).announce("n1", 1, b"", LONG)
+        settle(node)
+    for run in ("bad", "worse"):
+        (group := folder / run_name(run) / "run").mkdir(parents=True, exist_ok=True)
+        if damage == "loop of links":
+            (group / REGISTER).symlink_to(REGISTER)
+        else:
+            (group / REGISTER / "v2.1").mkdir(parents=True)
+    assert main(["list", "--json", f"--endpoint=folder://{folder}"]) == 0
+    bad, good = json.loads(capsys.readouterr().out)
+    assert (bad["run"], bad["state"], good["run"]) == ("bad", "unreadable", "good")
+    assert "Cannot use the folder" in bad["sentence"]
+    assert good["state"] != "unreadable"
+
+
+def test_a_value_with_a_wrong_run_id_adds_no_run_to_the_list(client, folder):
+    client().set_state(b"state")
+    next(folder.rglob("value")).write_bytes(b'""\n')
+    assert client().runs() == ()
+
+
+def test_a_folder_that_goes_during_the_list_ends_it(client, folder, capsys, monkeypatch):
+    client().set_state(b"state")
+
+    def unmount(backend):
+        shutil.rmtree(folder)
+        raise RendezvousConnectionError("It does not answer.")
+
+    monkeypatch.setattr(FolderBackend, "get_state", unmount)
+    assert main(["list", f"--endpoint=folder://{folder}"]) == 1
+    assert "does not exist" in capsys.readouterr().err
+
+
 def test_a_misspelt_folder_is_no_empty_list(client):
     with pytest.raises(RendezvousConnectionError, match="does not exist"):
         client().runs()
@@ -407,11 +674,99 @@ def test_a_new_reader_trusts_time_stamps_as_far_as_the_file_system_has_one_clock
     assert alive(client()) == expected
 
 
-def test_a_reader_with_a_wrong_clock_takes_no_node_for_dead(client, mount, monkeypatch):
+@pytest.mark.parametrize("kind", ["ext4", "nfs", "fuse.seaweedfs"])
+def test_old_time_stamps_take_nothing_from_a_live_run(client, folder, mount, kind):
+    mount(kind)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    token = leader.set_state(b"state")[1]
+    settle(leader)
+    set_stamps_back(folder, DAYS)
+    assert (alive(client()), client().runs()) == (["n1"], ("job",))
+    (neighbour := client("other")).announce("n1", 1, b"", LONG)
+    settle(neighbour)
+    assert not (newcomer := client()).announce("n2", 1, b"", LONG).leads
+    assert (alive(newcomer), newcomer.get_state()) == (["n1", "n2"], (b"state", token))
+
+
+@pytest.mark.parametrize("ahead", [3600, DAYS, -DAYS])
+@pytest.mark.parametrize("first_write", ["announce", "set_state", "forget"])
+def test_a_writer_with_a_wrong_clock_takes_no_node_for_dead(client, mount, clock, ahead, first_write):
     mount("nfs")
-    client().announce("n1", 1, b"", LONG)
-    monkeypatch.setattr(time, "time", lambda: 1e11)
-    assert alive(client()) == ["n1"]
+    (leader := client()).announce("n1", 1, b"", LONG)
+    token = leader.set_state(b"state")[1]
+    settle(leader)
+    clock.ahead = ahead
+    wrong = client()
+    wrong.get_state(), wrong.roster()  # what it believes before its first write must not count afterwards
+    if first_write == "announce":
+        assert not wrong.announce("n2", 1, b"", LONG).leads
+    elif first_write == "set_state":
+        assert wrong.set_state(b"second round 1") == (b"state", token, False)
+    else:
+        with pytest.raises(RendezvousStateError, match="1 of its nodes are alive"):
+            wrong.forget()
+    assert ("n1" in alive(wrong), wrong.get_state()) == (True, (b"state", token))
+
+
+def test_a_key_that_only_looks_expired_is_deleted_when_it_was_watched_for_its_ttl(client, folder, clock):
+    client().announce("dead", 1, b"", 15, lead=False)
+    make_older(folder, 3600)
+    (head,) = folder.glob("*/node/*/v1.*")
+    (heir := client()).announce("heir", 1, b"", LONG)
+    settle(heir)
+    for clock.now in (0, 14, 15):
+        assert alive(heir) == ["heir"]
+        assert head.exists() == (clock.now < 15)
+
+
+def test_a_neighbour_leaves_a_run_alone_that_ended_hours_ago_and_its_id_is_free(client, folder):
+    (ended := client()).announce("dead", 1, b"", 15)
+    ended.set_state(b"closed")
+    settle(ended)
+    make_older(folder, 20 * 3600)
+    before = {*folder.rglob("*")}
+    (neighbour := client("other")).announce("n1", 1, b"", LONG)
+    settle(neighbour)
+    assert before < {*folder.rglob("*")}
+    assert client().runs() == ("other",)
+    assert (successor := client()).announce("heir", 1, b"", LONG).leads
+    assert successor.set_state(b"new")[2]
+    assert (alive(client()), client().get_state()[0]) == (["heir"], b"new")
+
+
+def test_an_unfinished_first_write_is_watched_before_it_is_deleted(client, folder, clock):
+    (draft := folder / run_name("killed") / "node" / "node.x00@0-00000000" / "cell" / "head").mkdir(parents=True)
+    set_stamps_back(folder, DAYS)
+    (leader := client()).announce("n1", 1, b"", LONG)
+    settle(leader)
+    assert draft.exists()
+    clock.now = ABANDONED
+    sweep_neighbours(leader._access.get().cells)
+    assert not (folder / run_name("killed")).exists()
+
+
+@pytest.mark.parametrize("kind", ["ext4", "nfs", "lustre"])
+def test_commands_that_look_change_nothing(client, folder, mount, kind):
+    mount(kind)
+    (writer := client()).announce("n1", 1, b"", 15)
+    writer.set_state(b"state")
+    writer.remember(b"entry", 15)
+    settle(writer)
+    (folder / run_name("job") / "node" / "node.x00").mkdir()
+    litter(folder, ".DS_Store")
+    make_older(folder, DAYS)
+    before = snapshot(folder)
+    for words, status in ((["list", "--all"], 0), (["show", "job"], 1), (["history", "job"], 1)):
+        assert main([*words, f"--endpoint=folder://{folder}"]) == status
+    assert snapshot(folder) == before
+
+
+def test_a_client_that_watches_sees_a_node_die_and_deletes_nothing(client, folder, clock):
+    client().announce("n1", 1, b"", LONG, lead=False)
+    watcher, before = client(), snapshot(folder)
+    assert alive(watcher) == ["n1"]
+    clock.now = LONG
+    assert (alive(watcher), snapshot(folder)) == ([], before)
 
 
 def test_the_record_of_a_silent_leader_ends_with_its_lease(client, mount, clock):
@@ -454,11 +809,10 @@ def test_the_folder_does_not_grow(client, folder):
 
 def test_a_leader_deletes_what_has_expired_and_nothing_else(client, folder):
     client("ended").set_state(b"state")
-    client("remembered").remember(b"entry", 86400)
+    client("remembered").remember(b"entry", DAYS)
     client().publish("old", [b"page"], LONG)
-    (folder / run_name("ended") / "node" / "node.x00@0-00000000" / "cell" / "head").mkdir(parents=True)
     (folder / "checkpoints" / "run").mkdir(parents=True)
-    make_older(folder, 3600)
+    make_older(folder, DAYS)
     (leader := client()).announce("n1", 1, b"", LONG)
     settle(leader)
     left = {(path.parent.name.partition(".")[0], path.name) for path in folder.glob("*/*")}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import errno
 import math
+import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -17,10 +17,9 @@ from rdzv_core.kit.key_value import HISTORY, LEASE, NODES, NOTHING, REGISTER, St
 from .access import Access
 from .cells import Cells
 from .examination import examine
-from .files import READ_ONLY, UnfitFolderError, ignoring
 from .mounts import Mount
-from .names import group_of
-from .options import FOLDER_OPTIONS, READ_TIMEOUT
+from .names import group_of, run_name
+from .options import FOLDER_OPTIONS
 from .sweeping import find_runs, sweep, sweep_in_steps, sweep_neighbours
 from .watching import Mirror, Pace
 
@@ -32,18 +31,18 @@ COUNTED_EXACTLY = 16
 
 
 class FolderBackend(Unpicklable, KeyValueBackend):
-    """One run in a folder that all nodes share.
+    """One run in a folder that all nodes share. Until its first write, it only looks, and deletes nothing.
 
     Args:
         folder: Its full path. The first write creates it, if its parent exists.
         run_id: The run.
-        timeout: Seconds for one read or write.
+        timeout: Seconds for one read or write; None for the default of the file system.
     """
 
     name = "folder"
     options = FOLDER_OPTIONS
 
-    def __init__(self, folder: str, run_id: str, timeout: float = READ_TIMEOUT) -> None:
+    def __init__(self, folder: str, run_id: str, timeout: float | None = None) -> None:
         super().__init__(run_id)
         self.folder = folder
         self._access = PerProcess(partial(Access, folder, run_id, timeout))
@@ -60,22 +59,23 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         """Read a key."""
         access = self._access.get()
         seen = access.call(partial(access.cells.read, key))
-        return (seen.content, seen.head.version) if seen else NOTHING
+        return (seen.content, seen.head.version) if seen and seen.is_live else NOTHING
 
     def write_value(self, key: str, value: bytes, ttl: float, version: int) -> int | None:
         """Write a key. If the bytes are the same, as in a keep-alive, this is one rename."""
         access = self._access.get()
         cells = access.cells
+        self._begin_writing()
         seen = cells.seen.get(key)
         if version != (seen.head.version if seen else 0):
             seen = access.call(partial(cells.look, key))
-            if version != (seen.head.version if seen else 0):
+            if version != (seen.head.version if seen and seen.is_live else 0):
                 return None
         old = seen.head if seen else None
-        if seen and seen.content == value and access.call(partial(cells.has_value, key, seen.head.value)):
+        if version and seen and seen.content == value and access.call(partial(cells.has_value, key, seen.head.value)):
             new = access.call(partial(cells.swap, key, old, seen.head.value, value, ttl), writes=True)
         else:
-            stored = access.call(partial(cells.store, key, version, self.run_id, value))
+            stored = access.call(partial(cells.store, key, old.version if old else 0, self.run_id, value))
             if stored is None:
                 return None
             new = access.call(partial(cells.swap, key, old, stored, value, ttl), writes=True)
@@ -90,14 +90,20 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             access.clean(partial(sweep_neighbours, cells))
         return new.version if new else None
 
+    def _begin_writing(self) -> None:
+        files = self._access.get().cells.files
+        if not files.is_writer:
+            files.is_writer = True
+            self._mirrors.clear()  # they rely on this host's clock
+
     def watch_values(
         self, prefix: str, is_news: Callable[[Mapping[str, Stored]], bool], timeout: float
     ) -> Mapping[str, Stored]:
         """List the group of ``prefix`` until there is news."""
         access, pace, group = self._access.get(), self._pace.get(), group_of(prefix)
-        mirror = self._mirrors.setdefault(group, Mirror())
         deadline = time.monotonic() + timeout
         while True:
+            mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
             values = mirror.refresh(names, prefix, partial(access.map, access.cells.read))
             if is_news(values):
@@ -108,9 +114,15 @@ class FolderBackend(Unpicklable, KeyValueBackend):
                 return values
             pace.pause(min(deadline, mirror.expires_at))
 
+    def forget(self) -> None:
+        """Delete the run, unless nodes are alive."""
+        self._begin_writing()
+        super().forget()
+
     def delete_values(self) -> None:
         """Delete the folder of the run."""
         access = self._access.get()
+        self._begin_writing()
         access.await_cleaning(access.timeout)
         steps = sweep_in_steps(access.cells, everything=True)
         while access.call(lambda: next(steps, False), writes=True):
@@ -151,8 +163,14 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
 
 def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
-    with suppress(UnfitFolderError), ignoring(*READ_ONLY, errno.ENOTDIR):
+    """A run or key that cannot be read is left out: it must not hide the others."""
+    with suppress(OSError):
         cells.files.check_owner(cells.path)
-        keys = (key for group in groups for key in cells.keys(group))
-        return next(filter(None, map(cells.read_run_id, keys)), None)
+        for group in groups:
+            # An ended run keeps its expired records for a day. In a large run that lives, the lease is found first.
+            for key in cells.keys(group)[:COUNTED_EXACTLY]:
+                with suppress(OSError):
+                    run_id = cells.read_run_id(key)
+                    if run_id is not None and run_name(run_id) == os.path.basename(cells.path):
+                        return run_id
     return None

@@ -5,17 +5,22 @@ from __future__ import annotations
 import errno
 import math
 import os
+import pwd
 import stat
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from shlex import quote
 
 from .mounts import Mount, find_mount
 
 GONE = errno.ENOENT, errno.ESTALE
 NOT_EMPTY = errno.ENOTEMPTY, errno.EEXIST
 READ_ONLY = errno.EACCES, errno.EPERM, errno.EROFS
+
+TEAM = stat.S_ISGID | stat.S_IWGRP
+"""The mode bits of a folder that belongs to a team."""
 
 TICK = 1.0
 """Seconds in which a file server may give two changes the same time stamp."""
@@ -66,10 +71,15 @@ class Files:
         self.root = root
         self.mount = Mount()
         """Known after :meth:`check`."""
-        self._has_seen_root = False
+        self.is_writer = False
+        """Until this is set, reads change nothing in the folder."""
+        self._device: int | None = None
+        """The device of the user's folder, once that was seen."""
         self._mode = stat.S_IRWXU
         self._listed: dict[str, tuple[tuple[int, int], float, bool]] = {}
         """By folder: its inode and time stamp, when these were first seen, and whether the cached listing is final."""
+        self._watched: dict[str, float] = {}
+        """By path: when :meth:`watch` was first called."""
         self._clock = -math.inf, 0.0
         """A time of the monotonic clock, and the file system's time then."""
 
@@ -84,10 +94,19 @@ class Files:
             self._take_rights()
 
     def _take_rights(self) -> None:
-        mode = os.stat(self.root).st_mode
-        if mode & stat.S_ISGID:  # without it, files would belong to whichever group the user has
-            self._mode = stat.S_IRWXU | stat.S_ISGID | mode & stat.S_IRWXG
-        self._has_seen_root = True
+        found = os.stat(self.root)
+        has_group = found.st_mode & stat.S_ISGID  # without it, files would belong to whichever group the user has
+        self._mode = stat.S_IRWXU | (found.st_mode & (stat.S_ISGID | stat.S_IRWXG) if has_group else 0)
+        self._device = found.st_dev
+
+    def _check_mounted(self) -> None:
+        """The user's folder is gone. After an unmount, a new one would be on this node's own disk."""
+        parent = os.path.dirname(self.root)
+        with ignoring(*GONE):
+            if self._device is None or self._device == os.stat(parent).st_dev:
+                return
+        advice = f"Mount it again; if it was deleted, run `mkdir -p {quote(self.root)}`"
+        raise FileNotFoundError(errno.ENOENT, f"it was unmounted, or deleted with its parent. {advice}")
 
     def check_owner(self, path: str) -> None:
         """Refuse what another user may have put in the place of a run's folder."""
@@ -115,10 +134,21 @@ class Files:
                         f"{path} belongs to the user {owner}, who cannot read what root writes. Run this as that user"
                     )
 
+    def explain_denial(self, run: str) -> str | None:
+        """Say whose folder keeps this user out, if that is ``root`` or the folder of the run."""
+        for path in (self.root, run):
+            with suppress(OSError):
+                owner = os.stat(path).st_uid
+                if owner != os.geteuid() and not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+                    share = f"Use another folder, or ask them to share it with its group: `chmod g+rwxs {quote(path)}`"
+                    advice = "Use another run id" if path == run else share
+                    return f"permission denied. {path} belongs to the user {_user_name(owner)}. {advice}"
+        return None
+
     def names(self, path: str) -> list[str]:
         """List a folder as it is now. One that does not exist is empty, and so is a stray file."""
         parent, name = os.path.split(path)
-        for _ in range(ATTEMPTS):
+        for attempt in range(ATTEMPTS):
             try:
                 with ignoring(*GONE):
                     return self._list(path)
@@ -128,11 +158,12 @@ class Files:
                 self.names(parent)  # the user's folder may be the file
                 return []
             if name not in self.names(parent):
-                if path == self.root and self._has_seen_root:
-                    raise FileNotFoundError(errno.ENOENT, "it was deleted or unmounted")
+                if path == self.root:
+                    self._check_mounted()
                 return []
-            with suppress(OSError):
-                os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new time stamp
+            if self.is_writer or (self.mount.is_nfs and attempt):
+                with suppress(OSError):
+                    os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new stamp
         return self._list(path)
 
     def _list(self, path: str) -> list[str]:
@@ -152,32 +183,52 @@ class Files:
         self._listed[path] = stamp, since, now - since > TICK
         return names
 
+    def watch(self, path: str) -> float:
+        """Return the seconds since the first call with this path."""
+        if len(self._watched) > MOST_REMEMBERED:
+            self._watched.clear()
+        now = time.monotonic()
+        return now - self._watched.setdefault(path, now)
+
+    @property
+    def _has_one_clock(self) -> bool:
+        return self.mount.is_local or self.mount.is_nfs
+
+    @property
+    def clock_margin(self) -> float:
+        """Seconds by which a time in the folder must be in the past to count."""
+        return TICK if self._has_one_clock else CLOCK_SKEW
+
     def age(self, path: str, probe: str) -> float:
-        """Return the seconds for which a folder has surely not changed. May touch the folder ``probe``."""
-        now = self._read_clock(probe)
+        """Return the seconds since a folder changed, by its time stamp. A writer may touch the folder ``probe``."""
+        now = self._read_clock(probe) - self.clock_margin
         with ignoring(*GONE), _opened(path) as folder:
             return max(0.0, now - os.fstat(folder).st_mtime)
         return 0.0
 
     def _read_clock(self, probe: str) -> float:
-        """Return a time that no time stamp from now on is earlier than."""
-        if self.mount.is_local or self.mount.is_nfs:
-            with suppress(OSError):  # this user may only read
+        """Return the file system's time, if this client can read it; otherwise its own."""
+        if self.is_writer and self._has_one_clock:
+            with suppress(OSError):
                 if time.monotonic() - self._clock[0] > TICK:
                     os.utime(probe)
                     self._clock = time.monotonic(), os.stat(probe).st_mtime
-                return self._clock[1] - TICK
-        return time.time() - CLOCK_SKEW
+                return self._clock[1]
+            return time.time() - CLOCK_SKEW  # it may not touch the folder, and its own clock may be wrong
+        return time.time()
 
-    def make_root(self) -> None:
-        """Create the user's folder, unless it was there before. Its parent must exist: a mount may be missing."""
-        if self._has_seen_root:
+    def make_root(self, *, again: bool = False) -> None:
+        """Create the user's folder; if it was seen, only with ``again``. Its parent must exist: it may be a mount."""
+        if self._device is not None and (not again or os.path.isdir(self.root)):
             return
+        self._check_mounted()
+        parent = os.path.dirname(self.root)
         try:
+            # A group that may replace this folder gains little if it may also write there. The umask decides.
+            is_for_team = os.stat(parent).st_mode & (TEAM | stat.S_ISVTX) == TEAM
             with suppress(FileExistsError):
-                os.mkdir(self.root, stat.S_IRWXU)
+                os.mkdir(self.root, stat.S_IRWXU | (stat.S_IRWXG if is_for_team else 0))
         except FileNotFoundError:
-            parent = os.path.dirname(self.root)
             raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
         self.names(self.root)  # NFS may still remember that it is missing
         self._take_rights()
@@ -214,6 +265,12 @@ class Files:
         with ignoring(*GONE), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             return file.read(min(LARGEST, os.fstat(file.fileno()).st_size))
         return None
+
+
+def _user_name(uid: int) -> str:
+    with suppress(KeyError):
+        return pwd.getpwuid(uid).pw_name
+    return str(uid)
 
 
 @contextmanager
