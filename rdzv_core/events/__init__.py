@@ -13,6 +13,7 @@ from rdzv_core.events.running import *
 
 __all__ = [
     "EVENTS",
+    "DecisionDropped",
     "Event",
     "EventSink",
     "FinishAwaited",

@@ -142,6 +142,19 @@ class NoticeGiven(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DecisionDropped(Event):
+    """The leader was slow to write a decision, and the run changed meanwhile."""
+
+    level = logging.WARNING
+    template = (
+        "The leader of run '{run_id}' was slow, and dropped a decision that is outdated ({dropped}). Now: {reason}"
+    )
+
+    dropped: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PlacementFailed(Event):
     """The placement hook gave no valid order, so the members are ordered by address."""
 

@@ -25,6 +25,7 @@ VALUES: dict[str, Any] = {
     "rank": 1,
     "rank_hint": 1,
     "waited": 0.5,
+    "dropped": "round 3 with 4 members",
     "reason": "The last call has ended.",
     "lost": 2,
     "node_ids": ("n2", "n3"),

@@ -6,6 +6,7 @@ What many sessions do together under faults is the simulator's subject.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from itertools import pairwise
@@ -39,6 +40,7 @@ from rdzv_core.errors import (
     RendezvousTimeoutError,
 )
 from rdzv_core.events import (
+    DecisionDropped,
     HostCrowded,
     LauncherDied,
     MembersLost,
@@ -665,9 +667,136 @@ def test_a_decision_that_took_too_long_is_made_anew(hall: Hall):
     hall.advance(4.0)
     assert a.count()["publish"] == 1, "the first was dropped, and alone a is too few"
     assert hall.register is None
+    assert [(event.dropped, event.reason) for event in a.events if isinstance(event, DecisionDropped)] == [
+        ("round 1 with 2 members", "1 of at least 2 nodes are at the barrier")
+    ]
     hall.node("c", 2, 4).join()
     hall.advance(1.1)
     assert joined.result(0).seat.world == 2
+
+
+def slow_down(hall: Hall, node: Puppet, seconds: float, only: str = "") -> None:
+    def wait(call: Call) -> None:
+        hall.now += seconds * call.name.startswith(only)
+
+    node.before = wait
+
+
+def run_until(hall: Hall, node: Puppet, is_done: Callable[[], object]) -> None:
+    """Drive one node. On a slow store it always has something to do, so the hall would never settle."""
+    for _ in range(100):
+        if is_done():
+            return
+        hall.now = hall.now if node.session.inbox else max(hall.now, node.sleeps_until)
+        node.go()
+    raise AssertionError(node.session.reporter.story)
+
+
+@pytest.mark.parametrize("only", ["", "publish"], ids=["all calls", "publish"])
+@pytest.mark.parametrize("seconds", [1.1, 2.5, 4.0])
+def test_a_slow_store_makes_a_round_late_and_no_work_is_done_twice(hall: Hall, seconds: float, only: str):
+    a = hall.node("a")
+    slow_down(hall, a, seconds, only)
+    joined = a.join(timeout=600)
+    run_until(hall, a, joined.done)
+    assert joined.result(0).seat.round == 1
+    calls = a.count()
+    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (1, 1, 1)
+    assert hall.back_door.page(hall.register.round_id, 0) is not None
+    assert not any(isinstance(event, DecisionDropped) for event in a.events)
+
+
+def test_a_new_leader_sends_keep_alives_while_it_reads_many_pages(hall: Hall):
+    old, new, *others = in_a_round(hall, *(f"n{number:02}" for number in range(40)))
+    for node in (*others, old):
+        node.leave()
+        node.go()
+    slow_down(hall, new, 4.0, "page")
+    run_until(hall, new, lambda: new.session.lease.members)
+    names = [call.name for call in new.calls]
+    assert names.count("page") == 5
+    assert "page,page,page" not in ",".join(names), "its record would expire"
+
+
+def test_a_late_decision_gets_new_pages_if_its_members_have_changed(hall: Hall):
+    a, b, c = (hall.node(name, 2, 2) for name in "abc")
+    joined = [node.join() for node in (a, b, c)]
+
+    def replace_b(call: Call) -> None:
+        if call.name == "publish" and not b.over:
+            hall.now += 2.5
+            hall.back_door.withdraw("b", 99, 15.0)
+            b.over = True
+
+    a.before = replace_b
+    hall.advance(4.0)
+    assert len({call.args[0] for call in a.calls if call.name == "publish"}) == 2
+    assert joined[0].result(0).seat.round_id == joined[2].result(0).seat.round_id
+
+
+def test_a_leader_that_stood_still_while_it_read_the_roster_reads_it_again(hall: Hall):
+    """One slow read is not a slow store. Its answer is old: it has a node that has left since."""
+    a, b = hall.node("a", 2, 4), hall.node("b", 2, 4)
+    a.join()
+    b.join()
+    hall.settle()
+    hall.pushes, hall.now, read = False, hall.now + 1.5, a.backend.roster
+
+    def stand_still(*arguments: Any) -> Any:
+        answer, a.backend.roster = read(*arguments), read
+        hall.now += 4.0
+        hall.back_door.withdraw("b", 99, 15.0)
+        b.over = True
+        return answer
+
+    a.backend.roster = stand_still
+    hall.advance(5.0)
+    assert b.over
+    assert hall.register is None
+
+
+@pytest.mark.parametrize(("seconds", "is_named"), [(0.01, False), (1.5, True)])
+def test_a_join_that_times_out_says_if_the_store_is_slow(hall: Hall, seconds: float, is_named: bool):
+    a = hall.node("a", 2, 2)
+    slow_down(hall, a, seconds)
+    joined = a.join(timeout=10)
+    run_until(hall, a, joined.done)
+    assert ("The store is slow: a call takes 1.5 s" in str(joined.exception(0))) == is_named
+
+
+def test_nodes_that_leave_together_cost_a_few_calls_each_and_one_notes_it(hall: Hall):
+    leader, *nodes = in_a_round(hall, *(f"n{number:02}" for number in range(40)))
+    leader.leave()
+    leader.go()
+    for node in nodes:  # the store has each withdrawal before any node hears its answer
+        hall.back_door.withdraw(node.session.reporter.node_id, 1, 15.0)
+        node.leave()
+    for node in nodes:
+        node.go()
+    assert sorted(len(node.calls) for node in nodes)[-2] <= 4
+    assert (hall.register.lost, hall.register.reason) == (40, "all members have left")
+
+
+def test_the_time_to_leave_ends_the_calls_of_the_last_node(hall: Hall):
+    *others, last = in_a_round(hall, *(f"n{number:02}" for number in range(40)))
+    for node in others:
+        node.leave()
+        node.go()
+    slow_down(hall, last, 0.45)
+    began = hall.now
+    last.leave()
+    last.go()
+    assert (last.over, last.session.has_withdrawn) == (True, True)
+    assert hall.now - began <= 2.0 + 0.45
+
+
+def test_a_leader_withdraws_although_its_last_decision_took_all_the_time(hall: Hall):
+    a, _ = in_a_round(hall, "a", "b")
+    slow_down(hall, a, 3.0)
+    a.leave()
+    a.go()
+    assert a.session.has_withdrawn
+    assert hall.back_door.roster().withdrawn == {"a"}
 
 
 def test_a_leader_whom_the_others_contradict_steps_aside_and_learns_why(hall: Hall):

@@ -18,6 +18,9 @@ SLOWEST_RETRY = 1.0
 REMINDER = 60.0
 """Seconds between two reports of an outage."""
 
+SLOW = 0.5
+"""Seconds; a store that needs longer for most calls is called slow."""
+
 
 class Contact:
     """Remembers which calls the store has answered."""
@@ -40,9 +43,22 @@ class Contact:
         self._report_at = 0.0
         self._kept_alive: deque[float] = deque()
         """When the keep-alives of the last TTL were sent, without those before a break."""
+        self._call_seconds: deque[float] = deque(maxlen=9)
 
-    def answered(self, now: float) -> float | None:
+    @property
+    def slowness(self) -> str:
+        """A sentence for errors if the store was slow in most of the last calls; otherwise empty."""
+        usual = sorted(self._call_seconds)[len(self._call_seconds) // 2] if self._call_seconds else 0.0
+        if usual <= SLOW:
+            return ""
+        return (
+            f" The store is slow: a call takes {usual:.1f} s, and a round needs about ten in a row. Check the load of "
+            "the store and of this host, or raise join_timeout."
+        )
+
+    def answered(self, sent: float, now: float) -> float | None:
         """The store has answered a call. Returns the length of the outage that this ends, if there was one."""
+        self._call_seconds.append(now - sent)
         self.has_succeeded = True
         self.attempts = 0
         since, self.outage_since = self.outage_since, None

@@ -7,12 +7,15 @@ The rules are those of :func:`rdzv_core.dynamic.machine.decide.decide`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from random import Random
+
+from msgspec import Struct
 
 from rdzv_core.backend import Audience, CoordinationBackend, Roster
 from rdzv_core.dynamic.engine.bulletin import Bulletin
 from rdzv_core.dynamic.engine.clock import Clock
-from rdzv_core.dynamic.engine.lists import publish, read_hosts, read_members, readable_record
+from rdzv_core.dynamic.engine.lists import publish, read_hosts, read_page_at, readable_record
 from rdzv_core.dynamic.engine.orders import Place, Steps, WatchRoster, ask
 from rdzv_core.dynamic.engine.replica import Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
@@ -20,20 +23,39 @@ from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.machine.decide import Decision, Fresh, Timers, decide
 from rdzv_core.dynamic.machine.placement import place
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Page, Register
+from rdzv_core.dynamic.machine.register import WITH_TLS, Page, Register, page_count
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.errors import RendezvousStateError, visible
-from rdzv_core.events import PlacementFailed, RecordIgnored
+from rdzv_core.events import DecisionDropped, PlacementFailed, RecordIgnored
 
 FRESH_ENOUGH = 1.0
-"""Seconds; a roster older than this is read again before anything is written from it."""
+"""Seconds; a roster older than this, plus the store's delay, is read again before anything is written from it."""
 
 MOST_ROUNDS_AHEAD = 1_000_000
 """A node that says it was in a round so far ahead of the register is ignored: the next round gets a higher number than
 any that nodes name, and numbers must not run out. After a loss of data, a node may truly be some rounds ahead."""
 
 STALE = 2.0
-"""Seconds; a decision whose roster is older than this when it is to be written is dropped (rule 3)."""
+"""Seconds; if the roster is older than this at the write, plus the store's delay, the leader decides again (rule 3)."""
+
+
+class _Draft(Struct, frozen=True, kw_only=True):
+    """A round whose pages are published, and that the register does not name yet."""
+
+    decided: tuple[str, ...]
+    """The members as the decision has ordered them."""
+    seats: tuple[str, ...]
+    """The same in order of rank."""
+    members: Page
+    audience: Audience
+
+    def fits(self, decision: Decision) -> bool:
+        """Whether the pages are right for this decision too."""
+        return (
+            decision.register is not None
+            and decision.seats == self.decided
+            and decision.register.round_id.endswith(WITH_TLS) == self.members.round_id.endswith(WITH_TLS)
+        )
 
 
 class Tenure:
@@ -51,6 +73,11 @@ class Tenure:
         self._roster_at = 0.0
         self._asked_at = 0.0
         """When this leader last read the roster itself."""
+        self._read_seconds = (0.0, 0.0)
+        """How long its last two reads of the roster took."""
+        self._late: Decision | None = None
+        """The last decision, if it was not written because its roster had become old."""
+        self._draft: _Draft | None = None
         self._round = 0
         """The register's round when this leader last decided."""
         self._decoded: dict[str, tuple[bytes, Record | None]] = {}
@@ -65,6 +92,8 @@ class Tenure:
         self._members_of = ""
         """The round whose members this leader has last tried to read."""
         self._members_retry_at = 0.0
+        self._pages: list[Page] = []
+        """The first pages of that round, while the others are still to be read."""
         self.decision = Decision(timers=Timers(), why="")
         """The last one."""
         self.wake_at: float | None = None
@@ -75,6 +104,11 @@ class Tenure:
     def roster_age(self) -> float:
         """Seconds since the roster was last known to be current."""
         return self._clock.monotonic() - self._roster_at if self._roster is not None else 0.0
+
+    @property
+    def delay(self) -> float:
+        """Seconds that the store needs for a roster. One slow read does not count: this process may have paused."""
+        return min(*self._read_seconds, self._settings.rules.interval)
 
     @property
     def sees_itself(self) -> bool:
@@ -118,6 +152,7 @@ class Tenure:
         asked_at = self._clock.monotonic()
         changed = yield from ask(CoordinationBackend.roster, seen, 0.0)
         self._asked_at = asked_at
+        self._read_seconds = self._read_seconds[1], self._clock.monotonic() - asked_at
         if changed is None:
             self._roster_at = asked_at
             return False
@@ -137,24 +172,36 @@ class Tenure:
         Returns:
             The members of a new round in order of rank; empty if none was written.
         """
+        began = self._clock.monotonic()
         if self._roster is None:
             yield from self.refresh()
         register = replica.stored
         self._round = register.round if register is not None else 0
-        yield from self._read_members(register)
+        if not (yield from self._read_members(register, until=began + STALE)):
+            return self._go_on_soon()
         for _ in range(8):  # the roster may change under us; then the next wake-up decides
             now = self._clock.monotonic()
             view = self._view(register, fit, leaving)
             self._bulletin.saw(view)
             decision = self._decide(view, now)
             if decision.register is None:
+                self._review_late(decision)
                 return ()
             # A push may have waited while this process was stopped. Read before a silent member is left out.
             is_risky = bool(decision.seats) and not view.withdrawn.issuperset(view.gone)
             age = now - self._asked_at if is_risky else self.roster_age
-            if age > FRESH_ENOUGH and (yield from self.refresh()):
-                continue
+            if age > FRESH_ENOUGH + self.delay:
+                if self._asked_at >= began and now > began + STALE:
+                    return self._go_on_soon()
+                if (yield from self.refresh()):
+                    continue
+            self._review_late(decision)
             return (yield from self._write(decision, view, replica))
+        return ()
+
+    def _go_on_soon(self) -> tuple[()]:
+        """Go on in a new turn of the session. On a slow store, a keep-alive may be due first."""
+        self.wake_at = self._clock.monotonic()
         return ()
 
     # --- seeing ------------------------------------------------------------------------------------------
@@ -171,19 +218,26 @@ class Tenure:
         self._reporter.tell(RecordIgnored, ignored=visible(node_id), reason=reason)
         return None
 
-    def _read_members(self, register: Register | None) -> Steps[None]:
+    def _read_members(self, register: Register | None, until: float) -> Steps[bool]:
+        """Returns False if pages are left to read at the time ``until``. The next call goes on with them."""
         if register is None or not register.round_id or register.closed is not None or self._members(register):
-            return
-        now = self._clock.monotonic()
-        if self._members_of == register.round_id and now < self._members_retry_at:
-            return
-        self._members_of = register.round_id
-        self._members_retry_at = now + self._settings.rules.interval
-        ranks = yield from read_members(register)
-        if ranks is not None:
+            return True
+        if self._members_of != register.round_id:
+            self._members_of, self._members_retry_at, self._pages = register.round_id, 0.0, []
+        if self._clock.monotonic() < self._members_retry_at:
+            return True
+        count = page_count(register.world)
+        while len(self._pages) < count and (page := (yield from read_page_at(register, len(self._pages)))):
+            self._pages.append(page)
+            if len(self._pages) < count and self._clock.monotonic() > until:
+                return False
+        ranks, self._pages = {name: rank for page in self._pages for name, rank in page.ranks.items()}, []
+        self._members_retry_at = self._clock.monotonic() + self._settings.rules.interval
+        if len(ranks) == register.world:
             self.held = Page(round_id=register.round_id, ranks=ranks)
             if ranks.keys() - {record.node_id for record in self.records} - self._hosts.keys():
                 self._hosts = (yield from read_hosts()) | self._hosts  # such as that of the last leader
+        return True
 
     def _members(self, register: Register | None) -> Mapping[str, int] | None:
         if register is None or self.held is None or self.held.round_id != register.round_id:
@@ -221,26 +275,44 @@ class Tenure:
             self.wake_at = min(self.wake_at or self._members_retry_at, self._members_retry_at)
         return decision
 
+    def _review_late(self, decision: Decision) -> None:
+        """Keep the pages of a late decision if the new one has the same members. Report it if the new one differs."""
+        late, self._late = self._late, None
+        if self._draft is not None and not self._draft.fits(decision):
+            self._draft = None
+        if late is not None and (decision.register is None or decision.seats != late.seats):
+            self._reporter.note(f"as leader dropped a late decision: {late.why}")
+            self._reporter.tell(DecisionDropped, dropped=late.why, reason=decision.why)
+
     def _write(self, decision: Decision, view: View, replica: Replica) -> Steps[tuple[str, ...]]:
         register = decision.register
         assert register is not None
-        seats, members, audience = decision.seats, self.held, None
-        if seats:
-            seats = yield from self._placed(seats, view)
-            members = Page(round_id=register.round_id, ranks={node_id: rank for rank, node_id in enumerate(seats)})
-            pages = yield from publish(members, self._settings.keep)
-            audience = Audience(first=seats[0], group=members.round_id, readers=[[*page.ranks] for page in pages])
-        if self.roster_age > STALE:
-            self.wake_at = self._clock.monotonic()
-            return ()
-        if not (yield from replica.write(register, audience)):
+        if decision.seats and self._draft is None:
+            self._draft = yield from self._publish(register.round_id, decision.seats, view)
+        if self.roster_age > STALE + self.delay:
+            self._reporter.note(f"as leader checks a decision again: its roster is {self.roster_age:.1f} s old")
+            self._late = decision
+            return self._go_on_soon()
+        draft, self._draft = self._draft, None  # a round id is written at most once
+        if draft is not None:
+            register = replace(register, round_id=draft.members.round_id)
+        if not (yield from replica.write(register, draft.audience if draft is not None else None)):
             return ()
         self._reporter.note(f"as leader wrote revision {register.revision}: {decision.why}")
-        self.held = members
+        seats: tuple[str, ...] = ()
+        if draft is not None:
+            self.held, seats = draft.members, draft.seats
         self._bulletin.wrote(register, view, seats)
         if seats and seats == decision.seats and self._settings.policy.placement == "hint":
             self._bulletin.hints(register.round, view, seats)
         return seats
+
+    def _publish(self, round_id: str, decided: tuple[str, ...], view: View) -> Steps[_Draft]:
+        seats = yield from self._placed(decided, view)
+        members = Page(round_id=round_id, ranks={node_id: rank for rank, node_id in enumerate(seats)})
+        pages = yield from publish(members, self._settings.keep)
+        audience = Audience(first=seats[0], group=round_id, readers=[[*page.ranks] for page in pages])
+        return _Draft(decided=decided, seats=seats, members=members, audience=audience)
 
     def _placed(self, seats: tuple[str, ...], view: View) -> Steps[tuple[str, ...]]:
         records = {record.node_id: record for record in view.records}

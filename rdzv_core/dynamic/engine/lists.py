@@ -37,16 +37,21 @@ def read_roster() -> Steps[Roster]:
     return roster
 
 
+def read_page_at(register: Register, index: int) -> Steps[Page | None]:
+    """Read one page of the register's round; None if it is missing, or cannot be read."""
+    data = yield from ask(CoordinationBackend.page, register.round_id, index)
+    try:
+        page = decode_page(data or b"")
+    except RendezvousStateError:
+        return None
+    return page if page.round_id == register.round_id else None
+
+
 def read_members(register: Register) -> Steps[dict[str, int] | None]:
     """Read all pages of the register's round; returns ids and ranks, or None if one cannot be read."""
     ranks: dict[str, int] = {}
     for index in range(page_count(register.world)):
-        data = yield from ask(CoordinationBackend.page, register.round_id, index)
-        try:
-            page = decode_page(data or b"")
-        except RendezvousStateError:
-            return None
-        if page.round_id != register.round_id:
+        if (page := (yield from read_page_at(register, index))) is None:
             return None
         ranks.update(page.ranks)
     return ranks if len(ranks) == register.world else None

@@ -64,7 +64,7 @@ from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.engine.trace import Trace
 from rdzv_core.dynamic.engine.waiting import WaitReports
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Closed, Register, closing, rewritten
+from rdzv_core.dynamic.machine.register import Closed, Register, closing, page_count, rewritten
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.errors import (
     RendezvousClosedError,
@@ -77,6 +77,9 @@ from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreL
 
 NAMED_WORLD = 256
 """Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
+
+LAST = "last-"
+"""Begins the ``write_id`` of the node that checks whether all members have left."""
 
 
 class Session:
@@ -166,7 +169,7 @@ class Session:
                 yield sleep
 
     def _noting_answers(self, steps: Steps[None]) -> Steps[None]:
-        """Hand the orders of ``steps`` on, and note that the store has answered."""
+        """Hand the orders of ``steps`` on, and note that the store has answered. After ``leave_by``, only withdraw."""
         answer: object = None
         error: RendezvousError | None = None
         while True:
@@ -176,6 +179,15 @@ class Session:
                 return
             answer, error = None, None
             self.trace.add(order)
+            sent = self._clock.monotonic()
+            if (
+                self.leaving is not None
+                and sent > self.leave_by
+                and isinstance(order, Call)
+                and order.name != "withdraw"
+            ):
+                error = RendezvousConnectionError("The time to leave is over.")
+                continue
             try:
                 answer = yield order
             except RendezvousError as failure:
@@ -183,10 +195,10 @@ class Session:
                 self.trace.add(failure)
             else:
                 if isinstance(order, Call):
-                    self._store_answers()
+                    self._store_answers(sent)
 
-    def _store_answers(self) -> None:
-        outage = self.contact.answered(self._clock.monotonic())
+    def _store_answers(self, sent: float) -> None:
+        outage = self.contact.answered(sent, self._clock.monotonic())
         if outage is not None:
             self.failure = None
             self.replica.read_soon()
@@ -207,6 +219,8 @@ class Session:
         joining, now = self.follower.stage.join, self._clock.monotonic()
         if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
             yield from self._run_out_of_time()
+        if self.lease.is_due(self.replica) and self._clock.monotonic() >= self.presence.keep_alive_at:
+            yield from self._be_present()  # on a slow store, the record would not outlast the decision
         if self.lease.is_due(self.replica):
             yield from self._lead()
         if self.losses.has_work:
@@ -312,7 +326,7 @@ class Session:
 
     def _keep_alive(self) -> Steps[None]:
         interval, tenure, stored = self._settings.rules.interval, self.lease.tenure, self.replica.stored
-        if tenure is not None and tenure.roster_age > 2.5 * interval:  # an idle leader reads it every two intervals
+        if tenure is not None and tenure.roster_age > 2.5 * interval + tenure.delay:  # read every two intervals
             self.lease.decline("its roster is old")
         sent = self._clock.monotonic()
         group = stored.round_id if stored is not None else ""
@@ -364,11 +378,21 @@ class Session:
         register = self.replica.stored
         if register is None or register.closed is not None or register.lost == register.world:
             return
+        if page_count(register.world) > 1:
+            # Nodes that leave together all count nobody. A write chooses the one that reads the pages.
+            chosen = rewritten(register, LAST + word(self._chance))
+            if register.write_id.startswith(LAST) or not (yield from self._write_as_last(chosen)):
+                return
+            register = chosen
         view = yield from read_view(register)
         if len(view.withdrawn.intersection(view.gone)) == register.world:
             left = rewritten(register, word(self._chance), lost=register.world, reason="all members have left")
-            if (yield from self.replica.write(left)):
-                yield from self.presence.withdraw(self._settings.keep)  # no keep-alive gives it a time to live
+            yield from self._write_as_last(left)
+
+    def _write_as_last(self, register: Register) -> Steps[bool]:
+        if is_written := (yield from self.replica.write(register)):
+            yield from self.presence.withdraw(self._settings.keep)  # no keep-alive gives it a time to live
+        return is_written
 
     @property
     def _is_closed(self) -> bool:
@@ -446,7 +470,8 @@ class Session:
         if self.presence.is_there:
             yield from self._withdraw()
         if not (yield from self._find_seat()):
-            self.follower.fail(RendezvousTimeoutError((yield from self._waiting.explain_timeout(view))))
+            text = yield from self._waiting.explain_timeout(view)
+            self.follower.fail(RendezvousTimeoutError(text + self.contact.slowness))
 
     def _find_seat(self) -> Steps[bool]:
         """Look whether a round lists this node by now; if so, give it the time to go into it."""
