@@ -6,8 +6,10 @@ alive. It passes values as bytes, and wants bytes back.
 
 from __future__ import annotations
 
+import logging
 import operator
 import secrets
+import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
@@ -15,6 +17,8 @@ from typing import Any, ClassVar, SupportsIndex, TypeAlias, TypeVar
 
 from rdzv_core.backend import Unpicklable
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.patience import waiting_until
 from rdzv_core.kit.tcp_store import NO_TORCH
 
 try:
@@ -43,6 +47,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
     """
 
     _network_errors: ClassVar[tuple[type[Exception], ...]] = (RendezvousConnectionError,)
+    _logger: ClassVar[logging.Logger] = logging.getLogger(__name__)
 
     def __init__(self, timeout: timedelta | float) -> None:
         super().__init__()
@@ -136,6 +141,27 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
             raise dist.DistNetworkError(str(error)) from error
         except RendezvousError as error:
             raise dist.DistStoreError(str(error)) from error
+
+    def _retry(self, call: Callable[[], _T], seconds: float | None = None, *, is_repeatable: bool = False) -> _T:
+        """Wait for a call, and repeat it, until the timeout. Stop if it cannot succeed, or might take effect twice."""
+        end, pauses, level = time.monotonic() + self._seconds(seconds), Backoff(0.02, 1.0), logging.WARNING
+        while True:
+            try:
+                with waiting_until(end):
+                    return self._asked(call)
+            except dist.DistNetworkError as raised:
+                error, left = raised.__cause__, end - time.monotonic()
+                is_unsafe = getattr(error, "maybe_applied", False) and not is_repeatable
+                if getattr(error, "permanent", True) or is_unsafe or left <= 0 or not self._pause(0):
+                    raise
+                self._logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
+            level = logging.DEBUG
+            self._pause(min(pauses.next(), left))
+
+    def _pause(self, seconds: float) -> bool:
+        """Sleep before a retry. Return False, and do so early, if the store is closed."""
+        time.sleep(seconds)
+        return True
 
     def _timed_out(self, missing: Sequence[str], of: int, seconds: float) -> Exception:
         shown = ", ".join(repr(key) for key in missing[:8]) + (", ..." if len(missing) > 8 else "")

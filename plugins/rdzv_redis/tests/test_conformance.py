@@ -62,12 +62,13 @@ class RedisBackDoor(ProxyBackDoor):
     def let_calls_take(self, seconds: float) -> None:
         for backend in self.backends:
             backend._link.target = replace(backend._link.target, read_timeout=seconds)
+            backend._link.patience.timeout = seconds
 
 
 class RedisLaws(CoordinationConformance):
     powers = frozenset(Power)
     late_notice = 0.1
-    reconnect = 2.0
+    reconnect = 5.0
     connections = 1
     forks = True
 

@@ -41,10 +41,11 @@ def hasty(backend):
     """Set the timeout of calls to :data:`HASTY`. Before and after it is long, for busy machines."""
     link, usual = backend._link, backend._link.target
     link.target = dataclasses.replace(usual, read_timeout=HASTY)
+    link.patience.timeout = HASTY
     try:
         yield
     finally:
-        link.target = usual
+        link.target, link.patience.timeout = usual, usual.read_timeout
 
 
 @pytest.fixture
@@ -154,12 +155,14 @@ def test_a_connection_that_went_stale_is_not_used(connect, proxy):
     assert not attempt.unsure
 
 
-def test_connections_that_a_firewall_has_forgotten_cost_one_call(connect, proxy):
+def test_a_connection_that_a_firewall_has_forgotten_is_replaced(connect, proxy):
     backend = connect(proxy.endpoint)
     together([backend.get_state] * 3)
     proxy.forget()
+    stream, backend._link.patience.ttl = backend._link._connections.get().stream, HASTY
     with hasty(backend):
-        fails(backend.get_state)
+        while stream.is_usable():
+            said(backend.get_state)
     assert backend.get_state() is None
 
 
@@ -199,8 +202,10 @@ def test_the_keep_alive_shows_what_a_wait_on_a_dead_connection_missed(connect, p
     proxy.half_open()
     waiting = Waiting(lambda: backend.wait_state(token, LONG))
     new = other.set_state(b"after", token)[1]
+    stream, backend._link.patience.ttl = backend._link._connections.get().stream, HASTY
     with hasty(backend):
-        fails(lambda: backend.keep_alive("n1", 1, LONG))
+        while stream.is_usable():
+            fails(lambda: backend.keep_alive("n1", 1, LONG))
     with pytest.raises(RendezvousConnectionError, match="listen"):
         waiting.result()
     proxy.mend()

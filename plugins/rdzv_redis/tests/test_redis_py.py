@@ -15,6 +15,8 @@ from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.errors import RendezvousConnectionError
 
+from .test_failures import said
+
 LONG = 60.0
 
 
@@ -107,8 +109,8 @@ def test_a_token_expires(connect, own_server, monkeypatch, by_name):
 def test_a_provider_that_hangs_does_not_hold_up_a_call(connect, valkey, monkeypatch):
     end = threading.Event()
     monkeypatch.setattr(Tokens, "get_credentials", lambda _: end.wait(LONG))
-    with pytest.raises(RendezvousConnectionError, match="provider took longer"):
-        connect(valkey.endpoint, credential_provider=f"{__name__}:Tokens", read_timeout=0.05).count()
+    backend = connect(valkey.endpoint, credential_provider=f"{__name__}:Tokens", read_timeout=0.05)
+    eventually("the error names it", lambda: "provider has not answered yet" in said(backend.count))
     end.set()
 
 

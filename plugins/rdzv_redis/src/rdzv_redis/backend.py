@@ -148,6 +148,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. One command; the first call also subscribes to the register."""
+        self._link.patience.ttl = ttl
         keys = (*self._keys.roster, self._keys.register)
         arguments = (node_id, seq, bytes(record), _ms(ttl), int(lead))
 

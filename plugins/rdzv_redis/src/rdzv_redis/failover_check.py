@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from time import monotonic
 
 from rdzv_core.backend import Finding
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.patience import Patience
 
 from .attempt import Attempt
 from .connection import Target
@@ -72,8 +73,8 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
 
 
 def _compare_sentinels(target: Target) -> Finding:
-    with closing(Dialler()) as dialler:
-        answers = Sentinels(dialler).ask(target, math.inf, everybody=True)
+    with closing(Dialler(Patience(target.read_timeout))) as dialler:
+        answers = Sentinels(dialler).ask(target, monotonic() + target.read_timeout, everybody=True)
     views = [one for one in answers.values() if isinstance(one, View)]
     if len({view.primary for view in views}) > 1:
         advice = "Unless a failover is under way, let all monitor the same primary (SENTINEL REMOVE, SENTINEL MONITOR)."

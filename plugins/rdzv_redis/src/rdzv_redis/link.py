@@ -1,8 +1,8 @@
 """The calls of one client: which connection they take, and when they are retried.
 
 Most calls do no harm if they reach the server twice, because they contain a token, a sequence number or a value that
-never changes. If the connection breaks, they are retried with growing random pauses until their time is up. A forked
-child opens its own connections.
+never changes. If the connection breaks, they are retried with growing random pauses until their time is up. A
+connection is made in the background, and outlives a call that is late. A forked child opens its own connections.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ import re
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
+from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -21,6 +22,7 @@ from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.forks import PerProcess
+from rdzv_core.kit.patience import Connector, Patience, insisting
 
 from .answers import address_in
 from .attempt import Attempt
@@ -45,12 +47,14 @@ _LONGEST_PAUSE = 0.5
 class _Connections:
     """What a link has in one process."""
 
-    def __init__(self, mode: str) -> None:
-        self.dialler = Dialler()
+    def __init__(self, mode: str, patience: Patience) -> None:
+        self.dialler = Dialler(patience)
         self.finder = Sentinels(self.dialler) if mode == "sentinel" else Cluster(self.dialler)
         self.connecting = threading.Lock()  # guards what follows
         self.stream: Stream | None = None
         self.listener: Stream | None = None
+        self.new_stream = Connector(patience, Stream.close)
+        self.new_listener: Connector[Stream] | None = None  # leads to the server of `stream`
         weakref.finalize(self, _close_later, self.dialler, os.getpid()).atexit = False
 
 
@@ -80,7 +84,8 @@ class Link(Unpicklable):
         self._listens_apart = listens_apart
         self._caller = Caller()
         self._has_worked = False
-        self._connections = PerProcess(lambda: _Connections(target.mode))
+        self.patience = patience = Patience(target.read_timeout)
+        self._connections = PerProcess(lambda: _Connections(target.mode, patience))
 
     def __str__(self) -> str:
         stream = self._connections.get().stream
@@ -109,7 +114,8 @@ class Link(Unpicklable):
         attempt = Attempt(where=self, what=what, writes=writes)
 
         def exchange(stream: Stream, deadline: float) -> Any:
-            reply = self._caller.call(stream, deadline, name, (len(keys), *keys, *arguments))
+            with nullcontext() if repeatable else insisting():
+                reply = self._caller.call(stream, deadline, name, (len(keys), *keys, *arguments))
             if replicas:
                 was_unsure, attempt.unsure = attempt.unsure, True
                 _wait_for_replicas(stream, deadline, replicas)
@@ -175,7 +181,8 @@ class Link(Unpicklable):
                 attempt.unsure |= may_have_written(failure)
             elif not isinstance(failure, NotSent):
                 attempt.unsure = True
-            if next_step(failure) in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
+            is_late = isinstance(failure, TimeoutError)  # the stream knows whether it is dead
+            if not is_late and next_step(failure) in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
                 stream.retire()
                 if listens and isinstance(failure, Refusal) and (other := self._connections.get().stream):
                     other.retire()  # it leads to the same server
@@ -218,26 +225,46 @@ class Link(Unpicklable):
 
     def _connected(self, deadline: float, listens: bool) -> Stream:
         own = self._connections.get()
+        if not listens and (stream := own.stream) is not None:
+            stream.await_late_replies(deadline)
         if not own.connecting.acquire(timeout=max(deadline - monotonic(), 0)):
-            raise TimeoutError("timeout")
+            raise TimeoutError(own.dialler.awaited)
         try:
             if own.stream is None or not own.stream.is_usable():
                 own.stream = None
                 if own.listener is not None:
                     own.listener.retire()
-                if self._at or self.target.mode == "single":
-                    address = self._at or next(iter(self.target.endpoint.addresses), None)
-                    own.stream = own.dialler.open(self.target, address, deadline)
-                else:
-                    own.stream = own.finder.open(self.target, self.key, deadline)
+                if own.new_listener is not None:
+                    own.new_listener.close()
+                own.new_listener = Connector(self.patience, Stream.close)
+                own.stream = self._take(own.new_stream, self._open, deadline)
+                if isinstance(own.finder, Sentinels):
+                    own.finder.primary = own.stream.address
             if not listens or (own.stream.takes_both and not self._listens_apart):
                 return own.stream
             if own.listener is None or not own.listener.is_usable():
+                assert own.new_listener is not None
                 ips = [own.stream.connection.host] if own.stream.address else []
-                own.listener = own.dialler.open(self.target, own.stream.address, deadline, ips)
+                connect = partial(own.dialler.open, self.target, own.stream.address, ips=ips)
+                own.listener = self._take(own.new_listener, connect, deadline)
             return own.listener
         finally:
             own.connecting.release()
+
+    def _take(self, connector: Connector[Stream], connect: Callable[[float], Stream], deadline: float) -> Stream:
+        try:
+            return connector.take(connect, deadline)
+        except TimeoutError as error:
+            if str(error) != "timeout":
+                raise
+            raise TimeoutError(self._connections.get().dialler.awaited) from None
+
+    def _open(self, deadline: float) -> Stream:
+        own = self._connections.get()
+        if self._at or self.target.mode == "single":
+            address = self._at or next(iter(self.target.endpoint.addresses), None)
+            return own.dialler.open(self.target, address, deadline)
+        return own.finder.open(self.target, self.key, deadline)
 
     def pause(self, seconds: float) -> None:
         """Sleep, but not beyond :meth:`close`."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
+from time import monotonic
 from typing import Any
 
-from rdzv_core.kit.dialling import LARGEST_ANSWER, keep_alive
+from rdzv_core.kit.dialling import LARGEST_ANSWER
 from rdzv_core.kit.forks import PerProcess
 
 from .refusals import NotRedis, TooLarge
@@ -28,6 +30,8 @@ class Tap(asyncio.BufferedProtocol):
         self.tls_name = tls_name
         self.size = 0  # of what has arrived since the last whole answer
         self.has_heard = False
+        self.heard_at = 0.0
+        self.socket: socket.socket | None = None  # connected, for redis-py to take
         self.failure: Exception | None = None
         self.transport: asyncio.Transport | None = None
 
@@ -48,7 +52,7 @@ class Tap(asyncio.BufferedProtocol):
     def buffer_updated(self, size: int) -> None:
         """End the connection if an answer is too large, or if the first one does not begin as RESP does."""
         data, was_first, self.has_heard = bytes(_BUFFER[:size]), not self.has_heard, True
-        self.size += size
+        self.size, self.heard_at = self.size + size, monotonic()
         if self.size > LARGEST_ANSWER:
             self.failure = TooLarge(f"more than {LARGEST_ANSWER} bytes")
         elif was_first and data[:1] not in b"+-:$*_,#!=(%~>|":
@@ -83,12 +87,11 @@ class _Loop(asyncio.SelectorEventLoop):
         logging.getLogger("push_response").addFilter(lambda record: record.threadName != _THREAD)
         threading.Thread(target=self.run_forever, name=_THREAD, daemon=True).start()
 
-    async def create_connection(self, make: Callable[[], Any], *where: Any, **how: Any) -> Any:  # type: ignore[override]
+    async def create_connection(self, make: Callable[[], Any], *_: Any, **how: Any) -> Any:  # type: ignore[override]
         tap = TAP.get()
-        made = await super().create_connection(lambda: tap.before(make()), *where, server_hostname=tap.tls_name, **how)
-        if not made[0].is_closing():
-            keep_alive(made[0].get_extra_info("socket"))
-        return made
+        how |= {"sock": tap.socket, "server_hostname": tap.tls_name}
+        tap.socket = None
+        return await super().create_connection(lambda: tap.before(make()), **how)
 
     async def create_unix_connection(self, make: Callable[[], Any], *where: Any, **how: Any) -> Any:  # type: ignore[override]
         return await super().create_unix_connection(lambda: TAP.get().before(make()), *where, **how)

@@ -123,7 +123,7 @@ class RegisterReader:
             self._has_begun.wait(min(timeout, _ANNOUNCE_SECONDS))
         if self._first.acquire(blocking=False):
             self._has_begun.set()
-        self._has_begun.wait(2 * self._link.target.read_timeout)  # the longest that subscribe and announce take
+        self._has_begun.wait(4 * self._link.patience.silence)  # longer than login, subscribe and announce take
         held, self._answered = self._answered, _UNKNOWN
         return held
 

@@ -68,7 +68,7 @@ class Sentinels:
 
     def __init__(self, dialler: Dialler) -> None:
         self._dialler = dialler
-        self._primary: Address | None = None
+        self.primary: Address | None = None  # of the client's last connection
 
     def ask(self, target: Target, deadline: float, *, everybody: bool = False) -> dict[Witness, View | Exception]:
         """Return the answers as soon as they have a majority, or those of ``everybody``."""
@@ -90,9 +90,9 @@ class Sentinels:
         views = [one for one in answers.values() if isinstance(one, View)]
         why = "the Sentinels disagree" if len({view.primary for view in views}) > 1 else "too few Sentinels answer"
         # A node may go back to its primary, or believe those that reach a majority themselves. It ignores strangers.
-        views = [view for view in views if self._primary in (None, view.primary, *view.replicas)]
+        views = [view for view in views if self.primary in (None, view.primary, *view.replicas)]
         named, is_half = {view.primary for view in views}, 2 * len(views) >= len(answers)
-        if named == {self._primary} or (len(named) == 1 and is_half and all(view.has_quorum for view in views)):
+        if named == {self.primary} or (len(named) == 1 and is_half and all(view.has_quorum for view in views)):
             return views
         raise no_agreement(answers, f"{why}, so no primary has a majority")
 
@@ -104,8 +104,8 @@ class Sentinels:
         """Connect to the primary. Nodes stay with an earlier one while it takes writes, so a new node must wait."""
         views = self._majority(target, deadline)
         primary = views[0].primary
-        rivals = {self._primary or primary, *(one for view in views for one in view.rivals)} - {primary}
-        trials = {in_thread(self._write, target, rival, key): rival for rival in rivals if primary != self._primary}
+        rivals = {self.primary or primary, *(one for view in views for one in view.rivals)} - {primary}
+        trials = {in_thread(self._write, target, rival, key): rival for rival in rivals if primary != self.primary}
         with ExitStack() as unless_alone:
             stream = unless_alone.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
             if wait(trials, deadline - monotonic()).not_done:
@@ -120,7 +120,6 @@ class Sentinels:
                         Then.RECONNECT,
                     )
             unless_alone.pop_all()
-        self._primary = primary
         return stream
 
     def _write(self, target: Target, server: Address, key: str) -> str:

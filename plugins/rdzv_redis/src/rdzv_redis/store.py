@@ -11,10 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
-from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
 from .answers import data_in, data_or_none, names_in
@@ -24,8 +22,6 @@ from .link import Link
 from .subscription import Channels, Closed, Subscription
 
 __all__ = ["RedisStore"]
-
-logger = logging.getLogger("rdzv_core.redis")
 
 T = TypeVar("T")
 
@@ -46,6 +42,8 @@ class RedisStore(ServerStore):
     Raises:
         ValueError: Endpoint, run id or an option is invalid.
     """
+
+    _logger = logging.getLogger("rdzv_core.redis")
 
     def __init__(
         self,
@@ -215,19 +213,9 @@ class RedisStore(ServerStore):
         key_list(arguments[:1])  # checks its type
         return self._retry(partial(self._run, what, name, arguments, read), is_repeatable=name == "store_set")
 
-    def _retry(self, call: Callable[[], T], seconds: float | None = None, *, is_repeatable: bool = False) -> T:
-        """Repeat a call until the timeout, unless its error is permanent, or it might take effect twice."""
-        end, pauses, level = monotonic() + self._seconds(seconds), Backoff(0.02, 1.0), logging.WARNING
-        while True:
-            try:
-                return self._asked(call)
-            except dist.DistNetworkError as raised:
-                error, left = cast("RendezvousConnectionError", raised.__cause__), end - monotonic()
-                if error.permanent or (error.maybe_applied and not is_repeatable) or left <= 0 or self._link.closed:
-                    raise
-                logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
-            level = logging.DEBUG
-            self._link.pause(min(pauses.next(), left))
+    def _pause(self, seconds: float) -> bool:
+        self._link.pause(seconds)
+        return not self._link.closed
 
 
 def _queue_length(reply: Any) -> int:

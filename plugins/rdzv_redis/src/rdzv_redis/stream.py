@@ -1,11 +1,13 @@
 """Shares one connection of redis-py among threads, for commands and for the messages of channels.
 
-Replies come in the order of the commands. After any failure this order is unknown, so the connection ends.
+Replies come in the order of the commands. After any failure this order is unknown, so the connection ends. A late reply
+is no failure: it is dropped when it comes, and new calls wait for that.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -15,11 +17,13 @@ from functools import partial
 from queue import Empty, Queue
 from time import monotonic
 from typing import Any, TypeAlias
+from weakref import WeakSet
 
 from rdzv_core.endpoint import Address
+from rdzv_core.kit.patience import Patience
 
 from .loop import LOOP, TAP, Tap
-from .refusals import NOT_OFFERED, Refusal, failure_of
+from .refusals import NOT_OFFERED, Obstacle, Refusal, Then, failure_of
 
 __all__ = ["Inbox", "NotSent", "Stream", "Word"]
 
@@ -51,13 +55,15 @@ class Inbox:
             self.wake_ups.put(None)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Request:
     data: bytes = b""
     verb: Word = ""
     unconfirmed: int = 0  # channels; the server confirms each with a push, and sends no reply
     inbox: Inbox | None = None
     outcome: Queue[Any] = field(default_factory=Queue)
+    asked_at: float = field(default_factory=monotonic)
+    is_late: bool = False  # its caller has gone
 
 
 class Stream:
@@ -66,8 +72,9 @@ class Stream:
     A call raises the server's ``Refusal``, or what ended the connection: an ``OSError``, ``NotRedis`` or ``TooLarge``.
     """
 
-    def __init__(self, connection: Any, address: Address | None, tls_name: str | None) -> None:
+    def __init__(self, connection: Any, address: Address | None, tls_name: str | None, patience: Patience) -> None:
         self.connection, self.address = connection, address
+        self._patience = patience
         self.tap = Tap(tls_name)
         self.takes_both = False  # it takes commands after it has subscribed, which needs RESP3
         self.is_sharded = False  # channels belong to one shard of a cluster
@@ -78,14 +85,19 @@ class Stream:
         self._lock = threading.RLock()  # guards what follows
         self._unsent: list[_Request] = []
         self._sent: deque[_Request] = deque()
-        self._inboxes: set[Inbox] = set()
+        self._late: list[_Request] = []
+        self._replied = threading.Condition(self._lock)  # to a late request, or the connection has ended
+        self._replied_at = -math.inf
+        self._inboxes: WeakSet[Inbox] = WeakSet()
         self._has_subscribed = self._is_retired = False
         self._failure: Exception | None = None
 
     def connect(self, deadline: float) -> None:
-        """Let redis-py connect and log in."""
+        """Let redis-py log in, on the tap's socket if it has one."""
         with self._lock:
             if self._failure is not None:
+                if self.tap.socket is not None:
+                    self.tap.socket.close()
                 raise self._failure
             self._sent.append(login := _Request())
         self._loop.call_soon_threadsafe(lambda: self._loop.tasks.add(self._loop.create_task(self._serve())))
@@ -94,6 +106,22 @@ class Stream:
     def is_usable(self) -> bool:
         """Whether it takes commands."""
         return self._failure is None and not self._is_retired
+
+    def await_late_replies(self, deadline: float) -> None:
+        """Wait until the server has answered the calls that gave up, or close the connection if it does not.
+
+        More commands would add to its load. And if a proxy has dropped one, they would get each other's replies.
+        """
+        while late := self._late[:1]:
+            due = self._late_reply_due(late[0])
+            if monotonic() >= due:
+                self._give_up(late[0])
+            elif (left := min(due, max(deadline, self._patience.end)) - monotonic()) > 0:
+                with self._replied:
+                    self._replied.wait_for(lambda: self._late[:1] != late, left)
+            elif monotonic() < due:
+                text = f"it has not answered the last command for {monotonic() - late[0].asked_at:.1f} s."
+                raise Obstacle(f"{text} This node waits for that before it sends more.", Then.RETRY)
 
     def ask(self, deadline: float, *command: Word) -> Any:
         """Send a command, and return its reply."""
@@ -138,12 +166,12 @@ class Stream:
             raise self._failure
         return [inbox.messages.popleft() for _ in range(len(inbox.messages))]
 
-    def retire(self) -> None:
-        """Close the connection as soon as the commands that were sent have their replies."""
+    def retire(self, why: str = "another server may have the run now") -> None:
+        """Close the connection as soon as no caller waits for a reply."""
         with self._lock:
             self._is_retired = True
-            if not self._sent:
-                self.close("another server may have the run now")
+            if all(request.is_late for request in self._sent):
+                self.close(why)
 
     def close(self, why: str | Exception = "this client has closed the connection") -> None:
         """Close the connection, and wake the threads that wait on it. Idempotent."""
@@ -157,6 +185,8 @@ class Stream:
                 self._unsent.pop().outcome.put(NotSent(str(self._failure)))
             for inbox in self._inboxes:
                 inbox.wake_ups.put(None)
+            self._late.clear()
+            self._replied.notify_all()
 
     def _queue(self, command: Sequence[Word], channels: int = 0, inbox: Inbox | None = None) -> _Request:
         request = _Request(b"".join(self.connection.pack_command(*command)), command[0], channels, inbox)
@@ -169,17 +199,49 @@ class Stream:
     def _outcome(self, request: _Request, deadline: float) -> Any:
         if self._unsent:
             self._loop.call_soon_threadsafe(self._has_work.set)
-        try:
-            outcome = request.outcome.get(timeout=max(deadline - monotonic(), 0))
-        except Empty:
-            self._loop.catch_up()
-            if request.outcome.empty():
-                self.close("another call on this connection got no answer")
-                raise TimeoutError("timeout") from None
-            outcome = request.outcome.get()
+        while True:
+            due = self._patience.answer_due(deadline, request.asked_at, self._silent_at(request))
+            try:
+                outcome = request.outcome.get(timeout=max(due - monotonic(), 0))
+                break
+            except Empty:
+                self._loop.catch_up()
+                self._check_time(request, deadline)
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
+
+    def _check_time(self, request: _Request, deadline: float) -> None:
+        """Raise ``TimeoutError`` if the caller's time is over, and there is no reply."""
+        with self._lock:
+            now, silent_at = monotonic(), self._silent_at(request)
+            if not request.outcome.empty() or now < self._patience.answer_due(deadline, request.asked_at, silent_at):
+                return
+            request.is_late = True
+            self._late.append(request)
+            if self._is_retired or now >= silent_at:
+                self._drop()
+        raise TimeoutError("timeout")
+
+    def _silent_at(self, request: _Request) -> float:
+        """Whole messages do not count as a sign of life: they would hide a command that a proxy has dropped."""
+        heard_at = max(request.asked_at, self._replied_at, self.tap.heard_at if self.tap.size else -math.inf)
+        return self._patience.silent_at(heard_at, len(request.data))
+
+    def _late_reply_due(self, late: _Request) -> float:
+        return self._patience.late_answer_due(late.asked_at, self._silent_at(late))
+
+    def _give_up(self, late: _Request) -> None:
+        self._loop.catch_up()
+        with self._lock:
+            if late in self._late and monotonic() >= self._late_reply_due(late):
+                self._drop()
+
+    def _drop(self) -> None:
+        """Take no more calls. One that cannot be sent again may still wait for its reply."""
+        self._late.clear()
+        self._replied.notify_all()
+        self.retire("the server has not answered for too long")
 
     # -- on the event loop
 
@@ -206,6 +268,8 @@ class Stream:
         reading.cancel()
         await asyncio.wait([reading])
         await self.connection.disconnect(nowait=True)
+        if self.tap.socket is not None:
+            self.tap.socket.close()
         self._loop.tasks.discard(asyncio.current_task())
 
     async def _read(self) -> None:
@@ -233,14 +297,23 @@ class Stream:
                     if self._sent and self._sent[0].verb == kind.upper():
                         self._sent[0].unconfirmed -= 1
                         if not self._sent[0].unconfirmed:
-                            self._sent.popleft().outcome.put(None)
+                            self._answer(None)
                     else:  # the cluster has moved the slot
                         self._is_retired = True
                 case _ if self._sent:
-                    self._inboxes.discard(self._sent[0].inbox)  # a subscription gets a reply only if it is refused
-                    self._sent.popleft().outcome.put(reply)
+                    if refused := self._sent[0].inbox:  # a subscription gets a reply only if it is refused
+                        self._inboxes.discard(refused)
+                    self._answer(reply)
                 case _:
                     self.close(str(reply) if isinstance(reply, Refusal) else "a reply came without a command")
             if self._is_retired:
                 self.retire()
             return self._failure is None
+
+    def _answer(self, reply: Any) -> None:
+        request, self._replied_at = self._sent.popleft(), monotonic()
+        self._patience.note_answer(self._replied_at - request.asked_at)
+        request.outcome.put(reply)
+        if request in self._late:
+            self._late.remove(request)
+            self._replied.notify_all()

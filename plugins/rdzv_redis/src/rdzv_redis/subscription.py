@@ -65,15 +65,16 @@ class Channels:
         """Return the connection that fills ``inbox``; None if the client must poll."""
 
         def exchange(stream: Stream, deadline: float) -> Stream | None:
-            had_time = deadline - monotonic() > self.link.target.read_timeout / 2  # else the server is only slow
             try:
-                stream.subscribe(inbox)(deadline)
+                confirm = stream.subscribe(inbox)
+                confirm(max(deadline, self.link.patience.silent_at(monotonic(), 0)))  # polls would load a slow server
             except Refusal as refusal:
                 if refusal.code not in NOT_OFFERED:
                     raise
                 self._poll(f"subscribe ({refusal})")
             except (ConnectionResetError, TimeoutError) as failure:
-                self._unanswered += had_time
+                stream.retire()
+                self._unanswered += 1
                 if self._unanswered < _UNANSWERED:
                     raise
                 self._poll(f"subscribe (SUBSCRIBE gets no answer: {failure})")

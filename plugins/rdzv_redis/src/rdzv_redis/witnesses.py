@@ -54,16 +54,21 @@ def ask_all(
     is_enough: Callable[[dict[Witness, T | Exception]], object],
     pause: float = 0.0,
 ) -> dict[Witness, T | Exception]:
-    """Ask at each IP address until the answers are enough. With ``pause``, each server has so long to answer alone."""
-    end, next_at = monotonic() + _SHARE * login.read_timeout, 0.0
+    """Ask at each IP address until the answers are enough. With ``pause``, each server has so long to answer alone.
+
+    The others have twice as long as the first that answers, and at least their share of ``read_timeout``.
+    """
+    began, next_at = monotonic(), 0.0
+    shortest = began + _SHARE * login.read_timeout
+    end = longest = max(shortest, deadline - (1 - _SHARE) * login.read_timeout)
 
     def look_up(address: Address) -> list[str]:
-        return resolve(address.host, address.port, end - monotonic())
+        return resolve(address.host, address.port, longest - monotonic())
 
     def ask(witness: Witness) -> T:
-        with closing(dialler.open(login, witness.address, end, witness.ips)) as stream:
+        with closing(dialler.open(login, witness.address, longest, witness.ips)) as stream:
             try:
-                return question(stream, witness.address, end)
+                return question(stream, witness.address, longest)
             except (TypeError, ValueError, LookupError) as error:
                 raise NotRedis(f"{witness} does not name a server: {error}") from error
 
@@ -83,6 +88,8 @@ def ask_all(
             answers[witness] = future.exception() or future.result()
             if witness.ips:
                 next_at = 0.0
+                if not isinstance(future.exception(), OSError):
+                    end = min(end, max(shortest, began + 2 * (monotonic() - began)))
             elif not future.exception():  # a server may have an address of each family, and must count once
                 taken = {ip for one in answers if one.address.port == witness.address.port for ip in one.ips}
                 ips = sorted(set(answers.pop(witness)) - taken)

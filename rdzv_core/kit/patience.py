@@ -1,0 +1,169 @@
+"""How long a client waits for a slow server, and when it takes a connection for dead.
+
+A caller whose time is over only stops waiting. The connection, or the attempt to make one, goes on for the next caller.
+All times are those of ``time.monotonic()``.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import contextmanager
+from contextvars import ContextVar
+from time import monotonic
+from typing import Generic, TypeVar
+
+from rdzv_core.kit.dialling import in_thread
+
+__all__ = ["Connector", "Patience", "insisting", "waiting_until"]
+
+T = TypeVar("T")
+
+_USUAL_TTL = 15.0
+_SLOWEST_UPLOAD = 100_000  # bytes a second; a server is silent until it has the whole request
+_MOST_ATTEMPTS = 6
+
+_END: ContextVar[float] = ContextVar("end", default=-math.inf)
+_INSISTS: ContextVar[bool] = ContextVar("insists", default=False)
+
+
+@contextmanager
+def waiting_until(end: float) -> Iterator[None]:
+    """Let the calls in this block wait for an answer until ``end``, unless their connection falls silent."""
+    token = _END.set(end)
+    try:
+        yield
+    finally:
+        _END.reset(token)
+
+
+@contextmanager
+def insisting() -> Iterator[None]:
+    """Within ``waiting_until``: wait on a silent connection too. For a write that must not be sent again."""
+    token = _INSISTS.set(True)
+    try:
+        yield
+    finally:
+        _INSISTS.reset(token)
+
+
+class Patience:
+    """The time limits of one client. They grow with the server's delay, and shrink when it answers fast again.
+
+    Args:
+        timeout: Seconds that a call waits for a server that has been fast. No other limit is shorter.
+        is_balanced: The address may lead to several servers, so a second connection is tried after ``timeout``.
+
+    Attributes:
+        ttl: Of this node's record. Set it with each keep-alive: the node must leave a dead server well within it.
+        delay: Seconds that the server has needed for an answer of late.
+    """
+
+    def __init__(self, timeout: float, *, is_balanced: bool = False) -> None:
+        self.timeout = timeout
+        self.ttl = _USUAL_TTL
+        self.delay = 0.0
+        self._is_balanced = is_balanced
+
+    def note_answer(self, seconds: float) -> None:
+        """An answer has taken so long."""
+        self.delay = min(max(seconds, self.delay / 2), self._longest / 2)
+
+    @property
+    def silence(self) -> float:
+        """Seconds without an answer after which a connection is dead. A node then has a third of its TTL left."""
+        return max(self.timeout, self._longest / 3, 2 * self.delay)
+
+    @property
+    def reconnect(self) -> float:
+        """Seconds after which a second attempt to connect starts beside the first.
+
+        After an outage, a leader waits for one TTL before it counts silent nodes as dead. This time is shorter.
+        """
+        return self.timeout if self._is_balanced else max(self.timeout, 2 * self._longest / 3)
+
+    @property
+    def end(self) -> float:
+        """The time that ``waiting_until`` has set; in the past outside of it."""
+        return _END.get()
+
+    def silent_at(self, heard_at: float, size: int) -> float:
+        """Return when a connection is dead that was last heard at this time, after requests of ``size`` bytes."""
+        return heard_at + self.silence + size / _SLOWEST_UPLOAD
+
+    def answer_due(self, deadline: float, asked_at: float, silent_at: float) -> float:
+        """Return until when a caller waits for its answer: the ``deadline`` of its call, or later."""
+        end = self.end if _INSISTS.get() else min(self.end, silent_at)
+        return max(deadline, asked_at + 2 * self.delay, end)
+
+    def late_answer_due(self, asked_at: float, silent_at: float) -> float:
+        """Return until when a connection is kept for an answer whose caller has gone. It may come byte by byte."""
+        return min(silent_at, asked_at + max(self.timeout, self._longest))
+
+    @property
+    def _longest(self) -> float:
+        return min(self.ttl, _USUAL_TTL)
+
+
+class Connector(Generic[T]):
+    """Makes connections in the background. An attempt outlives its caller, and serves the next one. Thread-safe.
+
+    Args:
+        patience: The limits.
+        close: Closes a connection that nobody needs.
+    """
+
+    def __init__(self, patience: Patience, close: Callable[[T], object]) -> None:
+        self._patience = patience
+        self._close = close
+        self._lock = threading.Lock()
+        self._left: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
+        self._is_closed = False
+
+    def take(self, connect: Callable[[float], T], deadline: float) -> T:
+        """Return a new connection. If an earlier caller has left it, it may have ended since.
+
+        Args:
+            connect: Takes a deadline of its own, and connects.
+            deadline: Until when this caller waits.
+
+        Raises:
+            TimeoutError: No attempt has ended in time.
+            Exception: From ``connect``.
+        """
+        with self._lock:
+            left, self._left = self._left, {}
+        attempts = {one: began for one, began in left.items() if not (one.done() and one.exception())}
+        try:
+            return self._await_first(attempts, connect, deadline)
+        finally:
+            with self._lock:
+                self._left |= attempts
+            if self._is_closed:
+                self.close()
+
+    def close(self) -> None:
+        """Close the connections that no caller has taken, also those that are made later."""
+        with self._lock:
+            self._is_closed, left, self._left = True, self._left, {}
+        self._discard(left)
+
+    def _await_first(self, attempts: dict[Future[T], float], connect: Callable[[float], T], deadline: float) -> T:
+        while not (done := [one for one in attempts if one.done()]):
+            now, pause = monotonic(), self._patience.reconnect
+            if attempts and now >= deadline:
+                raise TimeoutError("timeout")
+            if now >= max(attempts.values(), default=-math.inf) + pause:  # the others may lead to a frozen server
+                attempts[in_thread(connect, now + _MOST_ATTEMPTS * pause)] = now
+            wait(attempts, min(deadline, max(attempts.values()) + pause) - now, FIRST_COMPLETED)
+        first = max(done, key=lambda one: (not one.exception(), attempts[one]))
+        del attempts[first]
+        connection = first.result()
+        self._discard(attempts)
+        return connection
+
+    def _discard(self, attempts: dict[Future[T], float]) -> None:
+        while attempts:
+            attempts.popitem()[0].add_done_callback(lambda one: one.exception() or self._close(one.result()))
