@@ -53,7 +53,7 @@ class Contact:
             return ""
         return (
             f" The store is slow: a call takes {usual:.1f} s, and a round needs about ten in a row. Check the load of "
-            "the store and of this host, or raise join_timeout."
+            "the store and of this host, or raise join_timeout and keep_alive_interval."
         )
 
     def answered(self, sent: float, now: float) -> float | None:

@@ -337,8 +337,8 @@ class Session:
             self.follower.claim()
             self.replica.read_soon()
         yield from self._took(answer, sent)
-        if self.lease.tenure is not None and self.lease.tenure.roster_age > interval:
-            yield from self.lease.tenure.refresh()
+        if (tenure := self.lease.tenure) is not None and tenure.roster_age > interval + tenure.delay:
+            yield from tenure.refresh()
 
     def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
         """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
