@@ -6,6 +6,7 @@ server would stop a node's keep-alives, and one dead address, often an IPv6 rout
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 from collections.abc import Callable
@@ -35,13 +36,14 @@ def time_left(deadline: float) -> float:
     return max(deadline - monotonic(), 0.001)
 
 
-def dial(host: str, port: int, seconds: float) -> socket.socket:
+def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.inf) -> socket.socket:
     """Connect to the first address of ``host`` that answers. The addresses share the time equally.
 
     Args:
         host: A name or an address.
         port: The port.
         seconds: The timeout for everything, DNS included.
+        connect_timeout: The timeout for all addresses, after DNS has answered.
 
     Returns:
         The connection, with TCP keep-alive and without Nagle's delay. Set its timeout before you use it.
@@ -51,6 +53,7 @@ def dial(host: str, port: int, seconds: float) -> socket.socket:
     """
     deadline = monotonic() + seconds
     found = _addresses(host, port, seconds)
+    deadline = min(deadline, monotonic() + connect_timeout)
     failure = OSError(f"The name '{host}' has no address.")
     for number, (family, kind, protocol, _, address) in enumerate(found):
         with ExitStack() as unless_connected:

@@ -112,22 +112,23 @@ class Connector(Generic[T]):
 
     Args:
         patience: The limits.
-        close: Closes a connection that nobody needs.
+        spare: Gets each connection that no caller takes, to close or to keep it.
     """
 
-    def __init__(self, patience: Patience, close: Callable[[T], object]) -> None:
+    def __init__(self, patience: Patience, spare: Callable[[T], object]) -> None:
         self._patience = patience
-        self._close = close
+        self._spare = spare
         self._lock = threading.Lock()
         self._left: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
         self._is_closed = False
 
-    def take(self, connect: Callable[[float], T], deadline: float) -> T:
-        """Return a new connection. If an earlier caller has left it, it may have ended since.
+    def take(self, connect: Callable[[float], T], deadline: float, *, is_open: Callable[[T], bool]) -> T:
+        """Return a new connection.
 
         Args:
             connect: Takes a deadline of its own, and connects.
             deadline: Until when this caller waits.
+            is_open: Checks a connection that was made while nobody waited.
 
         Raises:
             TimeoutError: No attempt has ended in time.
@@ -135,7 +136,9 @@ class Connector(Generic[T]):
         """
         with self._lock:
             left, self._left = self._left, {}
-        attempts = {one: began for one, began in left.items() if not (one.done() and one.exception())}
+        ended = {one: left[one] for one in left if one.done() and (one.exception() or not is_open(one.result()))}
+        attempts = {one: began for one, began in left.items() if one not in ended}
+        self._discard(ended)
         try:
             return self._await_first(attempts, connect, deadline)
         finally:
@@ -145,7 +148,7 @@ class Connector(Generic[T]):
                 self.close()
 
     def close(self) -> None:
-        """Close the connections that no caller has taken, also those that are made later."""
+        """Pass the connections that no caller has taken to ``spare``, also those that are made later."""
         with self._lock:
             self._is_closed, left, self._left = True, self._left, {}
         self._discard(left)
@@ -166,4 +169,4 @@ class Connector(Generic[T]):
 
     def _discard(self, attempts: dict[Future[T], float]) -> None:
         while attempts:
-            attempts.popitem()[0].add_done_callback(lambda one: one.exception() or self._close(one.result()))
+            attempts.popitem()[0].add_done_callback(lambda one: one.exception() or self._spare(one.result()))

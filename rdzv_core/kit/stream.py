@@ -31,12 +31,19 @@ class Stream:
         tls: From ``rdzv_core.kit.tls.client_context``; None for no TLS.
         deadline: For DNS, connecting and the handshake together.
         server_name: The name that the certificate must have, if that is not the host.
+        connect_timeout: Seconds for connecting alone.
     """
 
     def __init__(
-        self, address: Address, tls: ssl.SSLContext | None, deadline: float, *, server_name: str | None = None
+        self,
+        address: Address,
+        tls: ssl.SSLContext | None,
+        deadline: float,
+        *,
+        server_name: str | None = None,
+        connect_timeout: float = math.inf,
     ) -> None:
-        self._socket = dial(address.host, address.port, time_left(deadline))
+        self._socket = dial(address.host, address.port, time_left(deadline), connect_timeout=connect_timeout)
         if tls is not None:
             with self._socket as plain:
                 plain.settimeout(time_left(deadline))
@@ -75,8 +82,19 @@ class Stream:
         raise TimeoutError("timed out")
 
     def is_quiet(self) -> bool:
-        """Return whether it is open, and the server has neither closed it nor sent anything that is still unread."""
-        return self._socket.fileno() >= 0 and not self._readable.poll(0)
+        """Return whether it is open, and the server has neither closed it nor sent anything that is still unread.
+
+        If not, close it: this call may have taken a byte.
+        """
+        if self._socket.fileno() < 0:
+            return False
+        if not self._readable.poll(0):
+            return True
+        try:
+            self._socket.recv(1)
+        except OSError as error:
+            return isinstance(error, _NOT_READY)  # TLS has sent a session ticket
+        return False
 
     def interrupt(self) -> None:
         """End the connection, from any thread. The thread that reads wakes up, and must still close it."""

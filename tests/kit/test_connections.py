@@ -31,7 +31,7 @@ def later() -> float:
 def server(monkeypatch):
     """The other end of the next connection."""
     ours, theirs = socket.socketpair()
-    monkeypatch.setattr("rdzv_core.kit.stream.dial", lambda *_: ours)
+    monkeypatch.setattr("rdzv_core.kit.stream.dial", lambda *_, **__: ours)
     with ours, theirs:
         yield theirs
 
@@ -116,7 +116,7 @@ def test_a_reset_before_the_handshake_leaves_no_socket_open(monkeypatch):
     with closing(select.epoll()) as events:
         events.register(reset, select.EPOLLIN)
         assert events.poll(60)
-    monkeypatch.setattr("rdzv_core.kit.stream.dial", lambda *_: reset)
+    monkeypatch.setattr("rdzv_core.kit.stream.dial", lambda *_, **__: reset)
     with pytest.raises(ConnectionError):
         Stream(HERE, client_context(), later())
     gc.collect()  # an open socket warns now, and that fails the test

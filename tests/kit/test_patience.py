@@ -61,11 +61,11 @@ class Attempts:
 
     def give_up(self, begun):
         with pytest.raises(TimeoutError):
-            self.connector.take(self.connect, monotonic())
+            self.connector.take(self.connect, monotonic(), is_open=bool)
         eventually("the attempt runs", lambda: len(self.begun) == begun)
 
     def take(self):
-        return self.connector.take(self.connect, monotonic() + LONG)
+        return self.connector.take(self.connect, monotonic() + LONG, is_open=bool)
 
 
 def test_the_next_caller_gets_the_connection_of_one_that_gave_up():
@@ -76,11 +76,12 @@ def test_the_next_caller_gets_the_connection_of_one_that_gave_up():
     assert (attempts.take(), len(attempts.begun)) == ("first", 1)
 
 
-def test_an_old_failure_is_not_reported_to_the_next_caller():
+@pytest.mark.parametrize("outcome", [ConnectionRefusedError(), ""], ids=["failed", "closed since"])
+def test_an_attempt_that_came_to_nothing_does_not_fail_the_next_caller(outcome):
     attempts = Attempts(LONG)
     attempts.give_up(begun=1)
-    attempts.begun[0].put(ConnectionRefusedError())
-    eventually("it has failed", lambda: all(one.done() for one in attempts.connector._left))
+    attempts.begun[0].put(outcome)
+    eventually("it has ended", lambda: all(one.done() for one in attempts.connector._left))
     attempts.give_up(begun=2)
     attempts.begun[1].put("second")
 
@@ -96,7 +97,7 @@ def test_a_second_attempt_runs_beside_a_silent_one_and_the_loser_is_closed(winne
         attempts.begun[winner].put("winner")
         return attempts.begun[1].get(timeout=LONG)
 
-    assert attempts.connector.take(connect, monotonic() + LONG / 2) == "winner"
+    assert attempts.connector.take(connect, monotonic() + LONG / 2, is_open=bool) == "winner"
     attempts.begun[1 - winner].put("loser")
     eventually("it is closed", lambda: attempts.closed == ["loser"])
 

@@ -70,6 +70,7 @@ class EtcdBackDoor(ProxyBackDoor):
     def let_calls_take(self, seconds):
         for backend in self.backends:
             backend._gateway.cluster = replace(backend._gateway.cluster, timeout=seconds)
+            backend._gateway.patience.timeout = seconds
 
 
 class EtcdLaws(BetweenWaits, CoordinationConformance):
@@ -78,7 +79,8 @@ class EtcdLaws(BetweenWaits, CoordinationConformance):
     connections = 6  # four threads make calls, and two of them also watch
     ttl = 1.0  # etcd's leases have whole seconds
     late_notice = 5.0  # a lease lasts at least 2 s, and a busy etcd removes it late
-    reconnect = 2.0
+    reconnect = 5.0
+    is_patient = True
 
     @pytest.fixture
     def server(self):
@@ -193,6 +195,7 @@ class V2BackDoor(EtcdBackDoor):
 @pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 class V2Laws(EtcdLaws):
     connections = 5  # it writes no history
+    is_patient = False  # python-etcd closes a connection whose answer is late
 
     @pytest.fixture
     def back_door(self, server, proxy, backends):

@@ -376,8 +376,20 @@ def test_connections_that_a_firewall_has_forgotten_cost_one_call(opened, etcd35)
         assert proxy.connections > 1
         proxy.mend()
         proxy.forget()
+        if opened is by_v3:
+            backend._gateway.patience.ttl = 3 * QUICK["read_timeout"]  # the silence that ends a connection is one call
         refusal(backend.get_state)
         assert backend.get_state() is None
+
+
+def test_members_that_are_all_slower_than_their_share_of_a_call_still_serve(etcd35):
+    with FaultProxy(etcd35.host, etcd35.port) as one, FaultProxy(etcd35.host, etcd35.port) as two:
+        one.delay = two.delay = 0.2
+        backend = by_v3(f"{one.endpoint},{two.endpoint}", read_timeout=0.6)
+        eventually("a call succeeds", lambda: came_through(lambda: backend.get_state() is None))
+        eventually(
+            "the late request on the other is cancelled", lambda: not (one.open_connections * two.open_connections)
+        )
 
 
 # --- watches

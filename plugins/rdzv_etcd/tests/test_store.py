@@ -240,6 +240,22 @@ def test_waits_outlast_passing_trouble(etcd35, run_id, client, fault):
         assert [wait.result(within=50) for wait in waits] == [b"value", None]
 
 
+@pytest.mark.parametrize("fault", ["outage", "pause"])
+def test_writes_outlast_passing_trouble(own_server, run_id, fault):
+    with (
+        FaultProxy(own_server.host, own_server.port) as proxy,
+        closing(EtcdStore.connect(proxy.endpoint, run_id, timeout=LONG, options={"read_timeout": 0.1})) as store,
+    ):
+        store.add("sum", 1)
+        begin, end = (proxy.die, proxy.revive) if fault == "outage" else (own_server.pause, own_server.resume)
+        begin()
+        writes = [Waiting(lambda: store.add("sum", 1)), Waiting(lambda: store.set("key", "value"))]
+        has_waited = writes[0].blocks(0.5)
+        end()
+        assert has_waited
+        assert [write.result(within=50) for write in writes] == [2, None]
+
+
 def test_close_wakes_waiting_threads(store):
     store.set_timeout(LONG)
     waiting = Waiting(lambda: store.get("never"))

@@ -22,7 +22,7 @@ class BackDoor(ProxyBackDoor):
 
     def let_calls_take(self, seconds):
         for backend in self.backends:
-            backend.api.timeout = seconds
+            backend.api.patience.timeout = seconds
 
     def read_register(self, run_id):
         found = self.ask("GET", f"{self.leases}/rdzv-{digest(run_id)}")
@@ -54,6 +54,7 @@ class TestK8s(BetweenWaits, conformance.CoordinationConformance):
     ttl = 1.0
     late_notice = 2.0
     reconnect = 10.0
+    is_patient = True
 
     @pytest.fixture
     def account(self, namespace):

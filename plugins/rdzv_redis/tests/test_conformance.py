@@ -12,6 +12,8 @@ from rdzv_redis import RedisRendezvousBackend
 from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
+from rdzv_core.kit.dialling import dial
+
 from .deployments import VERSIONS, Single
 
 PATIENT, HASTY = 20.0, 0.1
@@ -69,6 +71,7 @@ class RedisLaws(CoordinationConformance):
     powers = frozenset(Power)
     late_notice = 0.1
     reconnect = 5.0
+    is_patient = True
     connections = 1
     forks = True
 
@@ -178,6 +181,10 @@ class Proxies:
         for proxy in self.proxies:
             setattr(proxy, name, value)
 
+    @property
+    def connections(self):
+        return sum(proxy.connections for proxy in self.proxies)
+
     def __getattr__(self, name):
         return lambda *args, **kwargs: sum(getattr(proxy, name)(*args, **kwargs) or 0 for proxy in self.proxies)
 
@@ -197,8 +204,7 @@ class TestBehindSentinels(RedisLaws):
             proxies = {one.port: stack.enter_context(FaultProxy(one.host, one.port)) for one in servers.servers[:3]}
             ports = {port: proxy.port for port, proxy in proxies.items()}
             monkeypatch.setattr(
-                "rdzv_redis.login.Connection",
-                lambda port, **more: redis.asyncio.Connection(port=ports.get(port, port), **more),
+                "rdzv_redis.login.dial", lambda ip, port, seconds: dial(ip, ports.get(port, port), seconds)
             )
             yield Proxies(proxies.values())
 

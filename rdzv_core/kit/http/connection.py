@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import ssl
 from collections.abc import Callable, Mapping
@@ -11,6 +12,7 @@ from typing import NamedTuple
 
 from rdzv_core.endpoint import Address
 from rdzv_core.kit.http.response import Response
+from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.stream import Stream
 
 _PATH = re.compile(r"[!-~]+")
@@ -25,14 +27,31 @@ class Head(NamedTuple):
 
 
 class Connection:
-    """Connects when it is made, as a ``Stream`` does. For one thread at a time, except ``interrupt()``."""
+    """Connects when it is made, as a ``Stream`` does. For one thread at a time, except ``interrupt()``.
+
+    With ``patience``, a request may last beyond its deadline, as long as that allows.
+
+    Attributes:
+        is_late: The time of a request was over before its answer was complete. See ``drop_late_answer()``.
+    """
 
     def __init__(
-        self, address: Address, tls: ssl.SSLContext | None, deadline: float, *, server_name: str | None = None
+        self,
+        address: Address,
+        tls: ssl.SSLContext | None,
+        deadline: float,
+        *,
+        server_name: str | None = None,
+        patience: Patience | None = None,
     ) -> None:
         self._host = str(address)
         self._response = Response()
-        self._stream = Stream(address, tls, deadline, server_name=server_name)
+        self._patience = patience
+        self._asked_at = self._heard_at = 0.0
+        self._size = 0  # of the last request
+        self.is_late = False
+        connect_timeout = math.inf if patience is None else patience.timeout
+        self._stream = Stream(address, tls, deadline, server_name=server_name, connect_timeout=connect_timeout)
 
     def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline: float) -> Head:
         """Send a request, and return when the head of its answer has arrived. Read the body next."""
@@ -41,16 +60,44 @@ class Connection:
         fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
         self._response.expect()
-        self._stream.write(head.encode() + body, deadline)
+        self._asked_at = self._heard_at = monotonic()
+        self._size = len(body)
+        self._stream.write(head.encode() + body, self._due(deadline))
         while not self._response.status:
-            self._response.feed(self._stream.read(deadline))
+            self._read(self._due(deadline))
         return Head(self._response.status, self._response.headers)
 
     def read_body(self, deadline: float) -> bytes:
         """Return the whole body of the answer."""
         while not self._response.is_complete:
-            self._response.feed(self._stream.read(deadline))
+            self._read(self._due(deadline))
+        if (patience := self._patience) is not None:  # only a late answer raises it: another server may be faster
+            patience.note_answer(min(monotonic() - self._asked_at, patience.delay))
         return self._response.take_body()
+
+    def drop_late_answer(self, deadline: float) -> bool:
+        """Read the rest of a late answer. Return whether the connection can take a request.
+
+        Raises:
+            TimeoutError: The answer may still come after the deadline.
+        """
+        if (patience := self._patience) is None:
+            return False
+
+        def due() -> float:
+            return patience.late_answer_due(self._asked_at, patience.silent_at(self._heard_at, self._size))
+
+        is_recent = monotonic() < due()  # otherwise nobody knows when the answer came
+        try:
+            while not self._response.is_complete:
+                self._read(max(monotonic(), min(due(), max(deadline, patience.end))))
+        except OSError:
+            if self.is_late and monotonic() < due():
+                raise
+            return False
+        if is_recent:
+            patience.note_answer(monotonic() - self._asked_at)
+        return self.is_reusable()
 
     def read_lines(self, deadline: float, is_whole: Callable[[bytearray], bool] | None = None) -> list[bytearray]:
         """Return the next lines of a body that stays open; none if the deadline comes first.
@@ -86,6 +133,20 @@ class Connection:
     def close(self) -> None:
         """Close the connection."""
         self._stream.close()
+
+    def _due(self, deadline: float) -> float:
+        if (patience := self._patience) is None:
+            return deadline
+        return patience.answer_due(deadline, self._asked_at, patience.silent_at(self._heard_at, self._size))
+
+    def _read(self, deadline: float) -> None:
+        self.is_late = False
+        try:
+            self._response.feed(self._stream.read(deadline))
+        except TimeoutError as error:
+            self.is_late = not error.errno  # otherwise TCP has given up
+            raise
+        self._heard_at = monotonic()
 
     def _read_what_has_arrived(self) -> None:
         with suppress(TimeoutError):

@@ -141,6 +141,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. Two requests."""
+        self._gateway.patience.ttl = ttl
         with self._translated():
             known, signs = self._nodes.announce(node_id, seq, record, ttl, lead)
         self._register.note_lease(signs)

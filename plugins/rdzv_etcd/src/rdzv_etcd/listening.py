@@ -29,6 +29,7 @@ class Watcher:
         self._failures = 0
         self._polls_until = 0.0
         self._counted_at = 0.0
+        self._read_seconds = 0.0  # of the read after the last watch that failed
         self._warned = threading.Lock()
 
     def open(self, what: str, keys: tuple[bytes, bytes], revision: int) -> Watch | None:
@@ -42,11 +43,12 @@ class Watcher:
             return None
         seconds = self._gateway.cluster.timeout / 2
         try:
-            watch = self._gateway.watch(what, *keys, revision, within=seconds)
+            watch = self._gateway.watch(what, *keys, revision, within=seconds + 2 * self._read_seconds)
         except EtcdError as error:
             failed_at = monotonic()
             self._gateway.range(what, Range(keys[0], count_only=True))
-            is_busy = monotonic() - failed_at > seconds / 4  # polling would make that worse
+            self._read_seconds = monotonic() - failed_at
+            is_busy = self._read_seconds > seconds / 4  # polling would make that worse
             if not is_busy and began > self._counted_at:  # watches that fail together count once
                 self._count_failure(error)
             return None

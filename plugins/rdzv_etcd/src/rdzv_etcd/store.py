@@ -5,6 +5,7 @@ It uses only operations that the v3 and the v2 API share (:class:`rdzv_etcd.keys
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import threading
@@ -12,10 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.dialling import time_left
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
@@ -25,7 +25,6 @@ from .keyspace import GatewayKeyspace, Keyspace, Overtaken
 from .target import target_of
 
 _NUMBER = re.compile(rb"\s*([+-]?\d+)")  # at the beginning of a value, as torch's stores read it
-_T = TypeVar("_T")
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)
 """As torch's."""
@@ -34,16 +33,17 @@ DEFAULT_TIMEOUT = timedelta(seconds=300)
 class EtcdStore(ServerStore):
     """The keys under one prefix in etcd, as a ``torch.distributed.Store``. :meth:`connect` makes one from an endpoint.
 
-    A wait lasts for its timeout, also while etcd is unreachable. Other calls then fail after ``read_timeout``.
+    Each call outlasts an outage for up to its timeout. Only a write that may have been applied fails sooner.
 
     Args:
         etcd_client: A client of python-etcd for the v2 API, or a :class:`rdzv_etcd.gateway.Gateway` for v3.
         etcd_store_prefix: The prefix of all keys.
-        timeout: Of ``get``, ``wait`` and ``queue_pop``; 300 s if None.
+        timeout: How long a call waits for keys, and for an etcd that is in trouble; 300 s if None.
         ttl: How long the keys stay after the last write of this store.
     """
 
     _network_errors = (EtcdError, RendezvousConnectionError)
+    _logger = logging.getLogger("rdzv_core.etcd")
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class EtcdStore(ServerStore):
         Args:
             endpoint: etcd, in any form that ``--rdzv-endpoint`` takes.
             run_id: The run.
-            timeout: Of ``get``, ``wait`` and ``queue_pop``.
+            timeout: How long a call waits for keys, and for an etcd that is in trouble.
             ttl: How long the keys stay after the last write of this store.
             options: Options of the connection, such as ``ca_cert``.
 
@@ -100,7 +100,7 @@ class EtcdStore(ServerStore):
     def multi_set(self, keys: Sequence[str], values: Sequence[Value]) -> None:
         """Write several values. With v3, up to 100 with 1.4 MB in all are written atomically."""
         pairs = {key: value_bytes(value) for key, value in zip(key_list(keys), values, strict=True)}
-        self._asked(lambda: self._keys.write(pairs))
+        self._retry(lambda: self._keys.write(pairs), is_repeatable=True)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Read several values; wait for all of them up to the store's timeout."""
@@ -130,12 +130,12 @@ class EtcdStore(ServerStore):
         """Write what ``change`` makes of a key's value, unless that is None. Return the value after the call."""
         end = monotonic() + self.timeout.total_seconds()
         while True:
-            held, version, _ = self._asked(lambda: self._keys.read(key))
+            held, version, _ = self._retry(lambda: self._keys.read(key), end - monotonic())
             value = change(held)
             if value is None:
                 return held
             try:
-                if self._asked(partial(self._keys.swap, key, value, version)):
+                if self._retry(partial(self._keys.swap, key, value, version), end - monotonic()):
                     return value
             except Overtaken:
                 raise dist.DistNetworkError(
@@ -160,7 +160,7 @@ class EtcdStore(ServerStore):
 
     def delete_key(self, key: str) -> bool:
         """Delete a key. Return whether it existed."""
-        return self._asked(lambda: self._keys.delete(key))
+        return self._retry(lambda: self._keys.delete(key))
 
     def num_keys(self) -> int:
         """The number of keys in the store, under all prefixes."""
@@ -168,13 +168,17 @@ class EtcdStore(ServerStore):
 
     def list_keys(self) -> list[str]:
         """The names of all keys."""
-        return self._asked(self._keys.names)
+        return self._retry(self._keys.names)
 
     # -- waiting
 
     def check(self, keys: Sequence[str]) -> bool:
         """Whether all keys exist. A queue with values counts as a key."""
-        return self._asked(lambda: all(self._find(key, or_queue=True)[0] is not None for key in key_list(keys)))
+        return self._retry(lambda: all(self._find(key, or_queue=True)[0] is not None for key in key_list(keys)))
+
+    def _has(self, key: str) -> bool:
+        """Like ``check``, but for a wait whose time is over: without a retry."""
+        return self._asked(lambda: self._find(key, or_queue=True)[0]) is not None
 
     def _find(self, key: str, *, or_queue: bool) -> tuple[bytes | None, int]:
         """Return a key's value, and the mark from which to wait for it."""
@@ -195,12 +199,12 @@ class EtcdStore(ServerStore):
         found: dict[str, bytes] = {}
         for key in keys:
             while key not in found:
-                held, mark = self._retried(partial(self._find, key, or_queue=or_queue), end)
+                held, mark = self._retry(partial(self._find, key, or_queue=or_queue), end - monotonic())
                 if held is not None:
                     found[key] = held
                     continue
                 if monotonic() >= end:
-                    missing = [name for name in keys if name == key or (name not in found and not self.check([name]))]
+                    missing = [name for name in keys if name == key or (name not in found and not self._has(name))]
                     raise self._timed_out(missing, len(keys), monotonic() - began)
                 self._await_change(key, mark, end)
         return found
@@ -208,28 +212,16 @@ class EtcdStore(ServerStore):
     def _await_change(self, key: str, mark: int, end: float, *, queue: bool = False) -> None:
         if self._closed.is_set():
             raise dist.DistNetworkError(f"{self!r} was closed.")
-        self._retried(lambda: self._keys.wait(key, mark, time_left(end), queue=queue), end)
+        self._retry(lambda: self._keys.wait(key, mark, time_left(end), queue=queue), end - monotonic())
 
-    def _retried(self, call: Callable[[], _T], end: float) -> _T:
-        """Make a call of a wait. While etcd has passing trouble, repeat it until the wait's ``end``."""
-
-        def retry() -> _T:
-            backoff = Backoff(0.1, 1.0)
-            while True:
-                try:
-                    return call()
-                except (EtcdError, RendezvousConnectionError) as error:
-                    is_final = error.permanent or error.maybe_applied or monotonic() >= end
-                    if is_final or self._closed.wait(min(backoff.next(), time_left(end))):
-                        raise
-
-        return self._asked(retry)
+    def _pause(self, seconds: float) -> bool:
+        return not self._closed.wait(seconds)
 
     # -- queues
 
     def queue_push(self, key: str, value: Value) -> None:
         """Append a value to a queue."""
-        self._asked(lambda: self._keys.push(key, value_bytes(value)))
+        self._retry(lambda: self._keys.push(key, value_bytes(value)))
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
         """Remove and return the oldest value of a queue. Wait for one up to the store's timeout.
@@ -240,10 +232,9 @@ class EtcdStore(ServerStore):
         """
         began = monotonic()
         end = began + self.timeout.total_seconds()
-        retry_until = end if block else began
         while True:
-            head = self._retried(partial(self._keys.head, key), retry_until)
-            if head.length and self._retried(partial(self._keys.take, head), retry_until):
+            head = self._retry(partial(self._keys.head, key), end - monotonic())
+            if head.length and self._retry(partial(self._keys.take, head), end - monotonic()):
                 return head.value
             if not head.length and not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty ({self!r}).")
@@ -254,7 +245,7 @@ class EtcdStore(ServerStore):
 
     def queue_len(self, key: str) -> int:
         """The number of values in a queue."""
-        return self._asked(lambda: self._keys.head(key)).length
+        return self._retry(lambda: self._keys.head(key)).length
 
     # -- the rest
 

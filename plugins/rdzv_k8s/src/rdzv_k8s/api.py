@@ -14,6 +14,7 @@ import msgspec
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.http import Connection, Pool
+from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.tls_errors import diagnose
 
 from .objects import Status
@@ -57,18 +58,22 @@ class Api:
     """A client of the API server, for any number of threads.
 
     Attributes:
-        timeout: Of one request, in seconds.
+        patience: The time limits. Its ``timeout`` is that of one request.
         requests: How many it has sent.
         closed: Set by :meth:`close`.
     """
 
     def __init__(self, target: Target, timeout: float) -> None:
         self.target = target
-        self.timeout = timeout
+        self.patience = patience = Patience(timeout, is_balanced=True)
         self.requests = 0
         self.closed = threading.Event()
         address, credentials = target.endpoint.addresses[0], target.credentials
-        self._pool = Pool(lambda end: Connection(address, credentials.tls(), end, server_name=credentials.server_name))
+
+        def connect(end: float) -> Connection:
+            return Connection(address, credentials.tls(), end, server_name=credentials.server_name, patience=patience)
+
+        self._pool = Pool(connect, patience)
         self._paused_until = 0.0
         self._token: str | None = None
         self._token_due = 0.0
@@ -81,7 +86,7 @@ class Api:
         Raises:
             RendezvousConnectionError: The server did not answer, or refused for another reason.
         """
-        deadline, data = monotonic() + self.timeout, b"" if body is None else msgspec.json.encode(body)
+        deadline, data = monotonic() + self.patience.timeout, b"" if body is None else msgspec.json.encode(body)
         while True:
             if self._paused_until >= deadline:
                 raise self.error(f"is overloaded, and asks to wait for {self._paused_until - monotonic():.0f} s.")

@@ -75,6 +75,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Write the node's Lease. A node that watches needs no second request: its keep-alives check the watch."""
         self._announced.add(node_id)
+        self.api.patience.ttl = ttl
         known = self._nodes.announce(node_id, seq, record, ttl)
         run = self._run.watched()
         # Each renewal goes to all nodes. A lease of two intervals can wait for the next keep-alive.

@@ -56,7 +56,7 @@ class PodHandler(DynamicRendezvousHandler):
         self._domain_label: str = values["domain_label"]
         self._leave_taints: list[str] = values["leave_taints"].replace(",", " ").split()
         self._is_leaving = False
-        self._patience = api.timeout
+        self._patience = api.patience.timeout
         self._unstarted: list[Lookout] = []
         if identity.pod:
             pods = f"/api/v1/namespaces/{api.target.namespace}/pods"

@@ -253,7 +253,7 @@ class Link(Unpicklable):
 
     def _take(self, connector: Connector[Stream], connect: Callable[[float], Stream], deadline: float) -> Stream:
         try:
-            return connector.take(connect, deadline)
+            return connector.take(connect, deadline, is_open=Stream.is_usable)
         except TimeoutError as error:
             if str(error) != "timeout":
                 raise

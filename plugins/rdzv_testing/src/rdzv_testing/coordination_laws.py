@@ -48,6 +48,8 @@ class CoordinationConformance(RegisterConformance):
     """Seconds after an expiry from which a new client knows of it at once. None skips that law."""
     reconnect: ClassVar[float | None] = None
     """Seconds to replace connections that the back door's ``forget_connections()`` has ended. None skips that law."""
+    is_patient: ClassVar[bool] = False
+    """Runs the law about a slow store. The back door needs ``slow_down()``, ``connections_made()`` and ``mend()``."""
 
     @property
     def soon(self) -> float:
@@ -733,6 +735,26 @@ class CoordinationConformance(RegisterConformance):
     ) -> None:
         """While the store does not answer, all calls raise a connection error in time. Afterwards they work again."""
         self.each_call_fails(backend, back_door.silence, back_door.mend)
+
+    def test_a_slow_store_makes_calls_late_and_nothing_else(self, backend: CoordinationBackend, back_door: Any) -> None:
+        """If each answer takes longer than the timeout of a call, calls still come to succeed, on few connections."""
+        if not self.is_patient:
+            pytest.skip(f"{type(self).__name__} does not set 'is_patient'")
+        backend.announce("n1", 1, b"", 2 * self.limit)
+        before, known = back_door.connections_made(), list[bool]()
+
+        def has_succeeded_often() -> bool:
+            with contextlib.suppress(RendezvousConnectionError):
+                known.append(backend.keep_alive("n1", 1, 2 * self.limit).known)
+            return len(known) >= 3
+
+        back_door.slow_down()
+        try:
+            eventually("keep-alives succeed", has_succeeded_often, within=self.soon)
+        finally:
+            back_door.mend()
+        assert all(known)
+        assert back_door.connections_made() - before <= self.connections
 
     def test_a_forgotten_connection_is_replaced_and_hides_no_node(
         self, open_backend: MakeBackend, back_door: Any, run_id: str

@@ -341,6 +341,15 @@ class ProxyBackDoor:
         self.let_calls_take(10 * self.hasty)
         self.proxy.forget()
 
+    def slow_down(self) -> None:
+        """Make each answer take twice the timeout of a call, until ``mend()``."""
+        self.let_calls_take(self.hasty)
+        self.proxy.delay = self.hasty
+
+    def connections_made(self) -> int:
+        """Return how many connections the backends have opened."""
+        return self.proxy.connections
+
     def lose_next_answer(self) -> None:
         """Let the next write succeed, and break the connection before its answer."""
         self.proxy.lose_replies(1, to=self.write)

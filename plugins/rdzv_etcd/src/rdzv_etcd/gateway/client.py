@@ -8,9 +8,10 @@ says whether it may have. A forked child opens its own connections.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -20,6 +21,7 @@ from rdzv_core.backend import Unpicklable
 from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.http import Connection
+from rdzv_core.kit.patience import Patience, insisting, waiting_until
 
 from .cluster import Cluster, host_and_port
 from .errors import Broken, EtcdError, Refusal, broken_by, broken_by_page
@@ -65,9 +67,10 @@ class Gateway(Unpicklable):
         self._login_wait = login_wait
         self.cluster = cluster
         self.usage = Usage()
+        self.patience = patience = Patience(cluster.share)
         self._path = ""
         self._logins = PerProcess(lambda: Login(self._authenticate))
-        self._pools = PerProcess(lambda: Pool(cluster))
+        self._pools = PerProcess(lambda: Pool(cluster, patience))
 
     @property
     def _login(self) -> Login:
@@ -168,7 +171,8 @@ class Gateway(Unpicklable):
         if within is None:
             return self._with_members(what, open_watch, writes=False)[0]
         try:
-            return open_watch(self._pool.member, monotonic() + within)
+            with waiting_until(-math.inf):  # a store must find out soon that it has to poll
+                return open_watch(self._pool.member, monotonic() + within)
         except Broken as broken:
             raise EtcdError(broken.reason) from broken
 
@@ -199,7 +203,8 @@ class Gateway(Unpicklable):
         data = json.dumps(body, separators=(",", ":")).encode()
 
         def ask(member: int, deadline: float) -> _T:
-            return _read(read, self._ask(member, method, data, deadline))
+            with nullcontext() if repeatable else insisting():
+                return _read(read, self._ask(member, method, data, deadline))
 
         return self._with_members(what, ask, writes=writes, repeatable=repeatable)
 
@@ -226,6 +231,8 @@ class Gateway(Unpicklable):
                     deadline = min(latest, monotonic() + self.cluster.timeout)
                 failures[member] = broken
                 unsure = unsure or (writes and broken.sent)
+                if unsure:  # a store waits: only this call can find out whether its write was applied
+                    deadline = max(deadline, self.patience.end)
                 hopeless = len(failures) == members and all(b.permanent for b in failures.values())
                 wait = backoff.next() if len(failures) == members else 0.0
                 self._pool.leave(member, may_be_cut=broken.sent)
@@ -298,7 +305,7 @@ class Gateway(Unpicklable):
                 continue
             reply = _understood(answer)
             self._path = path
-            self._pool.end_doubted_watches()
+            self._pool.note_answer(member)
             return reply
         raise Broken(
             "it does not serve etcd's v3 API as JSON. etcd 3.3 and newer do, unless started with "

@@ -11,6 +11,7 @@ from random import SystemRandom
 
 from rdzv_core.endpoint import Address
 from rdzv_core.kit import http
+from rdzv_core.kit.patience import Patience
 
 from .cluster import Cluster
 from .errors import EtcdClosed, broken_by
@@ -20,35 +21,41 @@ from .watch import Watch
 class Pool:
     """Lends connections, and keeps those to the member in use for later calls. Thread-safe."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, patience: Patience) -> None:
+        self._patience = patience
         self._cluster = cluster
         self.member = SystemRandom().randrange(len(cluster.members))  # spreads nodes over members
         self.is_closed = False
         self._changed = threading.Condition()
-        self._connections = [http.Pool(partial(self.connect, member)) for member in range(len(cluster.members))]
+        self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
         self._doubted: set[Watch] = set()
+        self._left: set[int] = set()  # members that have failed since the last answer
         self._context: ssl.SSLContext | None = None
         self._files_version: object = None
 
     def connect(self, member: int, deadline: float) -> http.Connection:
-        """Open a connection that the caller owns, with the present certificates. Raise ``Broken`` if that fails."""
+        """Open a connection that the caller owns. Raise ``Broken`` if that fails."""
+        try:
+            return self._connections[member].open(deadline)
+        except OSError as error:
+            raise broken_by(error, sent=False, tls=self._cluster.tls) from error
+
+    def _dial(self, member: int, deadline: float) -> http.Connection:
         if self._cluster.tls and (version := self._cluster.files_version()) != self._files_version:
             self._context, self._files_version = self._cluster.ssl_context(), version
         host, port = self._cluster.members[member]
-        try:
-            return http.Connection(Address(host=host, port=port), self._context, deadline)
-        except OSError as error:
-            raise broken_by(error, sent=False, tls=self._cluster.tls) from error
+        return http.Connection(Address(host=host, port=port), self._context, deadline, patience=self._patience)
 
     @contextmanager
     def borrow(self, member: int, deadline: float) -> Iterator[http.Connection]:
         """Use an idle connection, or a new one. Raise its errors as ``Broken``."""
+        connection = None
         try:
             with self._connections[member].borrow(deadline) as connection:
                 yield connection
         except OSError as error:
-            raise broken_by(error, sent=True, tls=self._cluster.tls) from error
+            raise broken_by(error, sent=connection is not None, tls=self._cluster.tls) from error
         if member != self.member:
             self._connections[member].close_idle()
 
@@ -72,6 +79,7 @@ class Pool:
         ``may_be_cut`` by a firewall, so may theirs: they are doubted.
         """
         with self._changed:
+            self._left.add(member)
             if self.member == member:
                 self.member = (member + 1) % len(self._cluster.members)
                 self._connections[member].close_idle()
@@ -81,9 +89,12 @@ class Pool:
                 elif may_be_cut:
                     self._doubted.add(watch)
 
-    def end_doubted_watches(self) -> None:
-        """Call it when the member answers again. The readers of these watches then open new ones."""
+    def note_answer(self, member: int) -> None:
+        """Cancel the late requests on other members, and end the doubted watches. Their readers open new ones."""
         with self._changed:
+            while self._left:
+                if (other := self._left.pop()) != member:
+                    self._connections[other].close_late()
             while self._doubted:
                 self._doubted.pop().end()
 
