@@ -8,6 +8,7 @@ import trustme
 from rdzv_redis import RedisServer, lua
 from rdzv_testing.conformance import Waiting, eventually
 
+from rdzv_core.backend import Audience
 from rdzv_core.errors import RendezvousConnectionError
 
 from .deployments import VERSIONS, Sentinel, Single
@@ -131,6 +132,8 @@ def test_the_functions_of_the_last_release_serve_until_new_ones_are_installed(co
         admin.function_load(ours.source.replace(ours.name, lua._RELEASED_LIBRARIES[0]))
         backend = connect(hosted.url())
         assert backend.announce("n1", 1, b"record", LONG).leads
+        backend.set_state_for(b"round", None, Audience(first="n1", group="group", readers=[["n1"]]))
+        assert admin.hget(backend._keys.register, "group") == b"group", "they can wake rank 0 alone"
         assert [found.level for found in backend.examine(2) if found.check == "functions"] == ["warning"]
 
 

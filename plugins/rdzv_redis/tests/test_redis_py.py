@@ -6,10 +6,16 @@ import gc
 import subprocess
 import sys
 import threading
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
+import rdzv_redis
 import redis
 from rdzv_redis import RedisRendezvousBackend, RedisServer
+from rdzv_redis.answers import data_of_script
+from rdzv_redis.loop import LOOP
+from rdzv_redis.lua import Caller
 from rdzv_testing.conformance import eventually
 from rdzv_testing.proxy import FaultProxy
 
@@ -125,6 +131,34 @@ def test_a_url_of_redis_py_and_a_backend_that_is_dropped(valkey, raw, run_id):
     del backend
     gc.collect()
     eventually("its connection ends", lambda: not is_connected())
+
+
+def test_a_program_with_nest_asyncio_is_told_the_cause(connect, valkey, monkeypatch):
+    monkeypatch.setattr("asyncio.current_task", lambda: None)
+    with pytest.raises(RendezvousConnectionError, match="nest_asyncio causes that") as caught:
+        connect(valkey.endpoint).count()
+    assert caught.value.permanent
+
+
+def test_a_program_with_gevent_is_told_why_asyncio_will_fail(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched={"threading"}.__contains__))
+    monkeypatch.setattr(type(LOOP.get()), "run_forever", lambda _: None)
+    type(LOOP.get())().close()
+    assert "gevent has patched threading" in caplog.text
+
+
+@pytest.mark.needs_torch
+def test_no_script_returns_a_null_which_kvrocks_sends_in_a_form_that_hangs(backend, valkey, run_id, monkeypatch):
+    replies, call = [], Caller.call
+    monkeypatch.setattr(Caller, "call", lambda *arguments: replies.append(call(*arguments)) or replies[-1])
+    backend._register._is_awaited = True
+    assert backend.announce("n1", 1, b"", LONG).token is None
+    assert backend.keep_alive("n1", 1, LONG).token is None
+    with closing(rdzv_redis.RedisStore(valkey.endpoint, run_id, timeout=0, options={"read_timeout": LONG})) as store:
+        with pytest.raises(RuntimeError, match="nobody has set"):
+            store.get("key")
+        assert store._run("pop", "store_pop", ["queue"], data_of_script) is None
+    assert "None" not in repr(replies)
 
 
 FORK = """

@@ -6,7 +6,7 @@ from typing import Any
 
 from rdzv_core.endpoint import Address
 
-__all__ = ["address_in", "data_in", "data_or_none", "fields_in", "names_in"]
+__all__ = ["address_in", "data_in", "data_of_script", "data_or_none", "fields_in", "names_in"]
 
 
 def data_in(value: Any) -> bytes:
@@ -19,6 +19,11 @@ def data_in(value: Any) -> bytes:
 def data_or_none(value: Any) -> bytes | None:
     """Return the value if it is bytes or None."""
     return None if value is None else data_in(value)
+
+
+def data_of_script(value: Any) -> bytes | None:
+    """Like :func:`data_or_none`, but 0 means None too. Only the functions of earlier releases return None."""
+    return None if value == 0 else data_or_none(value)
 
 
 def names_in(value: Any) -> list[str]:

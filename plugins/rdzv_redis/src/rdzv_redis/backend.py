@@ -25,7 +25,7 @@ from rdzv_core.backend import (
 )
 from rdzv_core.errors import RendezvousConnectionError
 
-from .answers import data_in, data_or_none, names_in
+from .answers import data_in, data_of_script, data_or_none, names_in
 from .connection import Server, Target, target_of
 from .keys import RunKeys, escape
 from .link import Link
@@ -258,11 +258,11 @@ def _ms(seconds: float) -> int:
 def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
     """The answer, why the script could not send a message, and the register's bytes if they were asked for."""
     known, leads, left, token, *more = reply
-    unsent, state = [*more, None, None][:2]
+    token, unsent, state = map(data_of_script, [token, *more, None, None][:3])
     answer = KeepAliveAnswer(
         known=bool(known),
         leads=bool(leads),
         lease_remaining=int(left) / 1000,
-        token=None if token is None else data_in(token).decode("ascii", "replace"),
+        token=None if token is None else token.decode("ascii", "replace"),
     )
-    return answer, (data_or_none(unsent) or b"").decode(), data_or_none(state)
+    return answer, (unsent or b"").decode(), state

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -83,6 +84,11 @@ class _Loop(asyncio.SelectorEventLoop):
         # Keeps connections alive in a forked child. Their destructors would take them out of the parent's selector.
         self.tasks: set[asyncio.Task[None]] = set()
         self.set_exception_handler(lambda _, context: logging.getLogger("rdzv_core.redis").debug(context["message"]))
+        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+            logging.getLogger("rdzv_core.redis").warning(
+                "gevent has patched threading, so the event loop of rdzv-redis shares this program's thread. "
+                "asyncio.run() will fail here. If the program needs it, use another backend."
+            )
         # redis-py logs each message, in older versions as INFO.
         logging.getLogger("push_response").addFilter(lambda record: record.threadName != _THREAD)
         threading.Thread(target=self.run_forever, name=_THREAD, daemon=True).start()

@@ -19,8 +19,9 @@ from .stream import Stream, Word
 __all__ = ["Caller", "Library", "Script", "library", "script"]
 
 _FOLDER = files("rdzv_redis") / "scripts"
-_RELEASED_LIBRARIES = ("rdzv_7b3fcbc8c06d", "rdzv_b95da6211a58")
+_RELEASED_LIBRARIES = ("rdzv_d42af815c53b", "rdzv_7b3fcbc8c06d", "rdzv_b95da6211a58")
 """Newest first. They store the same data, so nodes use them until an administrator installs the new one."""
+_WITHOUT_AUDIENCE = _RELEASED_LIBRARIES[-2:]
 _ALLOW_OOM = frozenset(
     {"forget", "keep_alive", "roster", "withdraw", "store_delete", "store_missing", "store_pop", "store_read"}
 )
@@ -133,7 +134,7 @@ def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word
         except Refusal as refusal:
             if refusal.code != "no function":
                 raise
-        if name == "set_state_for":  # older libraries lack it: drop the audience, and wake all nodes
+        if name == "set_state_for" and older in _WITHOUT_AUDIENCE:  # drop the audience, and wake all nodes
             name, words = "set_state", words[:-3]
         function = f"{older}_{name}{suffix}"
     return stream.ask(deadline, "FCALL", function, *words)

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
-from .answers import data_in, data_or_none, names_in
+from .answers import data_in, data_of_script, names_in
 from .connection import Server, Target, target_of
 from .keys import RunKeys
 from .link import Link
@@ -77,7 +77,7 @@ class RedisStore(ServerStore):
         values: list[Any] = []
 
         def in_order(reply: Any) -> list[bytes | None]:
-            return [data_or_none(value) for _, value in zip(named, reply, strict=True)]
+            return [data_of_script(value) for _, value in zip(named, reply, strict=True)]
 
         def missing() -> list[str]:
             values[:] = self._run("read keys", "store_read", named, in_order)
@@ -173,7 +173,7 @@ class RedisStore(ServerStore):
 
         def take() -> list[str]:
             # Read first: a pop whose answer is lost cannot be retried.
-            value = self._run("pop from a queue", "store_pop", named, data_or_none) if self._length(*named) else None
+            value = self._run("pop from a queue", "store_pop", named, data_of_script) if self._length(*named) else None
             if value is not None:
                 taken.append(value)
             elif not block:

@@ -273,6 +273,10 @@ class Stream:
         self._loop.tasks.discard(asyncio.current_task())
 
     async def _read(self) -> None:
+        if asyncio.current_task() is None:  # the timeouts of redis-py would fail
+            text = "asyncio does not know its own tasks in this process. nest_asyncio causes that from Python 3.14 on."
+            self.close(Obstacle(f"{text} Do not call nest_asyncio.apply(), or use another backend.", Then.GIVE_UP))
+            return
         try:
             reply = await self.connection.connect()
             while self._deliver(reply):

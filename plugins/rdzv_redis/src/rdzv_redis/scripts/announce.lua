@@ -37,4 +37,4 @@ if listed then shorten(log, live) end
 local leads, remaining = lease(nodes, register, id, ttl, lead, held)
 if not ARGV[6] then return answer(1, leads, remaining, register) end
 local token, state = unpack(redis.call('HMGET', register, 'token', 'state'))
-return {1, leads, text(remaining), token, unsent or false, state}
+return {1, leads, text(remaining), token or 0, unsent or 0, state or 0}

@@ -13,6 +13,8 @@
 -- A version is the server's time of the change in microseconds, or the last version plus one if that is higher. So no
 -- version repeats after the server has lost its data or restored a snapshot.
 --
+-- A script returns 0 for a missing value. For `false` and `nil`, Kvrocks sends a reply that redis-py cannot read.
+--
 -- Redis does not undo a script that fails halfway. So a key gets its expiry right after the write that may create it.
 
 local clock, now, from
@@ -129,7 +131,7 @@ local function lease(nodes, register, id, ttl, lead, held)
 end
 
 local function answer(known, leads, remaining, register)
-  return {known, leads, text(remaining), redis.call('HGET', register, 'token'), unsent}
+  return {known, leads, text(remaining), redis.call('HGET', register, 'token') or 0, unsent}
 end
 
 -- Returns {1, token} if it was written; else {0, token, state}, or {0} if the register is empty.
@@ -140,7 +142,7 @@ local function compare_and_set(register, state, expected, write_id)
   if string.match(token, '%.(.*)$') ~= write_id then
     if token ~= expected then
       if token == '' then return {0} end
-      return {0, token, redis.call('HGET', register, 'state')}
+      return {0, token, redis.call('HGET', register, 'state') or 0}
     end
     token = text(tonumber(string.match(token, '^%d+') or '0') + 1) .. '.' .. write_id
     redis.call('HSET', register, 'state', state, 'token', token)
