@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-lowest test-compat test-cluster chaos verdicts bench servers conda trainers docs dist clean test-slow \
+	test-lowest test-compat test-hiredis test-cluster chaos verdicts bench servers conda trainers docs dist clean test-slow \
 	simulate-meanwhile FORCE
 
 help: ## List the verbs
@@ -66,8 +66,14 @@ test-all: venv servers ## The rest of what CI runs, after `make test`
 	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
 	$(MAKE) -j2 simulate-meanwhile test-slow
 
-test-slow: docs conda trainers
+test-slow: docs conda trainers test-hiredis
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
+
+test-hiredis: venv servers ## Tests of rdzv-redis with the parser hiredis, installed into build/: part of `make test-all`
+	@test -d build/hiredis || $(RUN) -m pip install -q -c requirements/constraints.txt --target build/hiredis hiredis
+	PYTHONPATH='$(CURDIR)/build/hiredis' $(RUN) -c 'import redis.utils; assert redis.utils.HIREDIS_AVAILABLE'
+	PYTHONPATH='$(CURDIR)/build/hiredis' $(PYTEST) -n 2 $(QUICK) \
+		$(patsubst %,plugins/rdzv_redis/tests/test_%.py,backend failures hostile pushes slow)
 
 simulate-meanwhile: # on the CPU time that installs and waiting tests leave
 	nice -n 19 $(MAKE) simulate ARGS=
