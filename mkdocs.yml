@@ -72,6 +72,7 @@ nav:
           - docs/bad-nodes.md
           - docs/network.md
           - docs/scale.md
+          - docs/slow-stores.md
           - SECURITY.md
       - Extend:
           - docs/write-a-backend.md

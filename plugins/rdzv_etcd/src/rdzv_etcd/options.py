@@ -62,8 +62,8 @@ ETCD_OPTIONS: tuple[Option, ...] = (
         default=3.0,
         unit="s",
         above=0,
-        sentence="How long one call may take, with its retries on other servers. At most 6 s: more has no effect, "
-        "since etcd itself gives up after 7 s.",
+        sentence="How long one call may take, with its retries on other servers; longer while etcd is slow. "
+        "At most 6 s: more has no effect, since etcd itself gives up after 7 s.",
     ),
     Option(
         name="key_prefix",

@@ -24,7 +24,7 @@ K8S_OPTIONS: tuple[Option, ...] = (
         default=4.0,
         unit="s",
         above=0,
-        sentence="Timeout of one request to the API server.",
+        sentence="Timeout of one request to the API server; longer while the server is slow.",
     ),
     Option(
         name="domain_label",

@@ -45,7 +45,7 @@ class Target:
     password: str | None = field(default=None, repr=False)
     password_file: Path | None = None
     read_timeout: float = 2.0
-    """Seconds that a whole call may take."""
+    """Seconds that a whole call may take, while the server is fast."""
     max_connections: int = 64
     key_prefix: str = "rdzv"
     ssl_ca_certs: Path | None = None

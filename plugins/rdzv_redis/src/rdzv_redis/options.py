@@ -24,7 +24,8 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         maximum=60,
-        sentence="How long one call may take, with its retries. Keep it well below `keep_alive_interval`.",
+        sentence="How long one call may take, with its retries; longer while the server is slow. Keep it well "
+        "below `keep_alive_interval`.",
     ),
     Option(
         name="max_connections",
