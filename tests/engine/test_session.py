@@ -731,7 +731,7 @@ def test_a_late_decision_gets_new_pages_if_its_members_have_changed(hall: Hall):
     a.before = replace_b
     hall.advance(4.0)
     assert len({call.args[0] for call in a.calls if call.name == "publish"}) == 2
-    assert joined[0].result(0).seat.round_id == joined[2].result(0).seat.round_id
+    assert joined[0].result(0).seat.round == joined[2].result(0).seat.round == 1
 
 
 def test_a_leader_that_stood_still_while_it_read_the_roster_reads_it_again(hall: Hall):
@@ -771,9 +771,16 @@ def test_nodes_that_leave_together_cost_a_few_calls_each_and_one_notes_it(hall: 
     for node in nodes:  # the store has each withdrawal before any node hears its answer
         hall.back_door.withdraw(node.session.reporter.node_id, 1, 15.0)
         node.leave()
-    for node in nodes:
-        node.go()
-    assert sorted(len(node.calls) for node in nodes)[-2] <= 4
+    first, *others = nodes
+
+    def let_the_others_go(call: Call) -> None:
+        while call.name == "page" and others:
+            others.pop().go()
+
+    first.before = let_the_others_go
+    first.go()
+    assert max(len(node.calls) for node in nodes[1:]) <= 4
+    assert all(node.session.has_withdrawn for node in nodes)
     assert (hall.register.lost, hall.register.reason) == (40, "all members have left")
 
 
