@@ -14,6 +14,7 @@ from rdzv_core.events.running import *
 __all__ = [
     "EVENTS",
     "CommandDiffers",
+    "DecisionDropped",
     "Event",
     "EventSink",
     "FinishAwaited",

@@ -224,22 +224,46 @@ def test_a_run_key_that_from_backend_ignored_does_not_split_a_job_in_an_upgrade(
             old.kill()
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("store", ["redis", "c10d in a launcher"])
-@pytest.mark.parametrize("leads", [LATEST, TODAY])
-@pytest.mark.parametrize(("first", "last_status"), [(LATEST, 0), (TODAY, 0), (TODAY, 1)])
-def test_nodes_of_two_releases_finish_one_after_the_other(start, job, leads, first, last_status):
-    job.worker, job.nnodes, job.max_restarts = "obedient", "2", 0
+def start_both(start, job: Job, leads: str) -> dict[str, Node]:
+    """Start a job of two nodes, one of each release, whose workers exit as they are told."""
+    job.worker, job.nnodes = "obedient", "2"
     job.conf = {**job.conf, "keep_alive_interval": 5}
     nodes = {leads: start(job, leads)}
     job.wait(lambda: "waits for 1 more" in nodes[leads].log(), "the first node")
     (other,) = {LATEST, TODAY} - {leads}
     nodes[other] = start(job, other)
     job.wait(lambda: all(node.progress("ready") for node in nodes.values()), "all workers")
+    return nodes
+
+
+@pytest.mark.parametrize("store", ["redis", exhaustive("c10d in a launcher")])
+@pytest.mark.parametrize("leads", [LATEST, TODAY])
+def test_nodes_of_two_releases_restart_and_end_one_job(start, job, leads):
+    """A worker of each fails; then the old one fails its last save, when the new one is done."""
+    nodes = start_both(start, job, leads)
+    old, new = nodes[LATEST], nodes[TODAY]
+    for lives, failing in enumerate((new, old, old), 2):
+        if lives == 4:
+            (new.folder / "exit").write_text("0")
+            job.wait(lambda: "has finished, and waits" in new.log(), "the new node's report")
+        (failing.folder / "exit").write_text("1")
+        job.wait(lambda lives=lives: len(old.progress("ready")) == len(new.progress("ready")) == lives, "a restart")
+    for node in (old, new):
+        (node.folder / "exit").write_text("0")
+    job.expect_to_end_well()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("store", ["redis", "c10d in a launcher"])
+@pytest.mark.parametrize("leads", [LATEST, TODAY])
+@pytest.mark.parametrize("first", [LATEST, TODAY])
+@pytest.mark.parametrize("last_status", [0, 1])
+def test_nodes_of_two_releases_finish_one_after_the_other(start, job, leads, first, last_status):
+    job.max_restarts = 0
+    nodes = start_both(start, job, leads)
     early, (late,) = nodes.pop(first), nodes.values()
     (early.folder / "exit").write_text("0")
-    job.wait(lambda: early.progress("exits"), "the first end")
-    job.let_pass(2)  # a leader of today lists it meanwhile
+    job.wait(lambda: "has finished, and waits" in early.log(), "the first end")
     (late.folder / "exit").write_text(str(last_status))
     assert set(job.statuses().values()) == {last_status}, job.story()
     assert late.lives() == 1

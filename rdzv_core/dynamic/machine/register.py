@@ -266,6 +266,11 @@ class Register:
         return self.closed is not None, self.closed is not None and self.closed.outcome == "success", self.revision
 
 
+def marks_of(round_id: str) -> str:
+    """Return the id of a round without its random word."""
+    return round_id.lstrip("0123456789abcdef")
+
+
 def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
     """The register with ``changes``, as one more write of the same life."""
     if "reason" in changes:

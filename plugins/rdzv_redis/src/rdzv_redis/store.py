@@ -11,21 +11,17 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
-from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
-from .answers import data_in, data_or_none, names_in
+from .answers import data_in, data_of_script, names_in
 from .connection import Server, Target, target_of
 from .keys import RunKeys
 from .link import Link
 from .subscription import Channels, Closed, Subscription
 
 __all__ = ["RedisStore"]
-
-logger = logging.getLogger("rdzv_core.redis")
 
 T = TypeVar("T")
 
@@ -46,6 +42,8 @@ class RedisStore(ServerStore):
     Raises:
         ValueError: Endpoint, run id or an option is invalid.
     """
+
+    _logger = logging.getLogger("rdzv_core.redis")
 
     def __init__(
         self,
@@ -79,7 +77,7 @@ class RedisStore(ServerStore):
         values: list[Any] = []
 
         def in_order(reply: Any) -> list[bytes | None]:
-            return [data_or_none(value) for _, value in zip(named, reply, strict=True)]
+            return [data_of_script(value) for _, value in zip(named, reply, strict=True)]
 
         def missing() -> list[str]:
             values[:] = self._run("read keys", "store_read", named, in_order)
@@ -175,7 +173,7 @@ class RedisStore(ServerStore):
 
         def take() -> list[str]:
             # Read first: a pop whose answer is lost cannot be retried.
-            value = self._run("pop from a queue", "store_pop", named, data_or_none) if self._length(*named) else None
+            value = self._run("pop from a queue", "store_pop", named, data_of_script) if self._length(*named) else None
             if value is not None:
                 taken.append(value)
             elif not block:
@@ -215,19 +213,9 @@ class RedisStore(ServerStore):
         key_list(arguments[:1])  # checks its type
         return self._retry(partial(self._run, what, name, arguments, read), is_repeatable=name == "store_set")
 
-    def _retry(self, call: Callable[[], T], seconds: float | None = None, *, is_repeatable: bool = False) -> T:
-        """Repeat a call until the timeout, unless its error is permanent, or it might take effect twice."""
-        end, pauses, level = monotonic() + self._seconds(seconds), Backoff(0.02, 1.0), logging.WARNING
-        while True:
-            try:
-                return self._asked(call)
-            except dist.DistNetworkError as raised:
-                error, left = cast("RendezvousConnectionError", raised.__cause__), end - monotonic()
-                if error.permanent or (error.maybe_applied and not is_repeatable) or left <= 0 or self._link.closed:
-                    raise
-                logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
-            level = logging.DEBUG
-            self._link.pause(min(pauses.next(), left))
+    def _pause(self, seconds: float) -> bool:
+        self._link.pause(seconds)
+        return not self._link.closed
 
 
 def _queue_length(reply: Any) -> int:

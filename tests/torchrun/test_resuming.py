@@ -1,4 +1,4 @@
-"""The examples for Lightning and Transformers in ``docs/bad-nodes.md``, as they are printed."""
+"""Real trainers resume after a kill: the examples in ``docs/bad-nodes.md`` as they are printed, and a whole job."""
 
 from __future__ import annotations
 
@@ -101,3 +101,52 @@ def test_the_example_resumes_after_a_crash(
     (survivor,) = others(job, lost)
     wait_for_world(job, 1, survivor)
     assert job.nodes[survivor].progress("step")[STOPS_AT]["step"] == SAVES_AT + 1
+
+
+WHOLE_JOB = """
+import glob, os, signal, sys, threading, torch, lightning
+from lightning.pytorch.callbacks import ModelCheckpoint
+from progress import Progress
+
+signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
+os.chdir(sys.argv[1])
+progress = Progress()
+
+class Model(lightning.LightningModule):
+    def training_step(self, batch):
+        progress.say("step", step=self.global_step + 1)
+        if "disturbed" in sys.argv and os.environ["RDZV_ROUND"] == "1" and self.global_step == 10:
+            threading.Event().wait()  # as for NCCL: Lightning's handler of SIGTERM never ends it
+        return (self.layer(batch) - 1).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), lr=0.01)
+
+torch.manual_seed(0)
+model = Model()
+model.layer = torch.nn.Linear(4, 1)
+saver = ModelCheckpoint("checkpoints", save_top_k=-1)
+trainer = lightning.Trainer(max_epochs=4, num_nodes=2, devices=1, strategy="ddp", callbacks=[saver], logger=False)
+newest = max(glob.glob("checkpoints/*.ckpt"), default=None)
+trainer.fit(model, torch.utils.data.DataLoader(torch.randn(16, 4), batch_size=2), ckpt_path=newest)
+progress.say("weights", weights=model.layer.weight.tolist())
+"""
+
+
+def test_lightning_ends_with_the_same_model_after_a_kill(endpoint, forks, make_job: MakeJob, tmp_path: Path):
+    (tmp_path / "train.py").write_text(f"import sys; sys.path.insert(0, {str(WORKERS)!r})\n{WHOLE_JOB}")
+    jobs = {}
+    for kind in ("calm", "disturbed"):
+        job = make_job("2", backend="redis", endpoint=endpoint, worker=str(tmp_path / "train"), fork_server=forks)
+        job.conf, job.max_restarts, job.arguments = {**CONF, "keep_alive_interval": 20}, 1, [str(job.folder), kind]
+        job.environment = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork"}
+        jobs[kind], nodes = job, [job.start(name) for name in "ab"]
+    job.wait(lambda: all(steps_in(node, 0) == 11 for node in nodes), "a step in the third epoch")
+
+    nodes[0].kill()
+    job.start("replacement")
+    job.expect_to_end_well("b", "replacement")
+    jobs["calm"].expect_to_end_well()
+    assert "they have not ended 2 s after SIGTERM" in nodes[1].log()
+    assert nodes[1].progress("step")[11]["step"] == 9
+    assert nodes[1].progress("weights")[0]["weights"] == jobs["calm"].nodes["a"].progress("weights")[0]["weights"]
