@@ -116,7 +116,8 @@ class Model(lightning.LightningModule):
     def training_step(self, batch):
         progress.say("step", step=self.global_step + 1)
         if "disturbed" in sys.argv and os.environ["RDZV_ROUND"] == "1" and self.global_step == 10:
-            threading.Event().wait()  # as for NCCL: Lightning's handler of SIGTERM never ends it
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # as for NCCL: no handler runs meanwhile
+            threading.Event().wait()
         return (self.layer(batch) - 1).square().mean()
 
     def configure_optimizers(self):
