@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 from contextlib import suppress
@@ -18,33 +19,44 @@ from rdzv_core.worker.board import RAISED, Slot
 EXIT_SECONDS = 3.0
 """A worker that has printed an uncaught exception, and has not ended after so many seconds, has failed."""
 
-FROZEN_SECONDS = 10.0
+BLOCKED_SECONDS, FROZEN_SECONDS = 10.0, 60.0
 """An error file alone proves less: the program may have caught the exception, or its child may have written the file.
-So the worker has only failed if its main thread then stays in one call for so many seconds."""
+So the worker has only failed if its main thread comes to a stop soon, and then waits for one lock so long. If it
+stays in another call, it gets the longer time: it may sleep before a retry, or compute."""
 
 
 class ExitWatch:
     """Notices a worker that never ends after its exception: NCCL's clean-up waits for the peers."""
 
     def __init__(self) -> None:
-        self._idle_since: float | None = None
+        self._recorded_at: float | None = None
+        self._raised_at: float | None = None
+        self._moved_at = -math.inf
         self._waits: int | None = None
         self._writes = Writes()
 
     def hangs(self, pid: int, error_file: str, slot: Slot, now: float) -> bool:
         """Look at a worker that lives, and return whether it has failed. One that writes files has not, so far."""
-        if slot.pause != RAISED and not os.path.exists(error_file):
+        if slot.pause != RAISED and not os.path.isfile(error_file):  # with --log-dir=/dev/null, it is that device
             return False
         has_program = processes.is_alive(int(slot.pid))  # the launcher may only know a shell around it
-        pid, is_certain = int(slot.pid) if has_program else pid, has_program and slot.pause == RAISED
-        waits = None if is_certain else processes.count_waits(pid)
-        if self._idle_since is None or waits != self._waits:
-            self._idle_since, self._waits = now, waits
+        pid = int(slot.pid) if has_program else pid
+        if has_program and slot.pause == RAISED:
+            self._raised_at = now if self._raised_at is None else self._raised_at
+            self._writes.look([pid], now)
+            return now - max(self._raised_at, self._writes.last) >= EXIT_SECONDS
+        self._raised_at = None  # a shell may go on with another program
+        return self._stands_still(pid, slot, now)
+
+    def _stands_still(self, pid: int, slot: Slot, now: float) -> bool:
+        self._recorded_at = now if self._recorded_at is None else self._recorded_at
+        if self._moved_at > self._recorded_at + BLOCKED_SECONDS:
+            return False  # the program has gone on
+        if (waits := processes.count_waits(pid)) != self._waits or waits is None:
+            self._waits, self._moved_at = waits, now
         self._writes.look([pid], now)
-        idle = now - max(self._idle_since, self._writes.last, slot.at + slot.pause)
-        if is_certain:
-            return idle >= EXIT_SECONDS
-        return idle >= FROZEN_SECONDS and waits is not None and not processes.waits_for_child(pid)
+        idle, call = now - max(self._moved_at, self._writes.last, slot.at + slot.pause), processes.waits_for(pid)
+        return call != "child" and idle >= (BLOCKED_SECONDS if call == "lock" else FROZEN_SECONDS)
 
 
 def describe_failure(rank: int, status: int | None, error: str) -> WorkerFailure:

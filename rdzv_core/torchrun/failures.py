@@ -77,7 +77,7 @@ def with_last_line(error: BaseException, line: str) -> BaseException:
 def log_last_line(error: BaseException | None) -> None:
     """After the node has left: log the last line of ``error``, unless that happens when Python prints the error."""
     is_printed = sys.excepthook is _print_error and under_the_launcher() and isinstance(error, Exception)
-    if (line := getattr(error, _LAST_LINE, "")) and not is_printed:
+    if error is not None and not is_printed and (line := vars(error).pop(_LAST_LINE, "")):
         logger.error("%s", line)
 
 

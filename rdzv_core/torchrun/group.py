@@ -12,6 +12,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from torch.distributed.elastic.agent.server import RunResult, WorkerState
@@ -75,7 +76,7 @@ class Group:
         """In the order in which that was seen."""
         self._result: Any = None
         """The agent's own last word about the workers, if it has said one."""
-        self._is_stopping = False
+        self._is_stopping = self._is_killing = False
 
     # --- how they do ---------------------------------------------------------------------------------------
 
@@ -99,10 +100,11 @@ class Group:
 
     @property
     def has_workers(self) -> bool:
-        """Whether a worker lives."""
+        """Whether a worker lives that may still end by itself."""
         if not self._workers:
             return self._result is None
-        return any(worker.status is None for worker in self._workers)
+        living = (worker for worker in self._workers if worker.status is None)
+        return any(not (self._failed and _has_returned(self._context, worker.local_rank)) for worker in living)
 
     @property
     def died_of_sigterm(self) -> bool:
@@ -164,7 +166,9 @@ class Group:
         sessions = processes.by_session()
         for worker in self._workers:
             self._find_processes(worker, sessions)
-            if worker.living:
+            if self._is_killing:  # one may have forked just before SIGKILL
+                processes.send(worker.living, signal.SIGKILL)
+            elif worker.living:
                 worker.writes.look(worker.living, now)
 
     @property
@@ -190,7 +194,7 @@ class Group:
 
     def kill(self) -> list[int]:
         """Send SIGKILL to the processes that are left, and to all below them. Return their ranks."""
-        left = [worker for worker in self._workers if worker.living]
+        left, self._is_killing = [worker for worker in self._workers if worker.living], True
         for worker in left:
             self._adopt_descendants(worker, worker.living)
             processes.send(worker.living.union(worker.strays), signal.SIGKILL)
@@ -200,6 +204,13 @@ class Group:
         """Return the processes that SIGKILL has not ended, and keep torch from waiting for them."""
         self._context._close = _do_nothing
         return sorted(pid for worker in self._workers for pid in worker.living)
+
+    def keep_logs(self, number: int) -> None:
+        """Rename torch's folder for this attempt. It deletes that if the next round has the same count of restarts."""
+        attempt = Path(self._workers[0].error_file).parent.parent if self._workers else Path()
+        if attempt.name.startswith("attempt_"):
+            with suppress(OSError):
+                attempt.rename(attempt.with_name(f"{attempt.name}_round_{number}"))
 
     def _adopt_descendants(self, worker: _Worker, pids: set[int]) -> None:
         worker.strays |= {pid: processes.started_at(pid) for pid in processes.with_descendants(pids)}
@@ -237,6 +248,13 @@ def _polls(context: Any) -> dict[int, Callable[[], int | None]]:
 
 def _exit_code_of(process: Any) -> Callable[[], int | None]:
     return lambda: process.exitcode
+
+
+def _has_returned(context: Any, local_rank: int) -> bool:
+    """A worker whose function has returned stays until those of all others have."""
+    with suppress(AttributeError, LookupError, OSError):
+        return local_rank in context._return_values or not context._ret_vals[local_rank].empty()
+    return False
 
 
 def _for_torch(worker: _Worker) -> Any:

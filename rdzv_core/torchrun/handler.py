@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.distributed.elastic.agent.server import RunResult, SimpleElasticAgent, WorkerState
 from torch.distributed.elastic.multiprocessing import SignalException
@@ -35,7 +35,7 @@ from rdzv_core.torchrun.arrival import all_arrive
 from rdzv_core.torchrun.departure import await_all_told
 from rdzv_core.torchrun.environment import pass_variables
 from rdzv_core.torchrun.failures import ending_with, last_line, log_last_line, torch_errors, with_last_line
-from rdzv_core.torchrun.group import failures_in
+from rdzv_core.torchrun.group import Group, failures_in
 from rdzv_core.torchrun.notice_command import watch_command
 from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.store import AgentStore
@@ -58,6 +58,12 @@ ECHO_SECONDS = 1.0
 """A second SIGTERM within this time is the same one: Slurm and ``timeout`` send it more than once."""
 
 TERMINATED = "its launcher got SIGTERM"
+
+
+class _LastRound(NamedTuple):
+    number: int
+    state: State
+    group: Group | None
 
 
 def ending(error: BaseException | None, workers: str | None = None) -> tuple[str | None, str]:
@@ -117,6 +123,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._earlier = EarlierRounds()
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
+        self._has_failed = False
         self._sigterm_at: float | None = None
         self._command: threading.Thread | None = None
         self._standbys = ExitStack()
@@ -203,15 +210,15 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._round = Supervision(self._handler, limits, self._store, self._workers, lambda: self._sigterm_at)
         return self._store
 
-    def _end_round(self) -> State | None:
-        """Report how far the workers got, and return the supervisor's last state. Its round keeps no store alive."""
+    def _end_round(self) -> _LastRound | None:
+        """Report how far the workers got, and return what is needed to count the restart."""
         if self._workers is not None:
             self._workers.report_end(None if self._is_steered else _agents_failure())
-        state = None if self._round is None else self._round.state
+        last = _LastRound(self._handler.round, self._round.state, self._round.group) if self._round else None
         if self._handler.news.restart is Restart.STALL:
             self._say_it_is_free(logging.WARNING, "A stall", "always hangs")
         self._forget_round()
-        return state
+        return last
 
     def _forget_round(self) -> None:
         workers, supervision, self._workers, self._round = self._workers, self._round, None, None
@@ -219,13 +226,16 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             if part is not None:
                 part.close()
 
-    def _count_restart(self, last: State) -> None:
+    def _count_restart(self, last: _LastRound) -> None:
         """The next round has formed, so it is known what the end of the last one costs."""
-        if costs_restart(last, follows_loss=self._handler.follows_loss):
+        if costs_restart(last.state, follows_loss=self._handler.follows_loss):
             self._agent._remaining_restarts -= 1
             most = self._agent.get_worker_group().spec.max_restarts
             logger.info("This node has used %d of its %d restarts.", most - self._agent._remaining_restarts, most)
-        elif self._handler.follows_loss:
+            return
+        if last.state.work is Work.FAILED and last.group is not None:
+            last.group.keep_logs(last.number)
+        if self._handler.follows_loss:
             self._say_it_is_free(logging.INFO, "The loss of a node", "only loses nodes")
 
     def _say_it_is_free(self, level: int, cause: str, job: str) -> None:
@@ -348,7 +358,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if failure := (self._round and self._round.failure) or _agents_failure():
             reason = f"the workers on {self._handler.local_addr} failed: {failure.text}; no restart was left"
         was_heard = self._end("failed", reason)
-        line = last_line(self._handler, reason)
+        if self._has_failed:  # before torch 2.8, the agent calls shutdown() too
+            return was_heard
+        self._has_failed, line = True, last_line(self._handler, reason)
         if error is not None:
             log_last_line(with_last_line(error, line))
             return was_heard

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 STOPPED, IN_KERNEL = "stopped by a signal", "stuck in the kernel"
 _ODD_STATES = {b"T": STOPPED, b"t": "stopped by a debugger", b"D": IN_KERNEL}
@@ -36,11 +37,12 @@ def count_waits(pid: int) -> int | None:
     return None
 
 
-def waits_for_child(pid: int) -> bool:
-    """Return whether a process waits for the end of another, as a shell or ``timeout`` does."""
+def waits_for(pid: int) -> Literal["child", "lock"] | None:
+    """Say what the main thread waits for; None for anything else. A shell and ``timeout`` wait for a child."""
     with suppress(OSError):
-        return re.search(r"do_wait|sigtimedwait|sigsuspend", Path(f"/proc/{pid}/wchan").read_text()) is not None
-    return False
+        call = Path(f"/proc/{pid}/wchan").read_text()
+        return "child" if re.search(r"do_wait|sigtimedwait|sigsuspend", call) else "lock" if "futex" in call else None
+    return None
 
 
 def by_session() -> dict[int, set[int]]:

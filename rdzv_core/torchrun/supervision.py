@@ -115,6 +115,7 @@ class Supervision:
             if is_running and self._monitor is not None:
                 self._monitor.check(now)
             order = self._ask(self._facts(now, group, agent._remaining_restarts))
+            agent._in_exit_barrier = self.state.work is Work.FINISHED  # for torch's health check: no worker shows life
             if isinstance(order, GoOn) or (isinstance(order, Wait) and is_running):
                 self._report_failure()
                 return  # the agent asks again after its monitor interval

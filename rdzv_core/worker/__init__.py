@@ -114,6 +114,7 @@ def _slot() -> memoryview[float] | None:
         return None
     slot = board.slot(int(rank))
     if not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
+        slot[PAUSE] = max(slot[PAUSE], 0.0)  # a shell may have run another program before, which has raised
         slot[PID] = os.getpid()
         evidence.record_uncaught_exceptions(partial(_note_raised, slot))
         evidence.offer_stacks()

@@ -141,6 +141,6 @@ def timers(draw: st.DrawFn) -> Timers:
         min_round=draw(st.sampled_from(["", *ROUND_IDS])),
         told_since=draw(since),
         told_round=draw(st.sampled_from(["", *ROUND_IDS])),
-        short_since=draw(since),
+        ending_since=draw(since),
         hold=draw(st.none() | st.builds(Hold, cause=st.just("a cause of its own"), until=TIMES)),
     )

@@ -11,7 +11,7 @@ import psutil
 import pytest
 from rdzv_redis import RedisServer
 
-from tests.torchrun.launcher import CONF, Job, MakeJob, Node
+from tests.torchrun.launcher import CONF, WORKERS, Job, MakeJob, Node
 from tests.torchrun.same_model import crash_worker, has_undisturbed_model, preempt, train
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -223,6 +223,35 @@ ready(); life or main()
     assert node.progress("begun")[-1]["restart_count"] == 1
 
 
+def test_the_next_program_of_a_shell_has_not_failed(run):
+    first, second = "from rdzv_core import worker; 1 / 0", "from rdzv_core import worker; import time; time.sleep(5)"
+    runs = [f"subprocess.run([sys.executable, '-c', {code!r}])" for code in (first, second)]
+    job, _ = run("; ready(); ".join(runs), "1", 1)
+    job.expect_to_end_well()
+
+
+def test_a_worker_that_forks_while_it_is_killed_is_not_unkillable(run):
+    program = """
+signal.signal(signal.SIGTERM, signal.SIG_IGN); ready()
+while not life:
+    os.fork() and os._exit(0) if os.path.exists("dodge") else None
+    time.sleep(0.002)
+"""
+    program = "if not life and os.fork(): wait_for('never')" + program
+    job, node = run(program, "1", 1, {"kill_timeout": 0.3}, max_restarts=1)
+    (job.folder / "dodge").touch()
+    crash_worker(node)
+    job.expect_to_end_well()
+
+
+def test_functions_that_have_returned_are_not_waited_for(run):
+    program = "ready(); rank and (wait_for('returned'), 1 / 0); Path('returned').touch()"
+    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": str(WORKERS)}
+    job, node = run(program, "1", 1, {"exit_timeout": 600}, workers_per_node=2, environment=how)
+    assert job.statuses() == {"a": 1}
+    assert "rank 1 exited with status 1 (ZeroDivisionError" in node.log().splitlines()[-1]
+
+
 def test_a_process_that_outlives_sigkill_takes_its_node_out(run):
     """No process is unkillable here, so the launcher's SIGKILL is lost instead."""
     path = os.pathsep.join(filter(None, [str(Path(__file__).with_name("unkillable")), os.getenv("PYTHONPATH")]))
@@ -242,8 +271,9 @@ EXITS_AT_ONCE = "ready(); life or (wait_for('peer is gone'), os._exit(1))"
 
 @pytest.mark.parametrize("restarts", [0, 1])
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, restarts, number):
-    job, first, second = run(EXITS_AT_ONCE, "1:2", max_restarts=restarts)
+def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, tmp_path, restarts, number):
+    logs = {"PET_LOG_DIR": str(tmp_path / "logs")}
+    job, first, second = run(EXITS_AT_ONCE, "1:2", max_restarts=restarts, environment=logs)
     second.signal(signal.SIGSTOP)
     (job.folder / "peer is gone").touch()
     says(job, first, "has failed: rank 0 exited with status 1")
@@ -252,6 +282,7 @@ def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, resta
     job.expect_to_end_well("a")
     assert [life["restart_count"] for life in first.progress("begun")] == [0, 0]
     assert "set max_rounds_without_progress" in first.log()
+    assert any(tmp_path.glob("logs/*/attempt_0_round_1/0"))
 
 
 def test_each_failure_costs_one_restart(run):

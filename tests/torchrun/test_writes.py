@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -72,9 +73,10 @@ def error_file(tmp_path) -> str:
     return str(tmp_path / "error.json")
 
 
-def test_a_worker_without_an_error_may_wait_for_ever(process):
+@pytest.mark.parametrize("error_file", ["", os.devnull])
+def test_a_worker_without_an_error_may_wait_for_ever(process, error_file):
     watch = ExitWatch()
-    assert not any(watch.hangs(process.pid, "", Slot(), now) for now in (0, 1e6))
+    assert not any(watch.hangs(process.pid, error_file, Slot(), now) for now in (0, 1e6))
 
 
 def test_after_an_uncaught_exception_a_worker_has_failed_unless_it_saves(process):
@@ -86,17 +88,29 @@ def test_after_an_uncaught_exception_a_worker_has_failed_unless_it_saves(process
     assert watch.hangs(process.pid, "", slot, 100 + exits.EXIT_SECONDS)
 
 
-def test_a_worker_that_has_caught_its_recorded_error_has_not_failed_until_it_stands_still(process, error_file):
+def test_after_an_error_file_alone_a_worker_has_failed_if_it_stands_still(process, error_file):
     watch = ExitWatch()
-    for now in (100, 200, 300):
-        process.do("time.sleep(0.001)")
-        assert not watch.hangs(process.pid, error_file, Slot(), now)
-    assert not watch.hangs(process.pid, error_file, Slot(at=300, pause=600), 800)
-    assert watch.hangs(process.pid, error_file, Slot(), 300 + exits.FROZEN_SECONDS)
+    assert not any(watch.hangs(process.pid, error_file, Slot(), now) for now in (0, exits.BLOCKED_SECONDS))
+    assert not watch.hangs(process.pid, error_file, Slot(at=1, pause=600), 500)
+    assert watch.hangs(process.pid, error_file, Slot(), exits.FROZEN_SECONDS)
+
+
+def test_sooner_if_it_waits_for_a_lock(process, error_file):
+    print("import threading; threading.Event().wait()", file=process.stdin, flush=True)
+    eventually("it waits", lambda: processes.waits_for(process.pid) == "lock")
+    watch = ExitWatch()
+    assert [watch.hangs(process.pid, error_file, Slot(), now) for now in (0, exits.BLOCKED_SECONDS)] == [False, True]
+
+
+def test_a_worker_that_has_gone_on_after_its_recorded_error_has_not_failed(process, error_file):
+    watch = ExitWatch()
+    assert not watch.hangs(process.pid, error_file, Slot(), 0)
+    process.do("time.sleep(0.001)")
+    assert not any(watch.hangs(process.pid, error_file, Slot(), now) for now in (100, 1e6))
 
 
 def test_nor_has_a_shell_that_waits_for_its_program(error_file):
     with subprocess.Popen(["sh", "-c", "cat; true"], stdin=subprocess.PIPE) as shell:
-        eventually("it waits", lambda: processes.waits_for_child(shell.pid))
+        eventually("it waits", lambda: processes.waits_for(shell.pid) == "child")
         watch = ExitWatch()
         assert not any(watch.hangs(shell.pid, error_file, Slot(), now) for now in (0, 1000))

@@ -91,14 +91,13 @@ def _without_replacement(register: Register, view: View, standing: Standing, pol
     if (standing.inside and not is_certain) or not _is_short(register.rules, standing, policy):
         return None
     reason = f"{view.describe_loss()}; with --max-restarts=0, a job of fixed size waits for no replacement"
-    return End(outcome="failed", reason=reason)
+    return End(outcome="failed", reason=reason, delay=_doubt(register.rules, standing))
 
 
 def _unfinished_for_good(register: Register, view: View, standing: Standing, policy: Policy) -> End | None:
     """Members are done and will not restart, and the others cannot finish the job without them."""
     rules = register.rules
-    # The nodes that are done may be dead, and the job started again. Then their records expire meanwhile.
-    delay = rules.ttl + rules.interval if standing.newcomers else 0.0
+    delay = _doubt(rules, standing)
     if standing.inside:
         goes_on_without = standing.lost and not register.disturbed and not losses_to_tell(standing, rules, policy)
         if not goes_on_without or standing.done + standing.lost < register.world:
@@ -114,6 +113,11 @@ def _unfinished_for_good(register: Register, view: View, standing: Standing, pol
         failure = failure_cause(view.live_members, register.round)
         cause = failure.reason if failure else "too few nodes can restart"
     return End(outcome="failed", reason=f"{cause}; {_count_done(register, standing)}", delay=delay)
+
+
+def _doubt(rules: Rules, standing: Standing) -> float:
+    """Seconds until the records of dead members have expired: if new nodes are here, the job may have begun again."""
+    return rules.ttl + rules.interval if standing.newcomers else 0.0
 
 
 def _is_failing(register: Register, standing: Standing) -> bool:
