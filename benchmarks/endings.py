@@ -88,12 +88,12 @@ def one_killed_unnoticed(make: MakeJob) -> float:
 
 
 def failed_for_good(make: MakeJob) -> float:
-    """One node fails with no restart left, until the launchers of the others, whose workers hang, have ended"""
+    """One node fails with no restart left, until all launchers have ended; the other workers never end"""
     job = make("3")
     job.start("a")
     job.start("b")
     job.start("c", "--fail-at=20")
-    job.statuses("c")
+    job.wait(lambda: "has failed" in job.nodes["c"].log() or job.nodes["c"].process.poll() is not None, "the failure")
     began = time.monotonic()
     job.statuses()
     return time.monotonic() - began

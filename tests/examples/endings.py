@@ -37,6 +37,7 @@ if ending == "hopeless":
     sys.exit("This program fails at each start.")
 if rank == "0":
     time.sleep(LONG_SAVE if ending == "long save" else 3)
-    if ending == "failed save":
+    if ending == "save always fails" or (ending == "save fails once" and "save failed" not in read("said")):
+        say("save failed")
         sys.exit("The disk is full.")
     say("model written")

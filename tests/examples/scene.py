@@ -6,7 +6,7 @@ from pathlib import Path
 
 PROGRAM = Path(__file__).with_name("endings.py")
 
-ENDINGS = {"finish": 0, "long save": 0, "failed save": 1, "hopeless": 70}
+ENDINGS = {"finish": 0, "long save": 0, "save fails once": 0, "save always fails": 70, "hopeless": 70}
 """What the workers can be told, and the job's exit status."""
 
 

@@ -186,7 +186,8 @@ def test_the_model_is_that_of_an_undisturbed_job(store: Store, make_job: MakeJob
     job.wait(has_succeeded, f"the success after {said}")
     # A replacement that comes after the end is the first node of the next job.
     members = [node.name for node in alive if "(success)" in node.log() and "starts again" not in node.log()]
-    job.expect_to_end_well(*members) if members else None
+    if members:  # else the node that has closed the run was struck just then
+        job.expect_to_end_well(*members)
     job.wait(lambda: same_model.has_undisturbed_model(job, steps), f"the model after {said}")
 
 
