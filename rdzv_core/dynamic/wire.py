@@ -30,7 +30,7 @@ from rdzv_core.dynamic.machine.register import (
     Register,
     Restart,
 )
-from rdzv_core.dynamic.machine.report import NO_REPORT, Evidence, Report, WorkerFailure
+from rdzv_core.dynamic.machine.report import MOST_VOUCHED, NO_REPORT, Evidence, Report, WorkerFailure
 from rdzv_core.errors import RendezvousStateError, visible
 
 __all__ = [
@@ -226,6 +226,7 @@ class _Report(_Form):
     saved: bool = False
     silent: bool = False
     advanced: bool = False
+    vouches: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MOST_VOUCHED)] = ()
 
 
 class _Page(_Form):
@@ -367,7 +368,7 @@ def encode_record(record: Record) -> bytes:
         attrs[f"{OWN_ATTRIBUTE}.tls"] = "true"
     if record.report != NO_REPORT:
         for name, value in msgspec.json.decode(_encode(record.report, _Report, MAX_RECORD, "report")).items():
-            if value != getattr(NO_REPORT, name):
+            if value not in (getattr(NO_REPORT, name), []):
                 attrs[f"{OWN_ATTRIBUTE}.{name}"] = msgspec.json.encode(value).decode()
     return _encode(replace(record, attrs=attrs), _Record, MAX_RECORD, "record")
 

@@ -12,6 +12,7 @@ A stanza is a title and indented lines. Lines set the scene, each until another 
     round 3: a, b once excused          its members have a fixed size and no restarts; one has left after SIGTERM
     live: a left=3, b done              the roster, in order of arrival
     live: a rejoins, b final stopped    launchers of today: done; failed with no restart left, and all is reported
+    live: a vouches=1                   it has heard that rank 1 lives, but cannot reach the store
     withdrawn: c                        tombstones
     seen done: c                        the leader has seen these report that they have finished
     unfit / fit                         the leader may not, may take silence for death
@@ -184,6 +185,7 @@ def record(text: str, default: Rules) -> Record:
         round=1,
         failure=("it lost a peer" if "victim" in changes else "it crashed") if has_failed else "",
         evidence=Evidence.LOST_PEER if "victim" in changes else Evidence.OWN_ERROR,
+        vouches=(int(changes["vouches"]),) if "vouches" in changes else (),
         **{name: name in changes for name in ("final", "stopped", "rejoins")},
     )
     has_report = report != Report(round=1)

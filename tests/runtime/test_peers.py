@@ -13,9 +13,10 @@ import pytest
 from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import eventually
 
+from rdzv_core.dynamic.engine.orders import Plea
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.register import Bootstrap
-from rdzv_core.dynamic.runtime.peers import Peers
+from rdzv_core.dynamic.runtime.peers import GOODBYE, Peers
 from rdzv_core.kit.tcp_store import listen_everywhere
 
 
@@ -28,7 +29,13 @@ class Launcher:
         self.reported: list[str] = []
         self.silent: list[tuple[str, bool]] = []
         self.heard: list[str] = []
-        self.peers.report_to(self.reported.append, lambda *said: self.silent.append(said), self.heard.append)
+        self.pleas: list[tuple[str, Plea]] = []
+        self.peers.report_to(
+            self.reported.append,
+            lambda *said: self.silent.append(said),
+            self.heard.append,
+            lambda *said: self.pleas.append(said),
+        )
 
     def joins(self, port: int, rank: int = 1, round: int = 1) -> None:
         seat = Seat(life="l", round=round, round_id=f"r{round}", rank=rank, world=9)
@@ -138,7 +145,7 @@ def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, 
     def end_connection(name: bytes) -> None:
         with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as connection:
             connection.sendall(name + b"\n")
-            assert connection.recv(100) == b"rank 0\n"
+            assert connection.recv(100) == b"rank 0 \n"
 
     end_connection(b"alone")
     rank_0.reports("alone")
@@ -168,7 +175,7 @@ def test_the_end_of_an_old_connection_is_no_death_if_there_is_a_new_one(rank_0):
             before = rank_0.peers._connected.get(name)
             connection = stack.enter_context(socket.create_connection(address, timeout=10))
             connection.sendall(f"{name}\n".encode())
-            assert connection.recv(100) == b"rank 0\n"
+            assert connection.recv(100) == b"rank 0 \n"
             eventually(f"{name} is connected", lambda: rank_0.peers._connected.get(name) not in (None, before))
             return connection, rank_0.peers._connected[name]
 
@@ -266,10 +273,35 @@ def test_a_reset_is_a_suspicion_on_both_ends_until_the_connection_is_back(launch
     assert (member.silent, member.heard, member.reported) == ([("rank 0", False)], ["rank 0"], [])
 
 
+def test_a_plea_reaches_rank_0_and_is_no_goodbye(launcher, rank_0, way):
+    member = launcher("a")
+    to_say = []
+    member.peers.plead_with(lambda: to_say.pop() if to_say else None, 0.01)
+    member.joins(way.port)
+    member.meets("rank 0")
+    to_say += [Plea("r1", (1,))] * 2
+    eventually("both pleas have come", lambda: rank_0.pleas == [("a", Plea("r1", (1,)))] * 2)
+    way.refuse = True
+    way.cut(reset=False)
+    rank_0.reports("a")
+
+
+def test_an_older_release_gets_no_plea_because_it_would_take_it_for_a_goodbye(launcher, rank_0):
+    rank_0.peers.plead_with(lambda: Plea("r1", (0,)), 0.01)
+    port, member = rank_0.peers.listen("127.0.0.1"), launcher("a")
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
+        older.sendall(b"old\n")
+        rank_0.meets("old")
+        member.joins(port)
+        eventually("today's node has got pleas", lambda: len(member.pleas) > 1)
+        rank_0.peers.close()
+        assert [lines.readline(), lines.readline()] == [b"rank 0 \n", GOODBYE]
+
+
 def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
     for address in ("127.0.0.1", "127.0.0.2"):
         with socket.create_connection((address, rank_0.peers.listen(address)), timeout=30) as connection:
-            assert connection.recv(100) == b"rank 0\n"
+            assert connection.recv(100) == b"rank 0 \n"
 
 
 def test_few_files_are_left_to_the_store(rank_0, monkeypatch, caplog):

@@ -37,6 +37,7 @@ from tests.simulator.plan import (
     Rollback,
     SilentLink,
     SlowShutdown,
+    SlowStore,
     Stall,
     Weather,
     Wipe,
@@ -167,6 +168,7 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     SlowShutdown: lambda c, p: SlowShutdown(at=_at(c), node=_place(c, p), seconds=round(c.uniform(1.0, 30.0), 3)),
     Stall: lambda c, _: Stall(at=_at(c), seconds=_short_or_long(c), drop=c.random() < 0.5),
     Weather: _weather,
+    SlowStore: lambda c, _: SlowStore(at=_at(c), seconds=_short_or_long(c), delay=round(c.uniform(0.1, 4.0), 3)),
     BadHost: lambda c, p: BadHost(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     GiveNotice: lambda c, p: GiveNotice(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     HangWorkers: lambda c, p: HangWorkers(at=_at(c), node=_place(c, p)),
@@ -381,6 +383,15 @@ def _run_twice(chance: Random, plan: Plan) -> Plan:
     return replace(plan, reruns=chance.randint(1, 2), work=min(plan.work, 30.0))
 
 
+def _cut_off_then_gone(chance: Random, plan: Plan) -> Plan:
+    """A node loses only its store. Later it freezes, dies or fails, or another does."""
+    at, node, then = round(chance.uniform(8.0, 20.0), 3), _place(chance, plan), chance.uniform(10.0, 30.0)
+    later, other = round(at + then, 3), chance.choice((node, node, _place(chance, plan)))
+    endings = (kind(at=later, node=other) for kind in (PowerOff, Crash, FailWorkers))
+    second = chance.choice((Pause(at=later, node=other, seconds=40.0), *endings))
+    return replace(plan, work=90.0, faults=(*plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), second))
+
+
 def _unplugged(chance: Random, plan: Plan) -> Plan:
     """For a while one node reaches nobody, or the whole network stalls."""
     at, seconds, node = _at(chance), _short_or_long(chance), _place(chance, plan)
@@ -451,6 +462,7 @@ KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     "run twice": _run_twice,
     "failover": _failover,
     "unplugged": _unplugged,
+    "cut off, then gone": _cut_off_then_gone,
     "old primary": _old_primary,
     "closed after a failover": _closed_after_failover,
     "last seconds": _last_seconds,

@@ -39,6 +39,7 @@ from tests.simulator.plan import (
     Rollback,
     SilentLink,
     SlowShutdown,
+    SlowStore,
     Stall,
     Weather,
     Wipe,
@@ -111,7 +112,13 @@ def _strike(world: World, fault: Fault) -> None:
             node = world.at_place(place)
             if node is not None:
                 node.clock.skew += by
+        case SlowStore():
+            world.network.slow_down(fault)
+            world.refresh_fine()
+            world.agenda.after(fault.seconds, _sped_up, world, fault)
         case Partition():
+            if (node := world.at_place(fault.nodes[0])) is not None:
+                world.verdicts.struck(node, fault)
             world.network.cut(fault)
             world.refresh_fine()
             world.agenda.after(fault.seconds, _mended, world, fault)
@@ -126,6 +133,11 @@ def _strike(world: World, fault: Fault) -> None:
         case _:
             _spoil(world, fault)
             world.store_changed()
+
+
+def _sped_up(world: World, fault: SlowStore) -> None:
+    world.network.speed_up(fault)
+    world.refresh_fine()
 
 
 def _strike_node(world: World, node: Node, fault: Fault) -> None:

@@ -90,6 +90,7 @@ class Laws:
         """By id, the life in which a node has returned from a round."""
         self._unaware_since: dict[str, float] = {}
         self._unknown_since: dict[str, float] = {}
+        self._vouched_since: dict[str, float] = {}
         self._kept_since: dict[str, float] = {}
         self._ended_at: dict[str, float] = {}
         self._rounds_since_quiet = 0
@@ -560,7 +561,19 @@ class Laws:
             self._is_released(node)
             self._waits_no_longer_than_told(node)
             self._count_as_spare(node)
+            self._vouches_for_the_living(node)
         self._progress()
+
+    def _vouches_for_the_living(self, node: Node) -> None:
+        """I6: nobody vouches for a member that has died or stands still, and so delays the next round."""
+        seat = node.seat
+        ranks = node.stage.own_report.vouches if seat is not None and node.fine_since is not None else ()
+        seats = self._seats[seat.round_id] if seat is not None and ranks else {}
+        members = [self.world.by_id[name] for name, rank in seats.items() if rank in ranks]
+        is_wrong = any(member.paused or not member.alive for member in members)
+        # One interval for the last plea, and another if rank 0 has passed it on.
+        if self._lasts(self._vouched_since, node, holds=is_wrong) > 2 * self.plan.interval + SLACK:
+            raise Broken("I6", f"{node} vouches for a member that has died or stands still")
 
     def _count_as_spare(self, node: Node) -> None:
         register = self.world.register

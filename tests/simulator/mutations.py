@@ -27,6 +27,7 @@ from rdzv_core.dynamic.engine.losses import Losses
 from rdzv_core.dynamic.engine.presence import Presence
 from rdzv_core.dynamic.engine.session import Session
 from rdzv_core.dynamic.engine.stage import Joining
+from rdzv_core.dynamic.engine.vouching import Vouching
 from rdzv_core.dynamic.machine import decide as deciding
 from rdzv_core.dynamic.machine import follow as following
 from rdzv_core.dynamic.machine import outcome, supervise, verdicts
@@ -377,6 +378,20 @@ MUTATIONS = {
         changes=lambda: (constant(Losses, "_is_reliable", lambda *_: False),),
         kinds=("PowerOff",),
         laws=frozenset({"fair"}),
+    ),
+    "a member lives only through the store": Mutation(
+        rule="8",
+        says="a member that says on its connection that it lives is not lost",
+        changes=lambda: (constant(Vouching, "own_plea", lambda *_: None),),
+        kinds=("Partition",),
+        laws=frozenset({"fair"}),
+    ),
+    "an open connection is enough": Mutation(
+        rule="8",
+        says="a plea holds for one interval",
+        changes=lambda: (without(Vouching, "take", ("now + self._settings.rules.interval", "now + 1000")),),
+        kinds=("cut off, then gone",),
+        laws=frozenset({"I6"}),
     ),
     "stalls are left to the collective": Mutation(
         rule="17",

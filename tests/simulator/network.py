@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv_core.dynamic.engine.orders import Call
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
-from tests.simulator.plan import CALL_SECONDS, Partition, Stall, Weather
+from tests.simulator.plan import CALL_SECONDS, Partition, SlowStore, Stall, Weather
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -34,6 +34,7 @@ class Network:
         self._queue: list[tuple[Node, int, Call, Any]] = []
         self._partitions: dict[int, list[Partition]] = {}
         self._weather: dict[int, Weather] = {}
+        self._delays: list[float] = []
         self._pauses: list[float] = []
 
     # --- faults ------------------------------------------------------------------------------------------
@@ -69,6 +70,14 @@ class Network:
         for place in weather.nodes:
             if self._weather.get(place) is weather:
                 del self._weather[place]
+
+    def slow_down(self, fault: SlowStore) -> None:
+        """Let each answer be late."""
+        self._delays.append(fault.delay)
+
+    def speed_up(self, fault: SlowStore) -> None:
+        """Undo :meth:`slow_down`."""
+        self._delays.remove(fault.delay)
 
     def stall(self, stall: Stall) -> None:
         """Let the store stop answering."""
@@ -106,7 +115,7 @@ class Network:
 
     def fair(self, node: Node) -> bool:
         """The node's own network is as it should be."""
-        return node.place not in self._partitions and node.place not in self._weather
+        return node.place not in self._partitions and node.place not in self._weather and not self._delays
 
     def loses_push(self, node: Node) -> bool:
         """Whether this push to the node gets lost."""
@@ -188,6 +197,6 @@ class Network:
             self._give_up(node, number)
             return
         way = self.latency(node)
-        world.agenda.after(way, node.happen, node.answered, number, answer, error)
+        world.agenda.after(way + max(self._delays, default=0.0), node.happen, node.answered, number, answer, error)
         if way > CALL_SECONDS / 2:
             self._give_up(node, number)

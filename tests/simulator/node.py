@@ -20,6 +20,7 @@ from rdzv_core.dynamic.engine.orders import (
     Hosted,
     Message,
     Order,
+    PeerCutOff,
     PeerDied,
     PeerHeard,
     PeerSilent,
@@ -126,6 +127,14 @@ class Node:
         """Begin: the session and the watcher of the register."""
         self._step(None, None)
         self.state_watcher.arm()
+        if self.world.plan.peer_connections:
+            self._plead()
+
+    def _plead(self) -> None:
+        """As the thread of the connections does, whatever the session waits for."""
+        if (plea := self.session.vouching.own_plea(self.stage, self.clock.monotonic())) is not None:
+            self.world.bootstrap.send(self, PeerCutOff(self.node_id, plea))
+        self.world.agenda.after(self.session.vouching.pause, self.happen, self._plead)
 
     def happen(self, do: Callable[..., None], *args: Any) -> None:
         """Let something happen to this node, now, or when it goes on; never if it is dead."""
@@ -292,6 +301,8 @@ class BootstrapWorld:
         self._ports = 10000
         self._rank_0_of: dict[str, tuple[int, Node]] = {}
         """By id: the rank of a member, and the node that it holds a connection to."""
+        self.silent_until: dict[str, float] = {}
+        """By id: until when nothing passes on the connections of a node."""
 
     def host(self, node: Node, order: Host) -> None:
         """Open a store, a moment later."""
@@ -352,6 +363,7 @@ class BootstrapWorld:
         """Nothing passes on this node's connections for a time. Each end notices after 3 to 4 s."""
         if not self.world.plan.peer_connections:
             return
+        self.silent_until[node.node_id] = max(self.silent_until.get(node.node_id, 0), self.world.agenda.now + seconds)
         for member_id, (rank, rank_0) in self._rank_0_of.items():
             member = self.world.by_id[member_id]
             if rank == 0 or node not in (member, rank_0):
@@ -362,6 +374,15 @@ class BootstrapWorld:
                     self.world.agenda.after(noticed, end.happen, end.post, PeerSilent(other.node_id, reports))
                 if noticed < seconds < math.inf:
                     self.world.agenda.after(seconds + 0.2, end.happen, end.post, PeerHeard(other.node_id))
+
+    def send(self, node: Node, plea: PeerCutOff) -> None:
+        """Carry a plea to rank 0; that of rank 0 to the ranks that report on it."""
+        for member_id, (rank, rank_0) in self._rank_0_of.items():
+            member = self.world.by_id[member_id]
+            other = rank_0 if member is node else member if rank_0 is node and rank <= REPORTERS else node
+            is_silent = any(self.silent_until.get(end.node_id, 0) > self.world.agenda.now for end in (node, other))
+            if other is not node and not is_silent:
+                self.world.agenda.after(0.001, other.happen, other.post, plea)
 
     def _report(self, reporter: Node, dead: Node) -> None:
         delay = self.world.chance.uniform(0.001, 2 * RECONNECT_SECONDS)

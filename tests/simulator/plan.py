@@ -39,6 +39,7 @@ __all__ = [
     "Rollback",
     "SilentLink",
     "SlowShutdown",
+    "SlowStore",
     "Stall",
     "Weather",
     "Wipe",
@@ -145,6 +146,15 @@ class Weather(Fault):
     slow: float = 0.0
     """Takes up to two seconds, one way."""
     lose_push: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlowStore(Fault):
+    """Each answer of the store is late. The clients wait for it, as ours do."""
+
+    tail: ClassVar[float] = 8.0
+
+    delay: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -322,6 +332,7 @@ FAULTS: dict[str, type[Fault]] = {
         Rival,
         Rollback,
         SlowShutdown,
+        SlowStore,
         Stall,
         Weather,
         Wipe,

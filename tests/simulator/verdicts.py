@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv_core.events import Event, HostDrained, HostSilent, NodeFailed, RoundDisturbed, RoundStalled
+from rdzv_core.events import Event, HostDrained, HostSilent, MembersLost, NodeFailed, RoundDisturbed, RoundStalled
 from tests.simulator.journal import Broken
-from tests.simulator.plan import STALL_TIMEOUT, BadHost, Fault, GiveNotice, HangWorkers, PowerOff
+from tests.simulator.plan import STALL_TIMEOUT, BadHost, Fault, GiveNotice, HangWorkers, Partition, PowerOff
 
 if TYPE_CHECKING:
     from tests.simulator.job import Crew
@@ -34,6 +34,8 @@ class Verdicts:
         self._failures = 0
         self._warned: Crew | None = None
         """The workers that were at work when a notice was given."""
+        self._must_stay: Crew | None = None
+        """The workers that were at work when a member lost its store."""
 
     def struck(self, node: Node, fault: Fault) -> None:
         """A fault is about to strike this node."""
@@ -44,11 +46,20 @@ class Verdicts:
             self.world.agenda.after(
                 MISSED_WITHIN, self._is_withdrawn, node, [n for n in self.world.nodes if n is not node]
             )
+        elif isinstance(fault, Partition) and self._has_help(crew, fault):
+            self._must_stay = crew
         elif isinstance(fault, HangWorkers):
             self.world.agenda.after(STALL_TIMEOUT + 1.0, self._has_ended, crew, "hang")
         elif isinstance(fault, GiveNotice):
             self._warned = crew
             self.world.agenda.after(fault.seconds + 1.0, self._has_ended, crew, "have had their notice")
+
+    def _has_help(self, crew: Crew, cut: Partition) -> bool:
+        """One member loses only its store, for less than ``store_outage_timeout``."""
+        plan = self.world.plan
+        return (
+            plan.peer_connections and crew.world > 1 and len(cut.nodes) == 1 and cut.seconds < plan.store_outage_timeout
+        )
 
     def _is_withdrawn(self, node: Node, others: list[Node]) -> None:
         if node.node_id in self.world.live_ids and all(n.alive for n in others) and not self.world.is_closed:
@@ -74,6 +85,13 @@ class Verdicts:
             case HostDrained(host=host), Fault():
                 if self._failures < MAX_FAILURES:
                     raise Broken("fair", f"{host} is drained after {self._failures} failures")
+            case MembersLost(), Partition() if world.by_id[event.node_id].agent.crew is self._must_stay is not None:
+                if all(
+                    node.alive and node.agent.is_in_round
+                    for node in world.by_id.values()
+                    if node.agent.crew is self._must_stay
+                ):
+                    raise Broken("fair", f"{event.node_id} takes a member for lost that has only lost its store")
             case RoundDisturbed(reason=reason), GiveNotice() as notice:
                 agent = world.by_id[event.node_id].agent
                 leader_knew = "leaves" in reason or world.agenda.now > notice.at + 0.1

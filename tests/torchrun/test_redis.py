@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from rdzv_redis import RedisServer
+from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.command import main
 from tests.torchrun.launcher import CONF, FEWER_AT_FIRST, TTL, MakeJob, Node
@@ -209,6 +210,29 @@ def test_a_server_that_stands_still_for_longer_than_the_ttl_declares_nobody_dead
     assert rounds(job.nodes["spare"]) == []
     end.touch()
     job.expect_to_end_well()
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_member_that_is_cut_off_from_the_store_stays_until_its_launcher_freezes(redis_job, server, end, rank):
+    job = redis_job("1:2", worker="alone", arguments=[f"--until={end}"])
+    with FaultProxy(server.host, server.port) as first, FaultProxy(server.host, server.port) as second:
+        ways = {"a": first, "b": second}
+        for name, way in ways.items():
+            job.endpoint = way.endpoint
+            job.start(name)
+        wait_for_world(job, 2, "a", "b")
+        victim = with_rank(job, rank)
+        (other,) = others(job, victim)
+
+        ways[victim.name].half_open()
+        job.wait(lambda: "cannot reach" in victim.log(), "an outage that the node has noticed")
+        job.let_pass(3 * TTL)
+        assert [len(rounds(node)) for node in job.nodes.values()] == [1, 1], "no second round"
+
+        victim.signal(signal.SIGSTOP)
+        wait_for_world(job, 1, other)
+        end.touch()
+        job.expect_to_end_well(other)
 
 
 # --- ids ---------------------------------------------------------------------------------------------------------

@@ -40,6 +40,8 @@ class Contact:
         """No call is tried before this time."""
         self.failed_at = -math.inf
         """When the last call failed."""
+        self.kept_alive_at = -math.inf
+        """When the last keep-alive was sent that has renewed this node's record."""
         self._report_at = 0.0
         self._kept_alive: deque[float] = deque()
         """When the keep-alives of the last TTL were sent, without those before a break."""
@@ -91,6 +93,7 @@ class Contact:
 
     def kept_alive(self, sent: float) -> None:
         """The store has renewed this node's record."""
+        self.kept_alive_at = sent
         self._kept_alive.append(sent)
         while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
             self._kept_alive.popleft()

@@ -54,7 +54,7 @@ from rdzv_core.dynamic.machine.follow import (
     Wait,
     follow,
 )
-from rdzv_core.dynamic.machine.jobs import are_different
+from rdzv_core.dynamic.machine.jobs import are_different, is_in_use
 from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
 from rdzv_core.dynamic.machine.reach import ip_versions, no_connection
 from rdzv_core.dynamic.machine.register import Bootstrap, DrainKind, Register, Restart, rewritten
@@ -127,6 +127,7 @@ class Follower:
         """Why this node can never connect to rank 0. The join fails when the others have been told."""
         self._drained_names: frozenset[str] = frozenset()
         self._versions: frozenset[int] = frozenset()
+        self._mismatch_check_at = 0.0
         self._page = PageLookup()
         self._hosted: Hosted | None = None
         """The store that this node opens as rank 0. It has no address until it is open."""
@@ -151,6 +152,11 @@ class Follower:
         """Tell the leader about the workers, or that this node leaves."""
         self.stage = self.workers.report(self.stage, news, restart=self.news.restart)
         self.obey_own_notice()
+
+    def vouch(self, ranks: tuple[int, ...]) -> None:
+        """Tell the leader that these members live, although their records may expire (rule 8)."""
+        if ranks != self.stage.own_report.vouches:
+            self.stage = self.stage.reports(replace(self.stage.own_report, vouches=ranks))
 
     def obey_own_notice(self) -> None:
         """Leave at the barrier. As a member, stop the workers in time, also if leader or store is away (rule 19)."""
@@ -223,7 +229,7 @@ class Follower:
         for _ in range(16):
             self._note_new_round()
             answer = self._ask()
-            if not isinstance(answer, Republish):
+            if not isinstance(answer, Republish | Mismatch):
                 self._replica.remember()
             if not (yield from self._act(answer)):
                 return
@@ -295,11 +301,7 @@ class Follower:
             case Republish():
                 return (yield from self._republish(answer))
             case Mismatch():
-                raise RendezvousStateError(
-                    f"Run '{self._settings.run_id}' uses other settings ({answer.theirs}) than this node was "
-                    f"given ({self._settings.rules}). Start every node with the same --nnodes and keep-alive options, "
-                    f"or use another run id."
-                )
+                yield from self._refuse_if_in_use(answer)
         return False
 
     def wake_at(self) -> list[float | None]:
@@ -399,6 +401,23 @@ class Follower:
         """This node has written the pages as leader, and need not read its own."""
         self._note_new_round()
         self._page = self._page.found(rank)
+
+    def _refuse_if_in_use(self, answer: Mismatch) -> Steps[None]:
+        """Fail if the run with the other settings has nodes. Otherwise a leader ends it, and this node begins anew."""
+        now, register = self._clock.monotonic(), self._replica.stored
+        assert register is not None
+        self._reporter.note(answer.why)
+        if now < self._mismatch_check_at:
+            return
+        self._mismatch_check_at = now + self._settings.rules.interval / 2
+        others = [record for record in readable_records((yield from read_roster())) if record.node_id != self._node_id]
+        if is_in_use(register, self._settings.rules, others):
+            self._mismatch_check_at = now
+            raise RendezvousStateError(
+                f"Run '{self._settings.run_id}' uses other settings ({answer.theirs}) than this node was "
+                f"given ({self._settings.rules}). Start every node with the same --nnodes and keep-alive options, "
+                f"or use another run id. If that job was just killed, its id is free in {answer.theirs.ttl:g} s."
+            )
 
     # --- on the way into a round -------------------------------------------------------------------------
 

@@ -235,6 +235,20 @@ class PeerHeard(Struct, frozen=True):
     node_id: str
 
 
+class Plea(Struct, frozen=True):
+    """The members with these ranks live, but cannot reach the store."""
+
+    round_id: str
+    ranks: tuple[int, ...]
+
+
+class PeerCutOff(Struct, frozen=True):
+    """Another member has sent a plea on its connection."""
+
+    node_id: str
+    plea: Plea
+
+
 class Hosted(Struct, frozen=True):
     """The store of ``round_id`` is open at ``address``, or could not be opened."""
 
@@ -255,7 +269,7 @@ class Connected(Struct, frozen=True):
 
 FromUser: TypeAlias = Join | Abandon | Leave | Close | Finish | Look | Notice | WorkerNews
 FromPeers: TypeAlias = PeerDied | PeerSilent | PeerHeard
-Message: TypeAlias = FromUser | FromPeers | StateSeen | Nudge | RosterSeen | Hosted | Connected
+Message: TypeAlias = FromUser | FromPeers | PeerCutOff | StateSeen | Nudge | RosterSeen | Hosted | Connected
 
 
 def resolve(promise: Promise[T], value: T) -> None:

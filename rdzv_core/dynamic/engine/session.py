@@ -12,6 +12,7 @@ Each fact has one owner, and only the owner changes it:
 * :mod:`~rdzv_core.dynamic.engine.lease`: whether this node leads
 * :mod:`~rdzv_core.dynamic.engine.following`: the stage of this node, from the barrier into a round
 * :mod:`~rdzv_core.dynamic.engine.losses`: other nodes that have died, or may have
+* :mod:`~rdzv_core.dynamic.engine.vouching`: other nodes that live, but cannot reach the store
 * :mod:`~rdzv_core.dynamic.engine.workers`: what this node reports of its workers, and their notices
 * :class:`Session`: what users have asked for
 """
@@ -42,6 +43,7 @@ from rdzv_core.dynamic.engine.orders import (
     Look,
     Message,
     Nudge,
+    PeerCutOff,
     PeerDied,
     PeerHeard,
     PeerSilent,
@@ -62,6 +64,7 @@ from rdzv_core.dynamic.engine.replica import GRACE, Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.engine.trace import Trace
+from rdzv_core.dynamic.engine.vouching import Vouching
 from rdzv_core.dynamic.engine.waiting import WaitReports
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Closed, Register, closing, page_count, rewritten
@@ -111,6 +114,7 @@ class Session:
         self.losses = Losses(
             settings, replica=self.replica, contact=self.contact, clock=clock, chance=chance, reporter=self.reporter
         )
+        self.vouching = Vouching(settings, self.contact)
         self.inbox: deque[Message] = deque()
         """Messages, oldest first. Appending is atomic; the driver is to be woken after it."""
         self.requests: dict[Close | Look, float] = {}
@@ -144,6 +148,7 @@ class Session:
         while not self._is_over:
             try:
                 self._take_messages()
+                self.follower.vouch(self.vouching.ranks(self.follower.stage, self._clock.monotonic()))
                 if self._clock.monotonic() >= self.contact.retry_at:
                     yield from self._noting_answers(self._turn())
                     self._faulty_since = None
@@ -237,6 +242,7 @@ class Session:
         times = [
             self._waiting.report_at,
             self.replica.read_at,
+            self.vouching.wake_at(),
             self.lease.wake_at(self.replica),
             *self.follower.wake_at(),
         ]
@@ -281,6 +287,9 @@ class Session:
                     self._saw_roster(message)
                 case PeerDied() | PeerSilent() | PeerHeard():
                     self.losses.take(message)
+                    self.vouching.forget(message.node_id)
+                case PeerCutOff():
+                    self.vouching.take(message, now)
                 case WorkersEnded() | WorkersStalled() | WorkersPaced() | WorkersSaved() | Notice():
                     self.follower.report(message)
 

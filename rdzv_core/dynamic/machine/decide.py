@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from rdzv_core.dynamic.machine.causes import failure_cause
 from rdzv_core.dynamic.machine.fitness import futility
-from rdzv_core.dynamic.machine.jobs import of_one_job
+from rdzv_core.dynamic.machine.jobs import is_in_use, of_one_job
 from rdzv_core.dynamic.machine.outcome import End, describe_loss, end_of_job, losses_to_tell, outlook_of
 from rdzv_core.dynamic.machine.placement import choose, place
 from rdzv_core.dynamic.machine.reach import retry_pause, unreachable
@@ -114,7 +114,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
 
     Args:
         view: The register and the roster, both just read.
-        rules: The leader's rules. If they differ from the register's, the leader writes nothing.
+        rules: The leader's rules. If they differ from the register's, the leader only ends a run without nodes.
         policy: The leader's policy.
         timers: The ``timers`` of this leader's last decision.
         now: Seconds on the leader's monotonic clock.
@@ -134,7 +134,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     register = view.register
     if register is not None:
         if register.rules != rules:
-            return Decision(timers=timers, why="the run uses other settings")
+            return _end_if_abandoned(register, view, rules, timers, fresh)
     elif _outvoted(view.records, rules):
         return Decision(outvoted=True, timers=timers, why="most nodes use other settings")
     downgraded = _downgrade(view, fresh)
@@ -164,6 +164,14 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     wake_at = _earliest(completion.wake_at, overstay_at if standing.inside else None)
     rest = _intervene(view, standing, policy, replace(completion, wake_at=wake_at), now, fresh)
     return rest if rest.register is not None else _list_finished(view, standing, rest, now, fresh)
+
+
+def _end_if_abandoned(register: Register, view: View, rules: Rules, timers: Timers, fresh: Fresh) -> Decision:
+    """The run has other rules than this leader. They bind nobody once all its nodes are lost (rule 10)."""
+    standing, others = stand(view, overstayed=False), [record for record in view.records if record.node_id != fresh.by]
+    if is_in_use(register, rules, others) or standing.inside or standing.returned or not standing.settled:
+        return Decision(timers=timers, why="the run uses other settings")
+    return _close(register, "ended", "all its nodes had gone, and a node with other settings has come", timers, fresh)
 
 
 def _downgrade(view: View, fresh: Fresh) -> Register | None:
@@ -405,9 +413,9 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
 def _waiting(register: Register, standing: Standing, rules: Rules, policy: Policy) -> int:
     newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
     if newcomers and not standing.broken:
-        finishing = register.notice is not None or standing.done
-        # The round ends soon after a notice, or once a member is done: do not restart it to admit a new node.
-        newcomers = [] if finishing else [r for r in newcomers if r.steady]
+        # The round ends soon after a notice, or once a member is done; and one that is cut off would not hear of it.
+        must_go_on = register.notice is not None or standing.done or standing.cut_off
+        newcomers = [] if must_go_on else [r for r in newcomers if r.steady]
     if standing.failed:  # they are on their way to the barrier
         return len(standing.failed) + len(standing.returned) + len(newcomers)
     if policy.segment and not standing.returned:

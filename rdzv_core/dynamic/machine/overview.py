@@ -110,7 +110,10 @@ def _with_nodes(view: View) -> Overview:
     if not register.disturbed and not standing.broken:
         sentence = f"Round {register.round} runs on {count_nodes(register.world)}."
         silent = [node.host or node.node_id for node in nodes if node.state == "lost"]
-        if silent:
+        if standing.cut_off:
+            sentence += f" At work, but cut off from the store: {some(silent, NAMED)}."
+            nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
+        elif silent:
             sentence += f" Not heard of any more: {some(silent, NAMED)}."
         if waiting:
             sentence += f" Waiting for a place: {_hosts(waiting)}."

@@ -9,6 +9,9 @@ from enum import IntEnum
 LONGEST_TEXT, LONGEST_SYMPTOM = 500, 200
 """Bytes of a text in a report."""
 
+MOST_VOUCHED = 100
+"""A member vouches for at most so many others."""
+
 MOST_PLACES, LONGEST_PLACE = 4, 100
 """A stall names so many places, with so many bytes each."""
 
@@ -101,6 +104,8 @@ class Report:
     """Its workers have not begun to report their progress, so it cannot know of a stall."""
     advanced: bool = False
     """Its workers have got further, whatever ``step`` says: they resumed at another step, or counted anew."""
+    vouches: tuple[int, ...] = ()
+    """The ranks of members that have told it that they live, but cannot reach the store."""
 
 
 NO_REPORT = Report()

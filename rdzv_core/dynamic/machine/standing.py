@@ -105,6 +105,8 @@ class Standing:
     """The number of other members that are not live."""
     lost: int
     """How many of these count as lost."""
+    cut_off: int = 0
+    """Members without a record for which another vouches. They are not absent while the round can go on (rule 8)."""
 
     @property
     def settled(self) -> bool:
@@ -138,16 +140,20 @@ def stand(view: View, *, overstayed: bool) -> Standing:
     absent, lost = _missing(view)
     number = register.round if register is not None else 0
     done_here = sum(r.done for r in inside) + sum(r.report_on(number).rejoins for r in returned)
+    failed = tuple(record for record in inside if record.report.failure and record.report.round == number)
+    goes_on = register is not None and not (register.restart or returned or failed or overstayed)
+    cut_off = absent if absent and goes_on and _are_vouched_for(view, inside, number) else 0
     return Standing(
         inside=() if overstayed else tuple(inside),
         returned=tuple(returned),
         newcomers=tuple(newcomers),
         overstayers=tuple(inside) if overstayed else (),
         retired=tuple(retired),
-        failed=tuple(record for record in inside if record.report.failure and record.report.round == number),
+        failed=failed,
         done=done_here + len(retired) + len(view.departed),
-        absent=absent,
-        lost=lost,
+        absent=absent - cut_off,
+        lost=0 if cut_off else lost,
+        cut_off=cut_off,
     )
 
 
@@ -155,6 +161,14 @@ def _inside(record: Record, register: Register, members: Mapping[str, int] | Non
     if record.claim is not None:
         return record.claim.round_id == register.round_id
     return members is not None and record.node_id in members and record.last_round < register.round
+
+
+def _are_vouched_for(view: View, inside: list[Record], number: int) -> bool:
+    """Whether each member without a record has told one of these that it lives."""
+    if view.members is None:
+        return False
+    ranks = {rank for record in inside for rank in record.report_on(number).vouches}
+    return all(view.members[name] in ranks and name not in view.withdrawn for name in view.gone)
 
 
 def _missing(view: View) -> tuple[int, int]:

@@ -5,6 +5,9 @@ connections that it held. So a connection that ends without a goodbye, and is no
 
 The kernels also probe each connection every second. Silence is only a suspicion, since the network may have stalled:
 the session asks through the store whether the node lives.
+
+Each end first sends a line with its id. After that, a launcher that cannot reach the store sends its pleas, one on each
+line. Older releases take any byte for a goodbye, so pleas go only to a node that has put a blank after its id.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
 import socket
 import threading
 from collections import deque
@@ -21,6 +25,7 @@ from enum import Enum
 from time import monotonic
 from typing import Any
 
+from rdzv_core.dynamic.engine.orders import Plea
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.register import Bootstrap
 from rdzv_core.dynamic.runtime.forks import keep_from_children, may_be_inherited
@@ -57,6 +62,9 @@ REPORTERS = 3
 
 GOODBYE = b"bye\n"
 
+_PLEA = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
+"""The id of a round, and ranks."""
+
 
 class _End(Enum):
     """How a connection ended."""
@@ -85,6 +93,7 @@ class Peers:
         self._node_id = node_id
         self._ports = ports
         self.report_to(_ignore)
+        self.plead_with(lambda: None, math.inf)
         self._has_warned = False
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -97,6 +106,7 @@ class Peers:
         self._serving: set[asyncio.Task[None]] = set()  # asyncio keeps no task alive
         self._suspects: set[str] = set()
         self._connected: dict[str, asyncio.StreamWriter] = {}
+        self._takes_pleas: set[asyncio.StreamWriter] = set()
         self._missed: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
         self._last_ends = deque([-math.inf], maxlen=2)  # when the last two of those have ended
         self._to_rank_0: asyncio.Task[None] | None = None
@@ -108,6 +118,7 @@ class Peers:
         died: Callable[[str], None],
         silent: Callable[[str, bool], None] = _ignore,
         heard: Callable[[str], None] = _ignore,
+        cut_off: Callable[[str, Plea], None] = _ignore,
     ) -> None:
         """Set the callbacks. Each gets the id of the other node, in the thread of the connections.
 
@@ -115,8 +126,13 @@ class Peers:
             died: Its process has died.
             silent: It does not answer. Called on both ends; the flag says whether this node should check on it.
             heard: It was silent, and is connected again.
+            cut_off: It has sent a plea. Called on rank 0, and for rank 0's own on the ranks that report on it.
         """
-        self._died, self._silent, self._heard = died, silent, heard
+        self._died, self._silent, self._heard, self._cut_off = died, silent, heard, cut_off
+
+    def plead_with(self, own_plea: Callable[[], Plea | None], pause: float) -> None:
+        """Ask ``own_plea`` every ``pause`` seconds, and send what it returns. Call this before the first round."""
+        self._own_plea, self._plea_pause = own_plea, pause
 
     def listen(self, address: str, world: int = 0) -> int:
         """Accept the launchers of a round with ``world`` members; returns the port, or 0 if that is not possible."""
@@ -178,7 +194,9 @@ class Peers:
             loop.close()
 
     async def _run(self) -> None:
+        pleading = asyncio.create_task(self._plead())
         await self._stopping.wait()
+        pleading.cancel()
         for listener in self._listeners.values():
             asyncio.get_running_loop().remove_reader(listener)
             may_be_inherited(listener.fileno())
@@ -188,6 +206,16 @@ class Peers:
         for task in tasks:
             task.cancel()  # each says goodbye
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _plead(self) -> None:
+        while self._plea_pause < math.inf:
+            await asyncio.sleep(self._plea_pause)
+            if (plea := self._own_plea()) is None:
+                continue
+            line = f"plea {plea.round_id} {' '.join(map(str, plea.ranks))}\n".encode()
+            for writer in self._takes_pleas:
+                if not writer.is_closing() and not writer.transport.get_write_buffer_size():
+                    writer.write(line)
 
     async def _listen(self, address: str) -> int:
         if address not in self._listeners:
@@ -306,14 +334,20 @@ class Peers:
         keep_from_children(descriptor)
         try:
             _send_probes(connection)
-            writer.write(f"{self._node_id}\n".encode())
-            peer = (await reader.readline()).decode("ascii", "replace").strip()
+            writer.write(f"{self._node_id} \n".encode())
+            greeting = await reader.readline()
+            peer = greeting.decode("ascii", "replace").strip()
+            if greeting.endswith(b" \n"):
+                self._takes_pleas.add(writer)
             self._connected[peer] = writer
             self._missed.pop(peer, None)
             if peer in self._suspects:
                 self._suspects.remove(peer)
                 self._heard(peer)
-            return peer, _End.GOODBYE if await reader.read(1) else _End.BROKEN
+            while plea := _PLEA.fullmatch(line := await reader.readline()):
+                if self._rank <= REPORTERS:
+                    self._cut_off(peer, Plea(plea[1].decode(), tuple(map(int, plea[2].split()))))
+            return peer, _End.GOODBYE if line.endswith(b"\n") else _End.BROKEN
         except ConnectionError:
             return peer, _End.RESET
         except (OSError, ValueError):  # no answer to the keep-alives; or a line without an end
@@ -325,6 +359,7 @@ class Peers:
         finally:
             if self._connected.get(peer) is writer:
                 del self._connected[peer]
+            self._takes_pleas.discard(writer)
             may_be_inherited(descriptor)
             writer.close()
 

@@ -32,6 +32,7 @@ from rdzv_core.dynamic.engine.orders import (
     Locate,
     Message,
     Order,
+    PeerCutOff,
     PeerDied,
     PeerHeard,
     PeerSilent,
@@ -90,7 +91,10 @@ class Runner:
                 lambda node_id: self.post(PeerDied(node_id)),
                 lambda node_id, reports: self.post(PeerSilent(node_id, reports)),
                 lambda node_id: self.post(PeerHeard(node_id)),
+                lambda node_id, plea: self.post(PeerCutOff(node_id, plea)),
             )
+            vouching = session.vouching
+            peers.plead_with(lambda: vouching.own_plea(session.follower.stage, clock.monotonic()), vouching.pause)
         self._pid = os.getpid()
         self.backend = backend
         self.stores = stores
