@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -22,6 +23,8 @@ LARGEST_ANSWER = 32 * 1024 * 1024
 attributes, are 13 MB; in JSON with base64 20 MB."""
 
 T = TypeVar("T")
+
+_UNRESOLVED: ContextVar[list[str]] = ContextVar("unresolved")
 
 # Detects within 45 s that the other end of an idle connection is gone.
 _KEEP_ALIVE = {
@@ -133,10 +136,23 @@ def resolve(host: str, port: int, seconds: float) -> list[str]:
     return [*dict.fromkeys(f"{one[0]}%{one[3]}" if any(one[3:]) else one[0] for one in found)]
 
 
+@contextmanager
+def noting_unresolved(names: list[str]) -> Iterator[None]:
+    """While a call in this block waits for DNS, keep its host in ``names``. Another thread can then name the cause."""
+    token = _UNRESOLVED.set(names)
+    try:
+        yield
+    finally:
+        _UNRESOLVED.reset(token)
+
+
 def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:
     with suppress(socket.gaierror):
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    (unresolved := _UNRESOLVED.get([])).append(host)
     try:
         return ask_dns(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), seconds)
     except TimeoutError as late:
         raise OSError(f"The name '{host}' was not resolved within {seconds:.2g} s: is DNS slow or down?") from late
+    finally:
+        unresolved.remove(host)

@@ -15,9 +15,9 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import Generic, TypeVar
 
-from rdzv_core.kit.dialling import in_thread
+from rdzv_core.kit.dialling import in_thread, noting_unresolved
 
-__all__ = ["Connector", "Patience", "insisting", "waiting_until"]
+__all__ = ["Connector", "Patience", "SlowDnsError", "insisting", "waiting_until"]
 
 T = TypeVar("T")
 
@@ -27,6 +27,10 @@ _MOST_ATTEMPTS = 6
 
 _END: ContextVar[float] = ContextVar("end", default=-math.inf)
 _INSISTS: ContextVar[bool] = ContextVar("insists", default=False)
+
+
+class SlowDnsError(TimeoutError):
+    """The time of a caller is over, and the attempt to connect still waits for DNS."""
 
 
 @contextmanager
@@ -120,6 +124,7 @@ class Connector(Generic[T]):
         self._spare = spare
         self._lock = threading.Lock()
         self._left: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
+        self._unresolved: list[str] = []
         self._is_closed = False
 
     def take(self, connect: Callable[[float], T], deadline: float, *, is_open: Callable[[T], bool]) -> T:
@@ -157,15 +162,19 @@ class Connector(Generic[T]):
         while not (done := [one for one in attempts if one.done()]):
             now, pause = monotonic(), self._patience.reconnect
             if attempts and now >= deadline:
-                raise TimeoutError("timeout")
+                raise SlowDnsError("DNS has not answered yet") if self._unresolved else TimeoutError("timeout")
             if now >= max(attempts.values(), default=-math.inf) + pause:  # the others may lead to a frozen server
-                attempts[in_thread(connect, now + _MOST_ATTEMPTS * pause)] = now
+                attempts[in_thread(self._attempt, connect, now + _MOST_ATTEMPTS * pause)] = now
             wait(attempts, min(deadline, max(attempts.values()) + pause) - now, FIRST_COMPLETED)
         first = max(done, key=lambda one: (not one.exception(), attempts[one]))
         del attempts[first]
         connection = first.result()
         self._discard(attempts)
         return connection
+
+    def _attempt(self, connect: Callable[[float], T], deadline: float) -> T:
+        with noting_unresolved(self._unresolved):
+            return connect(deadline)
 
     def _discard(self, attempts: dict[Future[T], float]) -> None:
         while attempts:

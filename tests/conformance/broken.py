@@ -60,6 +60,8 @@ class Door:
         self.most_connections = lambda: getattr(store, "connections", 0)
         self.traffic = lambda: getattr(store, "traffic", 0)
         self.forget_connections = lambda: setattr(store, "has_forgotten", True)
+        self.slow_down = lambda: setattr(store, "is_slow", True)
+        self.connections_made = self.most_connections
         self._store = store
         self._saved: Any = None
 
@@ -277,6 +279,22 @@ class ConnectsForEachCall(MemoryBackend):
 
     def _enter(self):
         self._store.connections = getattr(self._store, "connections", 0) + 1
+        return super()._enter()
+
+
+@breaks("test_a_slow_store_makes_calls_late_and_nothing_else")
+class ConnectsAgainForEachLateAnswer(MemoryBackend):
+    def _enter(self):
+        if getattr(self._store, "is_slow", False):
+            self._store.connections = getattr(self._store, "connections", 0) + 1
+        return super()._enter()
+
+
+@breaks("test_a_slow_store_makes_calls_late_and_nothing_else")
+class NeverWaitsForALateAnswer(MemoryBackend):
+    def _enter(self):
+        if getattr(self._store, "is_slow", False):
+            raise self._broken("The store has not answered in time")
         return super()._enter()
 
 

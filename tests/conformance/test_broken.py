@@ -24,7 +24,7 @@ class Laws(CoordinationConformance):
     powers = frozenset(Power)
     # Short, since nearly every law here waits for what does not come. test_memory.py has the usual times.
     ttl, notice, slack, deadline = 0.3, 0.5, 0.2, 1.0
-    forks = True
+    forks = is_patient = True
     late_notice = reconnect = 0.1
 
 
@@ -79,6 +79,7 @@ def test_each_flaw_is_caught_by_its_law(name: str):
         "test_a_stale_token_never_wins_even_if_the_store_counts_again",
         "test_an_unsure_write_says_so_or_finds_out",
         "test_a_node_opens_no_more_connections_than_stated",
+        "test_a_slow_store_makes_calls_late_and_nothing_else",
         "test_a_late_reader_does_not_see_the_dead",
         "test_a_forgotten_connection_is_replaced_and_hides_no_node",
         "test_a_new_reader_costs_no_more_in_an_old_run",

@@ -138,7 +138,7 @@ def test_a_backend_has_time_for_the_answer_after_a_dead_address(resolve, black_h
 
 
 def test_a_backend_tells_of_a_slow_resolver(connect, slow_resolver):
-    with pytest.raises(RendezvousConnectionError, match=r"was not resolved within .* s: is DNS slow or down"):
+    with pytest.raises(RendezvousConnectionError, match="DNS has not answered yet"):
         connect(0.3).get_state()
 
 
