@@ -32,7 +32,6 @@ HOST = "RDZV_TEST_HOST"
 PRELOADED = (
     "importlib_metadata",
     "rdzv_core.torchrun.building",
-    "rdzv_core.torchrun.supervision",
     "rdzv_core.torchrun.workers",
     "rdzv_c10d.creators",
     "rdzv_etcd.backend",

@@ -120,7 +120,8 @@ def test_a_failure_counts_although_its_node_comes_back_last(make):
     program = (
         "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(600)"
     )
-    job = make("2", worker="snippet", workers_per_node=2, max_restarts=1, conf={**STEADY, "kill_timeout": 600})
+    conf = {**STEADY, "kill_timeout": 600}
+    job = make("2", worker="snippet", arguments=[], workers_per_node=2, max_restarts=1, conf=conf)
     follower, bad = start(job, "a", "import time; time.sleep(600)"), start(job, "b", program)
     job.wait(lambda: follower.lives() == bad.log().count("deaf") == 2, "all workers")
     failing, slow_to_end = bad.worker_pids()

@@ -188,9 +188,9 @@ def test_a_spare_with_another_command_may_be_needed(run):
 
 def test_a_spare_may_differ_if_the_members_do(job_over_any_store: MakeJob):
     job = job_over_any_store("2", worker="obedient", conf=STEADY)
-    a, b = (job.start(name, f"--node={name}") for name in "ab")
+    a, b = (job.start(name, f"--shard={name}") for name in "ab")
     job.wait(lambda: a.progress("ready") and b.progress("ready"), "all workers")
-    says(job, spare := job.start("spare", "--node=spare"), "is a spare")
+    says(job, spare := job.start("spare", "--shard=spare"), "is a spare")
     ends(a), ends(b)
     job.expect_to_end_well()
     assert "another command" not in spare.log()

@@ -214,6 +214,8 @@ class Session:
         if self.leaving is not None:
             yield from self._leave(self.leaving)
             return
+        if self.follower.stage.steady and self.replica.stored is not None and self.replica.stored.closed is not None:
+            yield from self.follower.react()  # first: its record could make the next life restart for it
         yield from self._be_present()
         if self.replica.is_due:
             yield from self.replica.read()
