@@ -146,6 +146,10 @@ class Tenure:
             return
         self._roster, self._roster_at, self._records = roster, at, None
 
+    def finished(self, round_id: str) -> None:
+        """This node is done in that round, whether or not its record has reached the store."""
+        self._done_in[self._node_id] = round_id
+
     def refresh(self) -> Steps[bool]:
         """Read what has changed in the roster; returns True if anything has."""
         seen = self._roster.version if self._roster is not None else None

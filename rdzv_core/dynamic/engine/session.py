@@ -372,6 +372,8 @@ class Session:
         """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
         yield from self.follower.excuse(leave)
         if self.lease.tenure is not None and self.replica.is_read:
+            if self.follower.stage.done and (seat := self.follower.stage.member_of) is not None:
+                self.lease.tenure.finished(seat.round_id)
             yield from self.lease.resign(self.replica, fit=self._is_fit())
             if self._is_closed:
                 yield from self.follower.react()  # its last decision may belong in the history

@@ -150,7 +150,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
         if held is not None:
             return held
 
-    overstay_at = None if timers.told_since is None else timers.told_since + policy.leave_timeout
+    overstay_at = None if timers.told_since is None else timers.told_since + _time_to_leave(register, rules, policy)
     standing = stand(view, overstayed=overstay_at is not None and now >= overstay_at)
     end = end_of_job(view, standing, policy)
     if end is not None and register is not None:
@@ -164,6 +164,12 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     wake_at = _earliest(completion.wake_at, overstay_at if standing.inside else None)
     rest = _intervene(view, standing, policy, replace(completion, wake_at=wake_at), now, fresh)
     return rest if rest.register is not None else _list_finished(view, standing, rest, now, fresh)
+
+
+def _time_to_leave(register: Register | None, rules: Rules, policy: Policy) -> float:
+    """Before a job fails, the record of a dead member must have had time to expire: its loss would be the cause."""
+    is_failing = register is not None and register.outlook is Outlook.FAILING
+    return max(policy.leave_timeout, 2 * rules.ttl) if is_failing else policy.leave_timeout
 
 
 def _end_if_abandoned(register: Register, view: View, rules: Rules, timers: Timers, fresh: Fresh) -> Decision:
