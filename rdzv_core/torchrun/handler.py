@@ -365,7 +365,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             log_last_line(with_last_line(error, line))
             return was_heard
         logger.error("%s", line)
-        if agent.final_state() and agent.under_the_launcher():
+        if agent.final_state() == "UNHEALTHY" and agent.under_the_launcher():
             raise SystemExit(exit_status("failed", Part.FAILED))  # torch would return 0 for a worker that is stuck
         return was_heard
 

@@ -21,8 +21,11 @@ INTERVAL = 0.2
 WINDOW = 2.0
 """Seconds in which the next two amounts must be written."""
 
-TO_DISK, TO_ANYWHERE = 16 * 1024, 256 * 1024
-"""Bytes that show a save although no file was seen open. Not every file system counts for the first."""
+SOME, MUCH = 16 * 1024, 256 * 1024
+"""Bytes that show a save although no file was seen open: some in both counts of the kernel, or much in one.
+
+Not every file system counts what goes to its disk. One that does may count a whole page for each line of a log.
+"""
 
 _NO_FILE = re.compile(r"[^/]|/(proc|sys|memfd:|dev/(?!shm/))|.* \(deleted\)$")
 _POSITION_AND_FLAGS = re.compile(rb"pos:\s*(\d+)\s+flags:\s*([0-7]+)")
@@ -63,7 +66,7 @@ class Writes:
         is_first = self._window_began == -math.inf
         before = {pid: self._counters.get(pid, counters[pid] if is_first else (0, 0)) for pid in counters}
         to_disk, anywhere = (sum(counters[pid][kind] - before[pid][kind] for pid in counters) for kind in (0, 1))
-        is_much = to_disk >= TO_DISK or anywhere >= TO_ANYWHERE
+        is_much = min(to_disk, anywhere) >= SOME or max(to_disk, anywhere) >= MUCH
         if is_much or now >= self._window_began + WINDOW:
             self._counters, self._window_began = counters, now
         return is_much

@@ -52,6 +52,7 @@ def process(tmp_path):
         ("file = open('model', 'ab', buffering=0)", "file.write(bytes(2**20))", True),
         ("file = open('idle', 'wb')", "pass", False),
         ("file = open('log', 'a', buffering=1); print(file=file)", "print('waiting', file=file)", False),
+        ("file = open('log', 'ab', buffering=0)", "for _ in range(8): file.write(b'line'); os.fsync(file)", False),
         ("print(file=sys.stderr)", "print('waiting', file=sys.stderr)", False),
         ("file = open(sys.executable, 'rb', buffering=0)", "file.read(2**20)", False),
         ("pass", "import tempfile; file = tempfile.TemporaryFile()", False),
