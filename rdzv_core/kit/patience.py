@@ -17,7 +17,7 @@ from typing import Generic, TypeVar
 
 from rdzv_core.kit.dialling import in_thread, noting_unresolved
 
-__all__ = ["Connector", "Patience", "SlowDnsError", "insisting", "waiting_until"]
+__all__ = ["Connector", "DnsTimeout", "Patience", "insisting", "waiting_until"]
 
 T = TypeVar("T")
 
@@ -29,8 +29,8 @@ _END: ContextVar[float] = ContextVar("end", default=-math.inf)
 _INSISTS: ContextVar[bool] = ContextVar("insists", default=False)
 
 
-class SlowDnsError(TimeoutError):
-    """The time of a caller is over, and the attempt to connect still waits for DNS."""
+class DnsTimeout(TimeoutError):
+    """The time of a caller is over, and the attempt to connect still waits for DNS. It reaches only plugins."""
 
 
 @contextmanager
@@ -162,7 +162,7 @@ class Connector(Generic[T]):
         while not (done := [one for one in attempts if one.done()]):
             now, pause = monotonic(), self._patience.reconnect
             if attempts and now >= deadline:
-                raise SlowDnsError("DNS has not answered yet") if self._unresolved else TimeoutError("timeout")
+                raise DnsTimeout("DNS has not answered yet") if self._unresolved else TimeoutError("timeout")
             if now >= max(attempts.values(), default=-math.inf) + pause:  # the others may lead to a frozen server
                 attempts[in_thread(self._attempt, connect, now + _MOST_ATTEMPTS * pause)] = now
             wait(attempts, min(deadline, max(attempts.values()) + pause) - now, FIRST_COMPLETED)

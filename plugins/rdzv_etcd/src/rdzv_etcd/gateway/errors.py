@@ -8,7 +8,7 @@ import socket
 import ssl
 
 from rdzv_core.kit.http import NotHttpError
-from rdzv_core.kit.patience import SlowDnsError
+from rdzv_core.kit.patience import DnsTimeout
 from rdzv_core.kit.tls_errors import diagnose
 
 from .refusals import Remedy, look_up, remedy_by_code
@@ -136,7 +136,7 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     if isinstance(error, socket.gaierror):
         return Broken(f"the host name cannot be resolved ({error.strerror})", sent=False)
     if isinstance(error, TimeoutError):
-        return Broken(str(error) if isinstance(error, SlowDnsError) else "no answer in time", sent=sent)
+        return Broken(str(error) if isinstance(error, DnsTimeout) else "no answer in time", sent=sent)
     reason = error.strerror or str(error) or type(error).__name__
     if isinstance(error, ConnectionResetError | BrokenPipeError):
         if isinstance(error, http.client.RemoteDisconnected):
