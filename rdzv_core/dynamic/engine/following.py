@@ -508,10 +508,8 @@ class Follower:
     def _give_up(self, number: int, why: str) -> None:
         self.stage = self.stage.gives_up(number)
         register = self._replica.stored
-        self._hosted, self.last_trouble = (
-            None,
-            Trouble(why, register.trouble if register and register.disturbed else None),
-        )
+        self._hosted = None
+        self.last_trouble = Trouble(why, register.trouble if register and register.disturbed else None)
         self._reporter.note(f"gives up round {number}: {why}")
         self._reporter.tell(RoundGivenUp, round=number, reason=why)
 

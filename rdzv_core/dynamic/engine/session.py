@@ -214,8 +214,9 @@ class Session:
         if self.leaving is not None:
             yield from self._leave(self.leaving)
             return
-        if self.follower.stage.steady and self.replica.stored is not None and self.replica.stored.closed is not None:
-            yield from self.follower.react()  # first: its record could make the next life restart for it
+        if self.follower.stage.steady and self._is_closed:
+            # End the join before the record says "steady", or the next life would restart to admit this node.
+            yield from self.follower.react()
         yield from self._be_present()
         if self.replica.is_due:
             yield from self.replica.read()
