@@ -208,6 +208,21 @@ class _Stall(_Form):
     places: list[_Place] = []
 
 
+class _Position(_Form):
+    rank: _Count
+    count: _Nodes = 1
+    where: _Line = ""
+    waits: bool = False
+    works: bool = False
+    state: _Line = ""
+    begun: dict[_Word, _Count] = {}
+
+
+class _Standstill(_Form):
+    seconds: _Elapsed
+    positions: list[_Position]
+
+
 class _Report(_Form):
     round: _Count = 0
     unreachable: _Line = ""
@@ -227,6 +242,7 @@ class _Report(_Form):
     silent: bool = False
     advanced: bool = False
     vouches: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MOST_VOUCHED)] = ()
+    standstill: _Standstill | None = None
 
 
 class _Page(_Form):

@@ -42,6 +42,7 @@ __all__ = [
     "PlacementFailed",
     "ProgressResumed",
     "RankAssigned",
+    "RanksWaiting",
     "RecordIgnored",
     "RegisterRepublished",
     "RoundAwaited",

@@ -119,6 +119,19 @@ class NodeSlow(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RanksWaiting(Event):
+    """Ranks have waited in a collective for ``hang_timeout``. The round goes on, because another rank works."""
+
+    level = logging.WARNING
+    template = "Round {round} of run '{run_id}' is delayed: {reason}"
+
+    round: int
+    host: str
+    """The one that they wait for; empty if it is unknown."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HostDrained(Event):
     """This leader has taken a bad node out of the run."""
 

@@ -180,6 +180,14 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "as spares.",
     ),
     Option(
+        name="hang_timeout",
+        kind="duration",
+        unit="s",
+        above=0,
+        sentence="How long ranks may wait in a collective, while no rank shows a sign of work, before the round "
+        "restarts. The program needs no call for it.",
+    ),
+    Option(
         name="stall_timeout",
         kind="duration",
         choices=("auto",),

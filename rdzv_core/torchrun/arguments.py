@@ -126,7 +126,8 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
 
 def check_without_agent(options: Mapping[str, Any]) -> None:
     """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
-    names = [name for name in ("stall_timeout", "leave_notice", "drain_bad_nodes", "warm_workers") if options[name]]
+    names = ["hang_timeout", "stall_timeout", "leave_notice", "drain_bad_nodes", "warm_workers"]
+    names = [name for name in names if options[name]]
     problems = [f"Option '{name}' cannot work: no ElasticAgent of torch asks for the round." for name in names]
     if problems and agent.max_restarts() is not None:
         raise OptionError(problems)

@@ -25,6 +25,7 @@ from typing import Any
 from rdzv_core.kit import store_tls
 from rdzv_core.kit.tcp_store import serve_tcp_store
 from rdzv_core.options import OptionError
+from rdzv_core.worker import collectives
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +40,9 @@ MADE_UP_ID = "run_id"
 
 LAUNCHER = "torch.distributed.run"
 """The module whose frames show that torchrun calls us."""
+
+RECORDER_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+"""They give the size of the flight recorders; the first that is set counts. torch 2.6 knows only the second."""
 
 ADVICE = "Upgrade rdzv-core, or use another version of torch."
 
@@ -96,11 +100,21 @@ def check_at_start(options: Mapping[str, Any]) -> None:
     Raises:
         OptionError: An option needs one of them.
     """
-    if refusals := [f"{text} {ADVICE}" for assumption in AT_START for text in assumption.refusals(options)]:
+    refusals = [f"{text} {ADVICE}" for assumption in (*AT_START, COUNTERS) for text in assumption.refusals(options)]
+    name = next((name for name in RECORDER_VARIABLES if name in os.environ), "")
+    if options["hang_timeout"] and name and os.environ[name].strip() == "0":
+        refusals.append(f"Option 'hang_timeout' cannot work: with {name}=0, torch counts no collectives. Unset it.")
+    if refusals:
         raise OptionError(refusals)
     for assumption in AT_START:
         if not assumption.holds:
             logger.warning("%s %s", assumption.complaint, ADVICE)
+
+
+def recorder_variables() -> dict[str, str]:
+    """Return the variables that turn the flight recorders on, with the size that later versions have by default."""
+    is_on = _version() >= "2.13" or RECORDER_VARIABLES[-1] in os.environ
+    return {} if is_on else {RECORDER_VARIABLES[-1]: "2000"}
 
 
 def _version() -> Any:
@@ -204,6 +218,18 @@ def _check_loader_classes() -> bool:
     return all(map(callable, (iterator.__next__, fetch._MapDatasetFetcher.fetch, fetch._IterableDatasetFetcher.fetch)))
 
 
+def _check_counters() -> bool:
+    """Groups count the collectives that have begun, and a flight recorder those that are complete.
+
+    torch 2.6 has a recorder only for NCCL.
+    """
+    native, world = import_module(collectives.NATIVE_MODULE), import_module(collectives.PYTHON_MODULE)._world
+    has_groups = isinstance(world.pg_names, dict) and hasattr(native.ProcessGroup, "_device_types")
+    counts = hasattr(native.ProcessGroup, "_get_backend") and hasattr(native.Backend, "_get_sequence_number_for_group")
+    has_nccl = hasattr(native, collectives.DUMP_NCCL) and os.path.exists("/dev/nvidiactl")
+    return has_groups and counts and (hasattr(native, collectives.DUMP) or has_nccl)
+
+
 def _check_tls() -> bool:
     """The docstring of ``TCPStore`` names its arguments for TLS."""
     return bool(sys.platform != "linux" or _version() < "2.16" or store_tls.torch_has_tls())
@@ -232,6 +258,12 @@ MONITOR = Assumption(
 PROCESSES = Assumption(_check_processes, "the processes of the workers", "torch stops them, and may wait 30 s for that")
 START = Assumption(_check_start, "when the agent starts its workers", "a signal just after that gives no notice")
 ROLES = Assumption(_check_roles, "how agents exchange their roles", "a node that dies just then ends the others")
+COUNTERS = Assumption(
+    _check_counters,
+    "the counters of collectives",
+    "hangs are found only with stall_timeout. torch 2.6 has the counters only for NCCL, on a host with a GPU",
+    ("hang_timeout",),
+)
 
 AT_START = (
     MONITOR,
@@ -267,6 +299,7 @@ AT_START = (
 
 ALL = (
     *AT_START,
+    COUNTERS,
     Assumption(
         _check_tcp_store,  # opens a store, for which torch may wait for DNS
         "the connections of TCPStore",

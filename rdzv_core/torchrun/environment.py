@@ -1,4 +1,4 @@
-"""Passes the variables of a round to workers that come from a fork server, which keeps those of its own start."""
+"""Prepares workers that are functions. A fork server keeps the variables of its own start, not those of a round."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from rdzv_core import worker
+
 PREFIXES = ("RDZV_", "TORCH_TCPSTORE_")
 
 
 class _WithVariables:
     """A worker's function, together with our variables as they are now. torch pickles it."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], *, is_watched: bool) -> None:
         self.function = function
+        self._is_watched = is_watched
         self.__qualname__ = getattr(function, "__qualname__", "")  # torch logs it
         self._variables = _variables()
 
@@ -22,13 +25,16 @@ class _WithVariables:
         for name in _variables():
             del os.environ[name]
         os.environ.update(self._variables)
+        if self._is_watched:
+            worker.attach()
         return self.function(*args)
 
 
-def pass_variables(spec: Any) -> None:
-    """Let the next workers of torch's ``WorkerSpec`` see the variables of this round."""
-    if callable(function := spec.entrypoint) and "multiprocessing.forkserver" in sys.modules:
-        spec.entrypoint = _WithVariables(function.function if isinstance(function, _WithVariables) else function)
+def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
+    """Let the next workers of torch's ``WorkerSpec`` see the variables of this round, and count if ``is_watched``."""
+    if callable(function := spec.entrypoint) and (is_watched or "multiprocessing.forkserver" in sys.modules):
+        function = function.function if isinstance(function, _WithVariables) else function
+        spec.entrypoint = _WithVariables(function, is_watched=is_watched)
 
 
 def _variables() -> dict[str, str]:

@@ -32,6 +32,7 @@ from rdzv_core.text import some
 from rdzv_core.torchrun import agent, assumptions
 from rdzv_core.torchrun.arguments import check_without_agent, checksum_of_command, tag_job, warn_of_idle_spare
 from rdzv_core.torchrun.arrival import all_arrive
+from rdzv_core.torchrun.counting import entering_workers
 from rdzv_core.torchrun.departure import await_all_told
 from rdzv_core.torchrun.environment import pass_variables
 from rdzv_core.torchrun.failures import ending_with, last_line, log_last_line, torch_errors, with_last_line
@@ -187,6 +188,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if assumptions.START.holds and isinstance(caller, SimpleElasticAgent):
             agent.wrap_method(caller, "_start_workers", self._signals.start_workers)
         spec, settings = caller.get_worker_group().spec, self._handler.settings
+        if self._handler.options["hang_timeout"]:  # first: standbys get the same variables
+            self._standbys.enter_context(entering_workers(spec))
         if self._handler.options["warm_workers"]:
             self._standbys.enter_context(warm_workers(spec))
         attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, self._handler)}
@@ -205,7 +208,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 self._workers = WorkerMonitor(self._handler, self._agent, self._earlier)
             except OSError as error:
                 logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
-            pass_variables(self._agent.get_worker_group().spec)
+            pass_variables(self._agent.get_worker_group().spec, is_watched=bool(self._handler.options["hang_timeout"]))
         limits = limits_of(self._handler, self._agent if self._is_steered else None)
         self._round = Supervision(self._handler, limits, self._store, self._workers, lambda: self._sigterm_at)
         return self._store

@@ -14,19 +14,19 @@ STOPPED, IN_KERNEL = "stopped by a signal", "stuck in the kernel"
 _ODD_STATES = {b"T": STOPPED, b"t": "stopped by a debugger", b"D": IN_KERNEL}
 
 _STATE, _PARENT, _THREADS, _STARTED = 0, 1, 17, 19
-"""Places in :func:`_stat`."""
+"""Places in :func:`stat`."""
 
 
 def odd_state(pid: int) -> str:
     """Say why a process cannot run; empty if it can, or if the system does not tell."""
-    stat = _stat(pid)
-    return _ODD_STATES.get(stat[_STATE], "") if stat else ""
+    fields = stat(pid)
+    return _ODD_STATES.get(fields[_STATE], "") if fields else ""
 
 
 def is_alive(pid: int) -> bool:
     """Return whether a process still holds its memory and files. A zombie does while one of its threads is left."""
-    stat = _stat(pid)
-    return bool(stat) and (stat[_STATE] != b"Z" or int(stat[_THREADS]) > 1)
+    fields = stat(pid)
+    return bool(fields) and (fields[_STATE] != b"Z" or int(fields[_THREADS]) > 1)
 
 
 def count_waits(pid: int) -> int | None:
@@ -56,7 +56,7 @@ def by_session() -> dict[int, set[int]]:
 
 def with_descendants(pids: Iterable[int]) -> set[int]:
     """Return these processes, and all below them."""
-    parents, family = {pid: int(stat[_PARENT]) for pid in _all() if (stat := _stat(pid))}, set(pids)
+    parents, family = {pid: int(fields[_PARENT]) for pid in _all() if (fields := stat(pid))}, set(pids)
     while children := {pid for pid, parent in parents.items() if parent in family} - family:
         family |= children
     return family
@@ -64,8 +64,8 @@ def with_descendants(pids: Iterable[int]) -> set[int]:
 
 def started_at(pid: int) -> int | None:
     """Return what tells a process from a later one with the same id; None if there is none."""
-    stat = _stat(pid)
-    return int(stat[_STARTED]) if stat else None
+    fields = stat(pid)
+    return int(fields[_STARTED]) if fields else None
 
 
 def send(pids: Iterable[int], *numbers: signal.Signals) -> None:
@@ -87,8 +87,8 @@ def _all() -> list[int]:
     return []
 
 
-def _stat(pid: int) -> list[bytes]:
-    """The fields of ``/proc/PID/stat`` after the name; empty if the process has gone."""
+def stat(pid: int | str) -> list[bytes]:
+    """Return the fields of ``/proc/PID/stat`` after the name; empty if the process has gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
     except OSError:

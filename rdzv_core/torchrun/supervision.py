@@ -196,6 +196,8 @@ class Supervision:
 
     def _report_end(self, work: Work) -> None:
         if work is Work.FINISHED:
+            if self._monitor is not None:
+                self._monitor.note_finish()
             self._handler.finish(rejoins=self._limits.can_restart)
             complete = partial(self._handler.finish, self._store.world)
             self._tally = Tally(self._store, self._store.rank, self._store.world, complete)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -13,9 +14,11 @@ from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.dynamic.machine.report import WorkerFailure
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.torchrun import processes, stacks
+from rdzv_core.torchrun.counting import Counting
 from rdzv_core.torchrun.downtime import Downtime
 from rdzv_core.torchrun.steps import StepTimes, furthest_step
 from rdzv_core.worker.board import RAISED, RECOUNTED, LauncherBoard, Notice, Sigterm, Slot
+from rdzv_core.worker.samples import LauncherSamples, Request
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +27,12 @@ SUSPENDED_SECONDS = 5.0
 
 EARLY_SAVE_SECONDS = 1.0
 """A worker that hears of a notice from other workers may have saved so long before its own launcher knows of it."""
+
+START_SECONDS = 15.0
+"""Workers get at least so long to start, before a warning says that a timeout has no effect on them."""
+
+LONGEST_PATIENCE = 10.0
+"""See :attr:`Request.patience`. It is at most half of a timeout."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -35,6 +44,8 @@ class EarlierRounds:
     first_steps_timeout: float = 0.0
     """See :attr:`StepTimes.first_steps_timeout`."""
     downtime: Downtime = field(default_factory=Downtime)
+    settled: set[str] = field(default_factory=set)
+    """The timeouts that have had an effect, or of which the log has said that they have none."""
 
 
 class WorkerMonitor:
@@ -53,6 +64,9 @@ class WorkerMonitor:
         self._steps = StepTimes(
             handler.options["stall_timeout"], self._group.spec.monitor_interval, earlier.first_steps_timeout
         )
+        self._samples = _share_samples(handler, self._group.spec.local_world_size)
+        read_sample = self._samples.read if self._samples else lambda _: None
+        self._counting = Counting(handler.options["hang_timeout"], read_sample)
         self._pids: dict[int, int] = {}
         """The workers that are at work, by rank."""
         self._began_at = 0.0
@@ -67,12 +81,17 @@ class WorkerMonitor:
             self._begin()
         elif self._handler.notice or now - self._checked_at > self._group.spec.monitor_interval + SUSPENDED_SECONDS:
             self._steps.excuse(now)
+            self._counting.excuse(now)
         self._checked_at = now
         self._pids = {rank: pid for rank, pid in self._pids.items() if self._is_at_work(rank)}
         slots = {rank: self._board.read(rank) for rank in self._pids}
         self._steps.see(slots)
         self._check_notice(slots, now)
         self._check_stall(now)
+        if self._counting.has_news(slots, now, self._state_of):
+            self._handler.report_standstill(self._counting.reported)
+        self._check_stall_timeout(is_due=self._is_silent and now - self._began_at > START_SECONDS)
+        self._check_hang_timeout(now - self._began_at)
         if pace := self._steps.new_pace(now):
             self._handler.report_pace(pace)
         if (seconds := self._earlier.downtime.end(self.slots())) is not None:
@@ -80,11 +99,14 @@ class WorkerMonitor:
 
     def report_stacks(self) -> None:
         """If the workers have stalled, report where they are. Call it before any launcher stops its workers."""
-        self._is_stalled |= self._is_silent and self._handler.news.restart is Restart.STALL
+        may_hang = self._is_silent or self._counting.reported is not None
+        self._is_stalled |= may_hang and self._handler.news.restart is Restart.STALL
         if not self._is_stalled or not self._pids or self._has_reported_stacks:
             return
         self._has_reported_stacks = True
         stall = self._steps.hindmost(time.monotonic(), self._state_of)
+        slots = {rank: self._board.read(rank) for rank in self._pids}
+        standstill = self._counting.at_stall(slots, time.monotonic(), self._state_of)
         found = stacks.collect({rank: self._program(rank) for rank in self._pids})
         for rank, text in found.items():
             if text:
@@ -92,7 +114,16 @@ class WorkerMonitor:
             else:
                 why = self._state_of(rank) or "does its program import rdzv_core.worker?"
                 logger.warning("Rank %d gave no stack (%s).", rank, why)
-        self._handler.report_stall(replace(stall, places=tuple(map(stacks.place_of, found, found.values()))))
+        places = {rank: stacks.place_of(rank, text) for rank, text in found.items()}
+        if standstill is not None:
+            where = {rank: place.where for rank, place in places.items()}
+            positions = tuple(replace(p, where=where.get(p.rank) or p.where) for p in standstill.positions)
+            self._handler.report_standstill(replace(standstill, positions=positions), is_last=True)
+        self._handler.report_stall(replace(stall, places=tuple(places.values())))
+
+    def note_finish(self) -> None:
+        """The workers have finished. Say so if ``stall_timeout`` never had an effect."""
+        self._check_stall_timeout(is_due=True)
 
     def note_sigterm(self, *, is_notice: bool) -> None:
         """The launcher got SIGTERM. Tell the workers that got it too whether they may go on."""
@@ -115,7 +146,10 @@ class WorkerMonitor:
     def close(self) -> None:
         """Stop watching."""
         self._earlier.first_steps_timeout = self._steps.first_steps_timeout
+        self._check_stall_timeout(is_due=any(slot.at for slot in self.slots()))  # a later round may start slowly
         self._board.close()
+        if self._samples is not None:
+            self._samples.close()
 
     def _begin(self) -> None:
         if seconds := self._handler.options["leave_notice"]:
@@ -155,6 +189,39 @@ class WorkerMonitor:
             stall.state and f" ({stall.state})",
         )
 
+    def _check_hang_timeout(self, seconds: float) -> None:
+        """Say once if it cannot work with this program, which has run for so many seconds."""
+        timeout, settled = self._handler.options["hang_timeout"], self._earlier.settled
+        if not timeout or "hang_timeout" in settled:
+            return
+        if ranks := self._counting.unreadable:
+            settled.add("hang_timeout")
+            logger.error(
+                "Option 'hang_timeout' cannot work: the torch of rank %d does not tell which collectives are "
+                "complete. torch 2.6 does so only for NCCL. Use a newer torch, or stall_timeout.",
+                ranks[0],
+            )
+        elif not self._counting.has_samples and self._pids and seconds > max(timeout, START_SECONDS):
+            settled.add("hang_timeout")
+            logger.warning(
+                "Option 'hang_timeout' has no effect so far: after %.0f s, no worker of this node counts collectives. "
+                "They begin after init_process_group(). If that is over, a wrapper has replaced PYTHONPATH, or is "
+                "itself written in Python. Then import rdzv_core.worker in the program.",
+                seconds,
+            )
+
+    def _check_stall_timeout(self, *, is_due: bool) -> None:
+        """Say once if no worker has called, although that ``is_due``."""
+        settled = self._earlier.settled
+        if not is_due or not self._handler.options["stall_timeout"] or "stall_timeout" in settled:
+            return
+        settled.add("stall_timeout")
+        if not any(slot.at for slot in self.slots()):
+            logger.warning(
+                "Option 'stall_timeout' has no effect so far: no worker of this node has called "
+                "rdzv_core.worker.progress(). For a program without such calls, set hang_timeout."
+            )
+
     def _is_at_work(self, rank: int) -> bool:
         """A worker that hangs after its exception has failed, and not stalled."""
         return processes.is_alive(self._pids[rank]) and self._board.read(rank).pause != RAISED
@@ -177,3 +244,12 @@ class WorkerMonitor:
     def furthest_step(self) -> int | None:
         """The highest step that a worker has said."""
         return furthest_step(self.slots())
+
+
+def _share_samples(handler: DynamicRendezvousHandler, workers: int) -> LauncherSamples | None:
+    """Ask the workers for samples, if a timeout needs them."""
+    timeouts = handler.options["hang_timeout"], handler.options["stall_timeout"]
+    if not any(timeouts):
+        return None
+    patience = min([LONGEST_PATIENCE, *(timeout / 2 for timeout in timeouts if timeout and timeout != "auto")])
+    return LauncherSamples(handler.get_run_id(), workers, Request(patience, os.getpid(), bool(timeouts[0])))

@@ -12,7 +12,7 @@ import threading
 from functools import cache, partial
 from time import monotonic, sleep
 
-from rdzv_core.worker import evidence
+from rdzv_core.worker import evidence, watch
 from rdzv_core.worker.board import (
     AT,
     CALLS,
@@ -28,6 +28,7 @@ from rdzv_core.worker.board import (
     Notice,
     find_board,
 )
+from rdzv_core.worker.samples import find_samples
 from rdzv_core.worker.sigterm import defer_sigterm, protect_loaders
 
 __all__ = ["Notice", "notice", "progress", "saved"]
@@ -107,18 +108,33 @@ def _board() -> Board | None:
     return find_board()
 
 
+def attach() -> None:
+    """Do what the import does in a worker. For a process that has become a worker after that import."""
+    _slot()
+
+
 @cache
 def _slot() -> memoryview[float] | None:
     board, rank = _board(), os.environ.get("RANK", "")
     if board is None or not rank.isdecimal():
         return None
-    slot = board.slot(int(rank))
-    if not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
+    slot, samples = board.slot(int(rank)), find_samples()
+    # Behind a wrapper, the launcher also enters Pythons that only help. The program is the one that joins a group.
+    may_only_help = samples is not None and samples.request.enters_workers and samples.request.launcher != os.getppid()
+    if not may_only_help and not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
+        _claim(slot)
+    if samples is not None:
+        watch.start(samples, int(rank), partial(_claim, slot))
+    return slot
+
+
+def _claim(slot: memoryview[float]) -> None:
+    """Tell the launcher that this process is the one that trains."""
+    if slot[PID] != os.getpid():
         slot[PAUSE] = max(slot[PAUSE], 0.0)  # a shell may have run another program before, which has raised
         slot[PID] = os.getpid()
         evidence.record_uncaught_exceptions(partial(_note_raised, slot))
         evidence.offer_stacks()
-    return slot
 
 
 def _note_raised(slot: memoryview[float]) -> None:

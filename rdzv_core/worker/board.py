@@ -76,10 +76,10 @@ class Sigterm(IntEnum):
 
 
 class Board:
-    """The shared memory in the open file ``descriptor``."""
+    """The shared memory."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._memory = memoryview(mmap.mmap(descriptor, 0))
+    def __init__(self, memory: mmap.mmap) -> None:
+        self._memory = memoryview(memory)
         self._deadline = self._memory[:_NUMBER].cast("d")
 
     @property
@@ -121,12 +121,10 @@ class LauncherBoard(Board):
     """
 
     def __init__(self, run_id: str, workers: int) -> None:
-        self._descriptor = _nameless_file()
-        os.write(self._descriptor, bytes(_NOTICE + workers * _SLOT))
-        super().__init__(self._descriptor)
+        self._descriptor = share_memory(VARIABLE, run_id, _NOTICE + workers * _SLOT)
+        super().__init__(mmap.mmap(self._descriptor, 0))
         for rank in range(workers):
             self.slot(rank)[STEP] = Slot().step
-        os.environ[VARIABLE] = f"/proc/{os.getpid()}/fd/{self._descriptor}:{os.fstat(self._descriptor).st_ino}:{run_id}"
 
     def close(self) -> None:
         """Let no more workers find it. It can still be read."""
@@ -136,12 +134,26 @@ class LauncherBoard(Board):
 
 def find_board() -> Board | None:
     """Open the board of this worker's launcher; None if no living launcher of ours has started this process."""
+    memory = find_memory(VARIABLE)
+    return None if memory is None else Board(memory)
+
+
+def share_memory(variable: str, run_id: str, size: int) -> int:
+    """Return the descriptor of new memory, and name it in a variable for :func:`find_memory`."""
+    descriptor = _nameless_file()
+    os.write(descriptor, bytes(size))
+    os.environ[variable] = f"/proc/{os.getpid()}/fd/{descriptor}:{os.fstat(descriptor).st_ino}:{run_id}"
+    return descriptor
+
+
+def find_memory(variable: str) -> mmap.mmap | None:
+    """Open the memory that this worker's launcher has named in a variable."""
     with suppress(KeyError, ValueError, OSError):
-        path, inode, run_id = os.environ[VARIABLE].split(":", 2)
+        path, inode, run_id = os.environ[variable].split(":", 2)
         # The variable is inherited: another launcher may be in between, or the path may be another file by now.
         if run_id == os.environ["TORCHELASTIC_RUN_ID"] and os.stat(path).st_ino == int(inode):
             with open(path, "r+b") as file:
-                return Board(file.fileno())
+                return mmap.mmap(file.fileno(), 0)
     return None
 
 

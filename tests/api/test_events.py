@@ -91,7 +91,7 @@ class TestEveryEvent:
             "outlook",
             "kind",
         }
-        if kind in (events.RoundStalled, events.NodeFailed):
+        if kind in (events.RoundStalled, events.NodeFailed, events.RanksWaiting):
             elsewhere.add("host")  # its reason names it
         if kind is events.ProgressResumed:
             elsewhere.add("rank")  # it says which nodes write the history

@@ -66,6 +66,7 @@ def test_defaults():
         "rank_hint": None,
         "domain": None,
         "segment": None,
+        "hang_timeout": None,
         "stall_timeout": None,
         "drain_bad_nodes": False,
         "max_node_failures": 0,

@@ -28,12 +28,13 @@ from rdzv_core.dynamic.engine.orders import (
     PeerDied,
     PeerHeard,
     PeerSilent,
+    WorkersCounted,
     WorkersEnded,
     WorkersPaced,
     WorkersSaved,
     WorkersStalled,
 )
-from rdzv_core.dynamic.machine.report import Notice, Place, Stall
+from rdzv_core.dynamic.machine.report import Notice, Place, Position, Stall, Standstill
 from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.dynamic.wire import read_failure
 from rdzv_core.errors import RendezvousConnectionError
@@ -128,6 +129,14 @@ class Play:
     def show_stack(self, node: Puppet, where: str) -> None:
         place = Place(rank=node.session.follower.stage.seat.rank, where=where, waits=where == "all_reduce")
         self.stall(node, step=0, seconds=0, places=(place,))
+
+    def stand(self, node: Puppet, where: str, begun: int, seconds: float = 60, works: bool = False) -> None:
+        rank, waits = node.session.follower.stage.seat.rank, where == "backward"
+        position = Position(rank=rank, where=where, waits=waits, works=bool(works), begun={"0g": begun})
+        node.tell(WorkersCounted(Standstill(seconds=seconds, positions=(position,))))
+
+    def count_on(self, node: Puppet) -> None:
+        node.tell(WorkersCounted(None))
 
     def progress(self, node: Puppet) -> None:
         node.tell(WorkersStalled(None))

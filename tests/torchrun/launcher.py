@@ -32,7 +32,7 @@ TRAINERS = Path(__file__).parents[2] / "build" / "trainers"
 MARK = "RDZV_TEST_JOB"
 """An environment variable that every process of a job carries, orphans too; how they are found."""
 
-NEED_TORCH = frozenset({"all_reduce", "resume", "trainer"})
+NEED_TORCH = frozenset({"all_reduce", "resume", "stock", "trainer"})
 """The programs in ``workers/`` that import torch."""
 
 LEAK_REPORT = re.compile(r"^nanobind: leaked.*?refleaks.html\n?", re.MULTILINE | re.DOTALL)

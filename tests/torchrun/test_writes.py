@@ -36,7 +36,7 @@ def process(tmp_path):
         def do(line: str) -> None:
             print(line, file=process.stdin, flush=True)
             assert process.stdout.readline()
-            eventually("it waits again", lambda: processes._stat(process.pid)[0] == b"S")
+            eventually("it waits again", lambda: processes.stat(process.pid)[0] == b"S")
 
         process.do = do
         do("pass")

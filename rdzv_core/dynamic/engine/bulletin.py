@@ -9,7 +9,9 @@ from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import cause_of_end, stragglers
+from rdzv_core.dynamic.machine.hangs import find_delay
 from rdzv_core.dynamic.machine.placement import shared_hints
+from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.endpoint import is_loopback
@@ -22,6 +24,7 @@ from rdzv_core.events import (
     NodeSlow,
     NodesWaiting,
     NoticeGiven,
+    RanksWaiting,
     RoundDecided,
     RoundStalled,
 )
@@ -37,9 +40,11 @@ class Bulletin:
         self._has_told_of_crowd = False
         self._slow: set[tuple[int, str]] = set()
         """Round and id of the nodes that were reported as slow."""
+        self._delay: tuple[int, str, float] | None = None
+        """Round and host of the delay that was reported last, and the seconds that it had lasted."""
 
     def saw(self, view: View) -> None:
-        """Warn of slow nodes and of too many launchers, once each."""
+        """Warn of slow nodes, of long waits and of too many launchers."""
         register = view.register
         if register is not None and register.closed is not None:
             return  # old nodes may still be leaving
@@ -51,6 +56,19 @@ class Bulletin:
                 self._slow.add((register.round, node_id))
                 reason = f"its steps take {factor:.1f} times as long as those of the others"
                 self._tell(NodeSlow, round=register.round, host=view.hosts[node_id], reason=reason)
+        self._delays(register.round, view.unfinished if view.reporting else [])
+
+    def _delays(self, number: int, members: Sequence[Record]) -> None:
+        """Tell of a delay when all have reported, and whenever it has lasted twice as long as at the last time."""
+        delay = find_delay(members, number)
+        if delay is None:
+            self._delay = None
+            return
+        host, told = delay.node.addr if delay.node else "", self._delay or (number, "", delay.seconds)
+        if (delay.is_complete and (number, host) != told[:2]) or delay.seconds >= 2 * told[2]:
+            told = number, host, delay.seconds
+            self._tell(RanksWaiting, round=number, host=host, reason=delay.reason)
+        self._delay = told
 
     def wrote(self, register: Register, view: View, seats: Sequence[str]) -> None:
         """Report the write that followed from ``view``. ``seats`` are the members of a new round."""

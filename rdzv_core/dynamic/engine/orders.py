@@ -17,7 +17,7 @@ from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Bootstrap
-from rdzv_core.dynamic.machine.report import Notice, Stall, WorkerFailure
+from rdzv_core.dynamic.machine.report import Notice, Stall, Standstill, WorkerFailure
 from rdzv_core.events import LeaveKind
 
 if TYPE_CHECKING:
@@ -178,6 +178,14 @@ class WorkersStalled(Struct, frozen=True):
     silent: bool = False
 
 
+class WorkersCounted(Struct, frozen=True):
+    """The counts of some workers stand still; with None, they change again."""
+
+    standstill: Standstill | None
+    is_last: bool = False
+    """The round restarts because of a stall, and this is the evidence."""
+
+
 class WorkersPaced(Struct, frozen=True):
     """The workers need so many seconds for their own work in a step."""
 
@@ -188,7 +196,7 @@ class WorkersSaved(Struct, frozen=True):
     """The workers have saved their work after a notice."""
 
 
-WorkerNews: TypeAlias = WorkersEnded | WorkersStalled | WorkersPaced | WorkersSaved
+WorkerNews: TypeAlias = WorkersEnded | WorkersStalled | WorkersCounted | WorkersPaced | WorkersSaved
 
 
 class Look(Struct, frozen=True):

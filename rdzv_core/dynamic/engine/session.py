@@ -51,6 +51,7 @@ from rdzv_core.dynamic.engine.orders import (
     Sleep,
     StateSeen,
     Steps,
+    WorkersCounted,
     WorkersEnded,
     WorkersPaced,
     WorkersSaved,
@@ -293,7 +294,7 @@ class Session:
                     self.vouching.forget(message.node_id)
                 case PeerCutOff():
                     self.vouching.take(message, now)
-                case WorkersEnded() | WorkersStalled() | WorkersPaced() | WorkersSaved() | Notice():
+                case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved() | Notice():
                     self.follower.report(message)
 
     def _saw_roster(self, message: RosterSeen) -> None:

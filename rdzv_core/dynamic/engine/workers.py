@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
 from rdzv_core.dynamic.engine.clock import Clock
-from rdzv_core.dynamic.engine.orders import WorkerNews, WorkersEnded, WorkersPaced, WorkersSaved, WorkersStalled
+from rdzv_core.dynamic.engine.orders import (
+    WorkerNews,
+    WorkersCounted,
+    WorkersEnded,
+    WorkersPaced,
+    WorkersSaved,
+    WorkersStalled,
+)
 from rdzv_core.dynamic.engine.replica import GRACE
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.stage import Stage
@@ -17,14 +25,22 @@ from rdzv_core.dynamic.machine.report import (
     LONGEST_TEXT,
     MOST_PLACES,
     Notice,
+    Position,
     Report,
     Stall,
+    Standstill,
     WorkerFailure,
     merged,
     shortened,
 )
 from rdzv_core.errors import visible
 from rdzv_core.events import NoticeReceived
+
+MOST_GROUPS = 16
+"""A position has the counts of so many groups."""
+
+STANDSTILL_SIZE, POSITION_SIZE = 950, 110
+"""Bytes of JSON for all positions of a node, and for one without its texts and counts. An attribute takes 1,024."""
 
 
 class Deadline(NamedTuple):
@@ -107,6 +123,10 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
             if restart is not None and not (stall and stall.places):
                 return report
             return replace(report, stall=stall and _storable_stall(stall), silent=silent, lasted=lasted)
+        case WorkersCounted(standstill, is_last):
+            if restart is not None and not is_last:
+                return report
+            return replace(report, standstill=standstill and _storable_standstill(standstill))
         case WorkersPaced(seconds):
             return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
         case WorkersSaved():
@@ -135,6 +155,50 @@ def _storable_stall(stall: Stall) -> Stall:
         state=storable(stall.state, LONGEST_PLACE),
         places=tuple(places[:MOST_PLACES]),
     )
+
+
+def _storable_standstill(standstill: Standstill) -> Standstill:
+    """Keep the positions that say most. The first of each kind always fits, so the verdict on a hang stays the same."""
+    kinds: dict[tuple[bool, bool], list[Position]] = {}
+    for position in _merged_positions(map(_storable_position, standstill.positions)):
+        kinds.setdefault((position.works, position.waits and not position.works), []).append(position)
+    firsts = [positions[0] for positions in kinds.values()]
+    while sum(map(_size_of, firsts)) > STANDSTILL_SIZE:
+        firsts = [replace(p, begun=dict([*p.begun.items()][:-1])) for p in firsts]
+    kept = firsts
+    for position in (position for kind in sorted(kinds) for position in kinds[kind][1:]):
+        if sum(map(_size_of, [*kept, position])) <= STANDSTILL_SIZE:
+            kept.append(position)
+    return Standstill(seconds=round(max(0.0, standstill.seconds), 1), positions=tuple(kept))
+
+
+def _storable_position(position: Position) -> Position:
+    used_first = sorted(position.begun.items(), key=lambda item: not item[1])[:MOST_GROUPS]
+    return replace(
+        position,
+        where=storable(position.where, LONGEST_PLACE),
+        state=storable(position.state, 30),
+        begun={storable(group, 16): _storable_step(count) for group, count in used_first},
+    )
+
+
+def _merged_positions(positions: Iterable[Position]) -> list[Position]:
+    """Add up the workers that wait in the same place, and the others if their counts are equal too."""
+    added: dict[object, Position] = {}
+    for new in sorted(positions, key=lambda position: (not position.state, position.rank)):
+        key = new.where, new.waits, new.works, new.state, None if new.waits else tuple(new.begun.items())
+        if old := added.get(key):
+            begun = old.begun | {group: max(count, old.begun.get(group, 0)) for group, count in new.begun.items()}
+            added[key] = replace(old, count=old.count + new.count, begun=dict([*begun.items()][:MOST_GROUPS]))
+        else:
+            added[key] = new
+    return list(added.values())
+
+
+def _size_of(position: Position) -> int:
+    texts = "".join([position.where, position.state, *position.begun])
+    size = len(texts.encode()) + texts.count('"') + texts.count("\\")
+    return POSITION_SIZE + size + sum(len(str(count)) + 4 for count in position.begun.values())
 
 
 def _storable_step(step: int) -> int:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from rdzv_core.dynamic.machine.hangs import Counts, read_counts
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.report import MOST_PLACES, Evidence, Place, Stall, merged
 
@@ -77,13 +78,39 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
     return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom, suspects=count)
 
 
-def stall_cause(members: Sequence[Record], number: int) -> Cause | None:
-    """Say where the workers are, if some of these members have stalled in the round and the others are silent."""
+def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True) -> Cause | None:
+    """Say where the workers are, if the round hangs, or if some members have stalled and the others are silent.
+
+    Without ``are_all``, another member lives that cannot report. It may be the one that works.
+    """
     stalls = [(record, stall) for record in members if (stall := record.report_on(number).stall)]
     reports = (record.report_on(number) for record in members)
-    if not stalls or not all(report.stall or report.silent for report in reports):
-        return None
-    reason = _whereabouts(stalls) or f"the job stopped at step {max(stall.step for _, stall in stalls):,}"
+    has_stalled, counts = stalls and all(r.stall or r.silent for r in reports), read_counts(members, number)
+    if counts.is_complete and (has_stalled or (counts.is_hang and are_all)):
+        return _cause_by_counts(counts, members)
+    return _cause_by_stacks(stalls, members) if has_stalled else None
+
+
+def _cause_by_counts(counts: Counts, members: Sequence[Record]) -> Cause:
+    reason = _whereabouts(
+        [(record, Place(rank=p.rank, count=p.count, where=p.where, waits=p.waits)) for record, p in counts.positions]
+    )
+    odd = [(record, position) for record, position in counts.positions if position.state and not position.waits]
+    by_rank = sorted(odd or counts.behind, key=lambda pair: -pair[1].rank)
+    suspects = list({record.node_id: (record, position) for record, position in by_rank}.values())
+    symptoms = {position.state or position.where for _, position in suspects}
+    if len(symptoms) != 1 or not _are_few(suspects, members):
+        return Cause(reason=reason)
+    node, position = min(suspects, key=lambda pair: pair[0].addr)
+    if position.state or not position.where:
+        reason = f"rank {position.rank} on {node.addr} is {position.state or 'behind'}; {reason}"
+    return Cause(reason=reason, node=node, symptom=symptoms.pop() or "behind", suspects=len(suspects))
+
+
+def _cause_by_stacks(stalls: Sequence[tuple[Record, Stall]], members: Sequence[Record]) -> Cause:
+    """Where torch does not count, the stacks must show who waits."""
+    reason = _whereabouts([(record, place) for record, stall in stalls for place in stall.places])
+    reason = reason or f"the job stopped at step {max(stall.step for _, stall in stalls):,}"
     suspects = [(record, stall) for record, stall in stalls if stall.state and not _only_waits(stall)]
     if not suspects and len(stalls) == len(members):
         suspects = [(record, stall) for record, stall in stalls if not _only_waits(stall)]
@@ -108,10 +135,10 @@ def _elsewhere(stall: Stall) -> str:
     return next((place.where for place in stall.places if place.where and not place.waits), "")
 
 
-def _whereabouts(stalls: Sequence[tuple[Record, Stall]]) -> str:
+def _whereabouts(found: Sequence[tuple[Record, Place]]) -> str:
     """Say in one line of limited length where all workers are."""
-    hosts = {place.rank: record.addr for record, stall in stalls for place in stall.places}
-    places = merged(place for _, stall in stalls for place in stall.places)
+    hosts = {place.rank: record.addr for record, place in found}
+    places = merged(place for _, place in found)
     parts = [_describe(place, hosts[place.rank]) for place in places[:MOST_PLACES]]
     if rest := sum(place.count for place in places[MOST_PLACES:]):
         parts.append(f"{rest:,} more elsewhere")

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes
 from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import stragglers
+from rdzv_core.dynamic.machine.hangs import find_delay
 from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_by_nnodes
 from rdzv_core.dynamic.machine.register import Closed, Outlook, Register
 from rdzv_core.dynamic.machine.rules import Rules
@@ -115,6 +116,8 @@ def _with_nodes(view: View) -> Overview:
             nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
         elif silent:
             sentence += f" Not heard of any more: {some(silent, NAMED)}."
+        if delay := find_delay(view.unfinished, register.round):
+            sentence += f" {delay.reason[0].upper()}{delay.reason[1:]}."
         if waiting:
             sentence += f" Waiting for a place: {_hosts(waiting)}."
         if register.notice is not None:
@@ -171,6 +174,8 @@ def _troubles(view: View, register: Register) -> dict[str, tuple[str, str]]:
             found[record.node_id] = "draining", exclusion.reason
         elif report.failure:
             found[record.node_id] = "failed", report.failure
+        elif cause is not None and cause.node is record and report.standstill:
+            found[record.node_id] = "stalled", cause.reason
         elif report.stall and (cause is None or cause.node in (None, record)):
             found[record.node_id] = "stalled", f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
     return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 LONGEST_TEXT, LONGEST_SYMPTOM = 500, 200
@@ -62,6 +62,33 @@ class Stall:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """How far ``count`` workers are, by their counts of collectives. ``rank`` is the lowest of them."""
+
+    rank: int
+    count: int = 1
+    where: str = ""
+    """As in :class:`Place`."""
+    waits: bool = False
+    """They have begun a collective that is not complete."""
+    works: bool = False
+    """They have shown a sign of work within ``hang_timeout``, or it is unknown."""
+    state: str = ""
+    """As in :class:`Stall`."""
+    begun: dict[str, int] = field(default_factory=dict)
+    """How many collectives they have begun, by group. If they wait: only the groups in which they may wait."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standstill:
+    """The counts of some workers of a node have not changed for long. It describes all its workers."""
+
+    seconds: float
+    """For how long; if some wait, for how long these do."""
+    positions: tuple[Position, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
     """A node leaves soon, so all workers should save their work."""
 
@@ -106,6 +133,7 @@ class Report:
     """Its workers have got further, whatever ``step`` says: they resumed at another step, or counted anew."""
     vouches: tuple[int, ...] = ()
     """The ranks of members that have told it that they live, but cannot reach the store."""
+    standstill: Standstill | None = None
 
 
 NO_REPORT = Report()

@@ -45,6 +45,7 @@ from rdzv_core.dynamic.engine.orders import (
     Look,
     Message,
     Promise,
+    WorkersCounted,
     WorkersEnded,
     WorkersPaced,
     WorkersSaved,
@@ -52,7 +53,7 @@ from rdzv_core.dynamic.engine.orders import (
 )
 from rdzv_core.dynamic.engine.workers import Deadline, storable
 from rdzv_core.dynamic.machine.news import News, Trouble
-from rdzv_core.dynamic.machine.report import Notice, Stall
+from rdzv_core.dynamic.machine.report import Notice, Stall, Standstill
 from rdzv_core.dynamic.runtime import slurm
 from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_core.dynamic.runtime.building import build_runner
@@ -412,6 +413,13 @@ class DynamicRendezvousHandler(RendezvousHandler):
         The round restarts when some nodes have stalled, and all others are silent.
         """
         self._runner.post(WorkersStalled(stall, silent))
+
+    def report_standstill(self, standstill: Standstill | None, *, is_last: bool = False) -> None:
+        """Say that the workers' counts of collectives stand still; None when they change again.
+
+        Once the round must restart, only a report with ``is_last`` counts.
+        """
+        self._runner.post(WorkersCounted(standstill, is_last))
 
     def report_pace(self, seconds: float) -> None:
         """Say how long this node's own work in a step usually takes. Each new value costs a write."""

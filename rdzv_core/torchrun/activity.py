@@ -1,0 +1,91 @@
+"""Finds out from ``/proc`` whether a worker works although its main thread runs no Python code.
+
+It may be in one long call, or wait for its threads or children. Threads that log or measure go on while a worker hangs,
+so small amounts count only for the main thread.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from rdzv_core.torchrun import processes
+
+BYTES, FAULTS, CPU = 8 * 1024, 128, 0.1
+"""Work is at least so much in each second: bytes read or written, page faults, or seconds of CPU time."""
+
+BYTES_WHILE_PENDING = 1024 * 1024
+"""A worker with a pending collective most likely waits, so it must show more."""
+
+_FAULTS, _OWN_TICKS, _ALL_TICKS = (7, 9), slice(11, 13), slice(11, 15)
+"""Places in :func:`processes.stat`."""
+
+
+class Usage(NamedTuple):
+    """What a process and all below it have used so far."""
+
+    bytes: float = 0.0
+    faults: float = 0.0
+    """Reading a file that is mapped to memory shows only here."""
+    cpu: float = 0.0
+    """Without the threads that spin when they wait for a GPU: the main thread, and those of autograd."""
+    main_bytes: int = 0
+    disk_waits: int | None = None
+    """If the main thread waits for a disk: how often it has waited."""
+
+
+class Activity:
+    """Judges the usage of one worker over time. A burst is work if it is as much as the rates give in ``window``."""
+
+    def __init__(self, window: float) -> None:
+        self._window = window
+        self._last: tuple[Usage, float] | None = None
+        self._excess = [0.0, 0.0, 0.0]
+        """What it has used beyond each rate."""
+
+    def shows_work(self, usage: Usage, now: float, *, is_pending: bool) -> bool:
+        """Return whether it has worked since the last call."""
+        (before, then), self._last = self._last or (usage, now), (usage, now)
+        rates = (BYTES_WHILE_PENDING,) if is_pending else (BYTES, FAULTS, CPU)
+        is_flushing = None not in (usage.disk_waits, before.disk_waits) and usage.disk_waits != before.disk_waits
+        works = is_flushing or (usage.main_bytes != before.main_bytes and not is_pending)
+        for kind, (rate, new, old) in enumerate(zip(rates, usage[:3], before[:3], strict=False)):
+            self._excess[kind] = max(0.0, self._excess[kind] + new - old - rate * (now - then))
+            if self._excess[kind] >= rate * self._window:
+                self._excess[kind], works = 0.0, True
+        return works
+
+
+def read_usage(pid: int) -> Usage:
+    """Return the usage of a worker."""
+    family = processes.with_descendants([pid])
+    stats = [stat for member in family if (stat := processes.stat(member))]
+    ticks = sum(int(ticks) for stat in stats for ticks in stat[_ALL_TICKS])
+    spinning = (processes.stat(f"{pid}/task/{thread}") for thread in _threads_that_spin(pid))
+    ticks -= sum(int(ticks) for stat in spinning for ticks in stat[_OWN_TICKS])
+    return Usage(
+        bytes=sum(map(_bytes, family)),
+        faults=sum(int(stat[place]) for stat in stats for place in _FAULTS),
+        cpu=ticks / os.sysconf("SC_CLK_TCK"),
+        main_bytes=_bytes(f"{pid}/task/{pid}"),
+        disk_waits=processes.count_waits(pid) if processes.odd_state(pid) == processes.IN_KERNEL else None,
+    )
+
+
+def _threads_that_spin(pid: int) -> list[int]:
+    found = [pid]
+    with suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):  # ended meanwhile
+                if (thread / "comm").read_bytes().startswith(b"pt_autograd"):
+                    found.append(int(thread.name))
+    return found
+
+
+def _bytes(process: int | str) -> int:
+    with suppress(OSError, KeyError, ValueError):
+        counters = dict(line.split(b":") for line in Path(f"/proc/{process}/io").read_bytes().splitlines())
+        return int(counters[b"rchar"]) + int(counters[b"wchar"])
+    return 0

@@ -1,0 +1,95 @@
+"""Reads torch's counters of collectives in a worker. They are private: see ``torchrun/assumptions.py``.
+
+This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the card, and would
+spoil the capture of a CUDA graph.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import zlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+PYTHON_MODULE, NATIVE_MODULE = "torch.distributed.distributed_c10d", "torch._C._distributed_c10d"
+DUMP, DUMP_NCCL = "_dump_fr_trace_json", "_dump_nccl_trace_json"
+"""The functions that read the flight recorders. The second is for the NCCL backend before torch 2.16."""
+
+_LONGEST_NAME = 8
+
+
+class Counter(NamedTuple):
+    """The collectives of one backend in one process group."""
+
+    group: str
+    backend: str
+    begun: int
+
+    @property
+    def name(self) -> str:
+        """Short, and the same in all ranks of the group."""
+        group = self.group if len(self.group) <= _LONGEST_NAME else f"{zlib.crc32(self.group.encode()):x}"
+        return group + self.backend[:1]
+
+
+class Status(NamedTuple):
+    """The numbers of the last collectives of one group in a flight recorder. They differ between versions of torch."""
+
+    backend: str
+    enqueued: int
+    completed: int
+
+
+def read_counters() -> list[Counter]:
+    """Return the counters of this process; none until it has joined a process group. This takes microseconds."""
+    world = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
+    found = {}
+    for group, name in world.pg_names.copy().items() if world else ():
+        for device in group._device_types:
+            with suppress(RuntimeError):  # not every backend counts
+                backend = group._get_backend(device)
+                found[name, backend.name()] = backend._get_sequence_number_for_group()
+    return [Counter(*key, begun) for key, begun in found.items()]
+
+
+def read_statuses(counters: Iterable[Counter]) -> list[Status]:
+    """Return what the flight recorders know of the groups in use; nothing if there are none, or if they are off."""
+    return [
+        Status(backend, int(status["last_enqueued_collective"]), int(status["last_completed_collective"]))
+        for backend in sorted({counter.backend for counter in counters})
+        if (dump := _recorder(backend))
+        for status in (json.loads(dump(False, False)).get("pg_status") or {}).values()
+    ]
+
+
+def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
+    """Return the counters that may have a collective which is not complete.
+
+    Collectives may complete out of order, which a status shows as pending too. With ``exactly``, this goes through the
+    recorder's entries where that is safe. That may take a tenth of a second.
+    """
+    unequal = [status for status in statuses if status.enqueued != status.completed]
+    pending = []
+    for backend in sorted({status.backend for status in unequal}):
+        own = [counter for counter in counters if counter.backend == backend]
+        if backend == "nccl":  # its entries would ask the GPU
+            numbers = {status.enqueued for status in unequal if status.backend == backend}
+            own = [counter for counter in own if counter.begun in numbers] or own
+        elif exactly and (dump := _recorder(backend)):
+            entries = json.loads(dump(True, True)).get("entries", ())
+            groups = {entry["process_group"][0] for entry in entries if not entry["retired"]}
+            own = [counter for counter in own if counter.group in groups]
+        pending += own
+    return pending
+
+
+def _recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
+    native: Any = sys.modules[NATIVE_MODULE]
+    dump = getattr(native, DUMP_NCCL if backend == "nccl" else DUMP, None)
+    if backend in ("nccl", "gloo"):
+        return dump
+    # Since torch 2.16 each other backend has a recorder too. Its NCCL backend is called nccl2.
+    return partial(dump, backend=backend) if dump and "backend" in (dump.__doc__ or "") else None
