@@ -95,7 +95,7 @@ test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (se
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
 	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/*)) # also after TORCH=no
 	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" \
-		$(patsubst %,tests/torchrun/test_%.py,door any_store endings stopping bad_nodes store_tls) $(ARGS)
+		$(patsubst %,tests/torchrun/test_%.py,door any_store endings stopping bad_nodes hangs store_tls) $(ARGS)
 
 trainers: venv ## Install Lightning, Transformers and Accelerate into build/, for tests and benchmarks
 	@cmp -s requirements/trainers.txt build/trainers/trainers.txt || { rm -rf build/trainers && \
@@ -138,6 +138,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) -m benchmarks.launch
 	$(RUN) -m benchmarks.recovery
 	$(RUN) -m benchmarks.progress
+	$(RUN) -m benchmarks.counting
 	$(RUN) -m benchmarks.endings
 	$(RUN) -m benchmarks.faults
 	$(RUN) -m benchmarks.bursts

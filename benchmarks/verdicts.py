@@ -1,12 +1,16 @@
 """Whom do the launchers blame? Four training programs run healthy, with a bug, and with a fault on a random host.
 
     python -m benchmarks.verdicts [--programs ddp ...] [--scenarios hang "bad sample" ...] [--json]
+    python -m benchmarks.verdicts --without-calls
     python -m benchmarks.verdicts --add part1.json part2.json
 
 Needs `make trainers`. Each job has four real launchers with one worker each, and runs to its end. The options are those
 that docs/bad-nodes.md suggests, and no time in them is scaled. Only the programs' pauses are 90 s instead of 600 or
 1800. Launchers and workers are forks of a process that has imported the libraries. The exit status is 1 if a healthy
 job was disturbed, an innocent host was drained without need, or fewer than 9 of 10 guilty hosts were named.
+
+With ``--without-calls`` the programs use nothing of rdzv-core, and ``hang_timeout`` replaces ``stall_timeout``. The
+hang of the second round is then in its first step. In further healthy jobs, rank 0 works alone for five timeouts.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ IMPORTS = {
 }
 KINDS = {
     "healthy": ["plain", "uneven steps", "bound by loading", "long pauses", "long steps"],
+    "pause": ["rank 0 saves", "rank 0 evaluates", "rank 0 prepares data", "asynchronous"],
     "bug": ["deadlock on rank 0", "error on rank 0", "error on all ranks", "bad sample"],
     "crash": ["exception", "signal", "error in loader"],
     "hang": ["hang in model", "hang in loader", "stopped"],
@@ -52,6 +57,8 @@ HOSTS = [f"127.0.0.{number}" for number in range(1, 5)]
 NNODES = "2:4"
 """Lets two hosts go, so that a second wrong drain shows."""
 OPTIONS = {"stall_timeout": "auto", "drain_bad_nodes": True, "drain_stragglers": True, "leave_notice": "25s"}
+HANG_TIMEOUT = 60
+OPTIONS_WITHOUT_CALLS = {"hang_timeout": HANG_TIMEOUT, "drain_bad_nodes": True}
 LIMIT = 840
 """Seconds after which a job counts as one that never ends."""
 
@@ -71,6 +78,8 @@ class Result:
     statuses: dict[str, int | None]
     blames_program: bool
     seconds: int
+    unnamed: int = 0
+    """Stalls for which the history blames nobody."""
 
     @property
     def has_finished(self) -> bool:
@@ -84,13 +93,14 @@ class Result:
     def did_harm(self) -> bool:
         """It takes one host to learn that a failure does not follow the host."""
         kind = KIND_OF[self.scenario]
-        if kind == "healthy":
+        if kind in ("healthy", "pause"):
             return self.rounds != 1 or not self.has_finished
         return self.innocent_drained > (kind == "bug" and self.scenario != "error on all ranks")
 
     def __str__(self) -> str:
         return (
             f"{self.program}, {self.scenario}: {'HARM; ' * self.did_harm}guilty {self.guilty}, named {self.named}, "
+            f"{self.unnamed} stalls unnamed, "
             f"drained {self.drained}, {self.rounds} rounds, statuses {[*self.statuses.values()]}, {self.seconds} s"
         )
 
@@ -98,7 +108,9 @@ class Result:
 class Trial:
     """One running job."""
 
-    def __init__(self, program: str, scenario: str, seed: int, endpoint: str, forks: ForkServer, logs: Path) -> None:
+    def __init__(
+        self, program: str, scenario: str, seed: int, endpoint: str, forks: ForkServer, logs: Path, *, calls: bool
+    ) -> None:
         self._about = program, scenario, seed
         self._began = time.monotonic()
         chance = random.Random(f"{program} {scenario} {seed}")
@@ -107,7 +119,7 @@ class Trial:
         plan = {"scenario": scenario, "host": self._host, "hosts": len(HOSTS), "seed": chance.randrange(10**6)}
         plan |= {"epochs": 4, "steps": 27} if scenario in LONG else {"epochs": 3, "steps": 6}
         environment = {
-            "VERDICTS_PLAN": json.dumps({**plan, "folder": str(folder)}),
+            "VERDICTS_PLAN": json.dumps({**plan, "folder": str(folder), "calls": calls, "hang_timeout": HANG_TIMEOUT}),
             "PYTHONPATH": os.pathsep.join([str(FOLDER), str(TRAINERS)]),
             "GLOO_SOCKET_IFNAME": "lo",
             "PET_RUN_PATH": "1",
@@ -116,7 +128,7 @@ class Trial:
         worker = str(FOLDER / PROGRAMS[program])
         self.job = Job(folder=folder, backend="redis", endpoint=endpoint, nnodes=NNODES, worker=worker)
         self.job.fork_server, self.job.environment = forks, environment
-        self.job.conf, self.job.max_restarts = OPTIONS, 100
+        self.job.conf, self.job.max_restarts = OPTIONS if calls else OPTIONS_WITHOUT_CALLS, 100
 
     def start(self) -> None:
         for host in HOSTS:
@@ -139,17 +151,18 @@ class Trial:
             program=program,
             scenario=scenario,
             seed=seed,
-            guilty=None if KIND_OF[scenario] in ("healthy", "bug") else self._host,
+            guilty=None if KIND_OF[scenario] in ("healthy", "pause", "bug") else self._host,
             named=hosts_of("node_failed", "round_stalled", "node_slow"),
             drained=hosts_of("host_drained"),
             rounds=max(event.get("round") or 0 for event in events),
             statuses=statuses,
             blames_program="the program is the likely cause" in json.dumps(events),
             seconds=round(seconds),
+            unnamed=sum(event["event"] == "round_stalled" and not event["host"] for event in events),
         )
 
 
-def run(jobs: Sequence[tuple[str, str]], seed: int, together: int, logs: Path) -> Iterator[Result]:
+def run(jobs: Sequence[tuple[str, str]], seed: int, together: int, logs: Path, *, calls: bool) -> Iterator[Result]:
     """Run the jobs, so many side by side. They begin one by one: a start takes more CPU time than all the rest."""
     modules = [module for program in dict(jobs) for module in IMPORTS[program]]
     waiting, running = list(jobs), []
@@ -157,7 +170,7 @@ def run(jobs: Sequence[tuple[str, str]], seed: int, together: int, logs: Path) -
         forks.warm_up()
         while waiting or running:
             if waiting and len(running) < together:
-                running.append(Trial(*waiting.pop(0), seed, server.endpoint, forks, logs))
+                running.append(Trial(*waiting.pop(0), seed, server.endpoint, forks, logs, calls=calls))
                 stack.enter_context(running[-1].job)
                 running[-1].start()
             time.sleep(4)
@@ -198,7 +211,8 @@ def is_accepted(results: Sequence[Result]) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=[*PROGRAMS])
-    parser.add_argument("--scenarios", nargs="+", choices=[*KINDS, *KIND_OF], default=[*KINDS], help="or their kinds")
+    parser.add_argument("--scenarios", nargs="+", choices=[*KINDS, *KIND_OF], help="or their kinds")
+    parser.add_argument("--without-calls", action="store_true", help="hang_timeout, and no call or callback")
     parser.add_argument("--seed", type=int, default=0, help="chooses the hosts, and the steps of the faults")
     parser.add_argument("--together", type=int, default=6, help="jobs side by side; each takes 25 s of CPU time")
     parser.add_argument("--logs", type=Path, help="keep the logs and histories in this folder")
@@ -210,14 +224,17 @@ def main() -> int:
     else:
         if not TRAINERS.is_dir() and {"lightning", "transformers"} & {*given.programs}:
             parser.error("Lightning and Transformers are not installed. Run `make trainers`.")
-        scenarios = [scenario for scenario, kind in KIND_OF.items() if {scenario, kind} & {*given.scenarios}]
-        scenarios.sort(key=lambda scenario: scenario not in (*LONG, "deadlock on rank 0"))
+        usual = ["healthy", "pause", "hang"] if given.without_calls else [kind for kind in KINDS if kind != "pause"]
+        scenarios = [scenario for scenario, kind in KIND_OF.items() if {scenario, kind} & {*(given.scenarios or usual)}]
+        scenarios.sort(
+            key=lambda scenario: scenario not in (*KINDS["pause"], *KINDS["hang"], *LONG, "deadlock on rank 0")
+        )
         jobs, results = [(program, scenario) for scenario in scenarios for program in given.programs], []
         with tempfile.TemporaryDirectory() as folder:
             logs = (given.logs or Path(folder)).absolute()
             logs.mkdir(parents=True, exist_ok=True)
             print(f"Running {len(jobs)} jobs of some minutes each, {given.together} side by side.", file=sys.stderr)
-            for result in run(jobs, given.seed, max(1, given.together), logs):
+            for result in run(jobs, given.seed, max(1, given.together), logs, calls=not given.without_calls):
                 results.append(result)
                 print(f"{len(results)} of {len(jobs)}: {result}", file=sys.stderr)
                 if given.json:

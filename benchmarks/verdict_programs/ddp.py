@@ -7,11 +7,10 @@ import time
 import task
 import torch
 import torch.distributed as dist
+from task import worker
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
-
-from rdzv_core import worker
 
 CHECKPOINT = task.FOLDER / "checkpoint.pt"
 

@@ -7,13 +7,12 @@ import task
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from task import worker
 from torch.distributed.checkpoint.state_dict import get_model_state_dict, set_model_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, DistributedSampler
-
-from rdzv_core import worker
 
 
 def save(model, epoch, step):

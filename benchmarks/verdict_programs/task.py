@@ -8,16 +8,22 @@ import signal
 import time
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
+import torch.distributed as dist
 
-from rdzv_core import worker
+PLAN = json.loads(os.environ["VERDICTS_PLAN"])
+CALLS = PLAN["calls"]
+"""Whether the programs use ``rdzv_core.worker`` or a callback."""
 
 # A worker is a fork of its launcher here. Give it what a new process would have.
 signal.signal(signal.SIGTERM, signal.SIG_DFL)
-importlib.reload(worker)
+if CALLS:
+    worker = importlib.reload(importlib.import_module("rdzv_core.worker"))
+else:
+    worker = SimpleNamespace(progress=lambda *_, **__: None, notice=lambda: None)
 
-PLAN = json.loads(os.environ["VERDICTS_PLAN"])
 FOLDER, EPOCHS, STEPS = Path(PLAN["folder"]), PLAN["epochs"], PLAN["steps"]
 BATCH, PAUSE = 2, 90
 FORWARD, BACKWARD, SLOW = 0.4, 0.6, 2.5
@@ -26,7 +32,10 @@ HOST, RANK, ROUND = os.environ["RDZV_TEST_NODE"], int(os.environ["RANK"]), int(o
 IS_CHOSEN = PLAN["host"] == HOST
 # A fault first comes after a checkpoint. After each restart it comes back in any step, also in the first.
 DUE = STEPS + 2 if ROUND == 1 else random.Random(f"{PLAN['seed']} {ROUND}").randint(1, STEPS - 1)
+if ROUND == 2 and not CALLS:
+    DUE = 1
 calls = Counter()
+pending = []
 noise = random.Random(f"{PLAN['seed']} {HOST}")
 
 
@@ -38,6 +47,14 @@ def at(place, seconds=0.0):
     match PLAN["scenario"], place:
         case "long pauses", "saving" | "evaluating" if RANK == 0 and calls[place] == 3:
             seconds = 45
+        case "rank 0 saves", "saving" if RANK == 0:
+            once_for_long(write_a_piece)
+        case "rank 0 evaluates", "evaluating" if RANK == 0:
+            once_for_long(evaluate_a_batch)
+        case "rank 0 prepares data", "loading" if RANK == 0:
+            once_for_long(prepare_a_shard)
+        case "asynchronous", "forward":
+            overlap_collectives(is_late=RANK == 0 and calls[place] == DUE)
         case "long steps", "forward" if IS_CHOSEN:
             seconds = {DUE: 25, DUE + 2: 36}.get(calls[place], seconds)
         case "uneven steps", "forward" | "backward":
@@ -69,6 +86,41 @@ def at(place, seconds=0.0):
         case "slow loader", "loading" if IS_CHOSEN:
             seconds = SLOW * (FORWARD + BACKWARD)
     time.sleep(seconds)
+
+
+def once_for_long(work):
+    """Repeat it for five times the timeout. The pauses leave the CPU to the other jobs."""
+    if not (FOLDER / "has paused").exists():
+        (FOLDER / "has paused").touch()
+        end = time.monotonic() + 5 * PLAN["hang_timeout"]
+        while time.monotonic() < end:
+            work()
+
+
+def write_a_piece():
+    with (FOLDER / "large.bin").open("ab") as file:
+        file.write(bytes(32 * 1024))
+    time.sleep(1)
+
+
+def evaluate_a_batch():
+    (torch.randn(32, 32) @ torch.randn(32, 32)).sum().item()
+    time.sleep(1)
+
+
+def prepare_a_shard():
+    """This runs in the process of a DataLoader."""
+    (FOLDER / "shard.txt").write_text(Path(torch.__file__).read_text().lower())
+    time.sleep(1)
+
+
+def overlap_collectives(is_late):
+    """Wait for those of the last step, and begin two that complete out of order."""
+    while pending:
+        pending.pop().wait()
+    if is_late:
+        once_for_long(evaluate_a_batch)
+    pending.extend(dist.all_reduce(torch.ones(size), async_op=True) for size in (200_000, 1))
 
 
 class Samples(torch.utils.data.Dataset):

@@ -9,8 +9,6 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
-from rdzv_core.worker.lightning import RendezvousCallback
-
 
 class Classifier(lightning.LightningModule):
     def __init__(self):
@@ -37,6 +35,11 @@ class Classifier(lightning.LightningModule):
 
 
 if __name__ == "__main__":
+    callbacks = [ModelCheckpoint(task.FOLDER, save_last=True)]
+    if task.CALLS:
+        from rdzv_core.worker.lightning import RendezvousCallback
+
+        callbacks.append(RendezvousCallback(task.FOLDER / "notice.ckpt", pause=task.PAUSE))
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
@@ -44,10 +47,7 @@ if __name__ == "__main__":
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
         max_epochs=task.EPOCHS,
         default_root_dir=task.FOLDER,
-        callbacks=[
-            ModelCheckpoint(task.FOLDER, save_last=True),
-            RendezvousCallback(task.FOLDER / "notice.ckpt", pause=task.PAUSE),
-        ],
+        callbacks=callbacks,
         enable_progress_bar=False,
         enable_model_summary=False,
     )

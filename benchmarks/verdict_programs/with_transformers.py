@@ -5,8 +5,6 @@ import torch
 from torch.nn.functional import cross_entropy
 from transformers import Trainer, TrainingArguments
 
-from rdzv_core.worker.huggingface import RendezvousCallback
-
 
 class Classifier(torch.nn.Module):
     def __init__(self):
@@ -47,8 +45,11 @@ if __name__ == "__main__":
         train_dataset=task.Samples(),
         eval_dataset=task.Samples(2),
         compute_metrics=accuracy,
-        callbacks=[RendezvousCallback(pause=task.PAUSE)],
     )
+    if task.CALLS:
+        from rdzv_core.worker.huggingface import RendezvousCallback
+
+        trainer.add_callback(RendezvousCallback(pause=task.PAUSE))
     complete = task.FOLDER.glob("checkpoint-*/trainer_state.json")
     newest = max(complete, key=lambda path: path.stat().st_mtime, default=None)
     trainer.train(resume_from_checkpoint=newest and str(newest.parent))

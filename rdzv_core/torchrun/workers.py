@@ -28,8 +28,9 @@ SUSPENDED_SECONDS = 5.0
 EARLY_SAVE_SECONDS = 1.0
 """A worker that hears of a notice from other workers may have saved so long before its own launcher knows of it."""
 
-START_SECONDS = 15.0
-"""Workers get at least so long to start, before a warning says that a timeout has no effect on them."""
+START_SECONDS, IMPORT_SECONDS = 15.0, 300.0
+"""Workers get at least so long to start, before a warning says that a timeout has no effect on them. One that is ready
+to count gets the longer time."""
 
 LONGEST_PATIENCE = 10.0
 """See :attr:`Request.patience`. It is at most half of a timeout."""
@@ -69,7 +70,7 @@ class WorkerMonitor:
         self._counting = Counting(handler.options["hang_timeout"], read_sample)
         self._pids: dict[int, int] = {}
         """The workers that are at work, by rank."""
-        self._began_at = 0.0
+        self._began_at, self._start_seconds = 0.0, START_SECONDS
         self._checked_at: float | None = None
         self._is_stalled = self._is_silent = self._has_saved = self._has_reported_stacks = False
         self._saves_count_from = 0.0
@@ -100,8 +101,8 @@ class WorkerMonitor:
     def report_stacks(self) -> None:
         """If the workers have stalled, report where they are. Call it before any launcher stops its workers."""
         may_hang = self._is_silent or self._counting.reported is not None
-        self._is_stalled |= may_hang and self._handler.news.restart is Restart.STALL
-        if not self._is_stalled or not self._pids or self._has_reported_stacks:
+        is_stalled = self._is_stalled or (may_hang and self._handler.news.restart is Restart.STALL)
+        if not is_stalled or not self._pids or self._has_reported_stacks:
             return
         self._has_reported_stacks = True
         stall = self._steps.hindmost(time.monotonic(), self._state_of)
@@ -201,7 +202,10 @@ class WorkerMonitor:
                 "complete. torch 2.6 does so only for NCCL. Use a newer torch, or stall_timeout.",
                 ranks[0],
             )
-        elif not self._counting.has_samples and self._pids and seconds > max(timeout, START_SECONDS):
+        elif not self._counting.has_samples and self._pids and seconds > max(timeout, self._start_seconds):
+            if self._start_seconds < IMPORT_SECONDS and all(map(self._is_ready_to_count, self._pids)):
+                self._start_seconds = IMPORT_SECONDS
+                return
             settled.add("hang_timeout")
             logger.warning(
                 "Option 'hang_timeout' has no effect so far: after %.0f s, no worker of this node counts collectives. "
@@ -209,6 +213,10 @@ class WorkerMonitor:
                 "itself written in Python. Then import rdzv_core.worker in the program.",
                 seconds,
             )
+
+    def _is_ready_to_count(self, rank: int) -> bool:
+        """It has imported ``rdzv_core.worker``, and is no wrapper around another process."""
+        return bool(pid := self._program(rank)) and processes.with_descendants([pid]) == {pid}
 
     def _check_stall_timeout(self, *, is_due: bool) -> None:
         """Say once if no worker has called, although that ``is_due``."""
