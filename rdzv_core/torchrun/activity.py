@@ -19,7 +19,7 @@ BYTES, FAULTS, CPU = 8 * 1024, 128, 0.1
 BYTES_WHILE_PENDING = 1024 * 1024
 """A worker with a pending collective most likely waits, so it must show more."""
 
-_FAULTS, _OWN_TICKS, _ALL_TICKS = (7, 9), slice(11, 13), slice(11, 15)
+_STATE, _FAULTS, _OWN_TICKS, _ALL_TICKS = 0, (7, 9), slice(11, 13), slice(11, 15)
 """Places in :func:`processes.stat`."""
 
 
@@ -34,6 +34,8 @@ class Usage(NamedTuple):
     main_bytes: int = 0
     disk_waits: int | None = None
     """If the main thread waits for a disk: how often it has waited."""
+    runnable: frozenset[int] = frozenset()
+    """The threads that run or want to, without those that spin. On a busy host they may get little CPU time."""
 
 
 class Activity:
@@ -50,7 +52,8 @@ class Activity:
         (before, then), self._last = self._last or (usage, now), (usage, now)
         rates = (BYTES_WHILE_PENDING,) if is_pending else (BYTES, FAULTS, CPU)
         is_flushing = None not in (usage.disk_waits, before.disk_waits) and usage.disk_waits != before.disk_waits
-        works = is_flushing or (usage.main_bytes != before.main_bytes and not is_pending)
+        is_busy = usage.main_bytes != before.main_bytes or (now > then and bool(usage.runnable & before.runnable))
+        works = is_flushing or (is_busy and not is_pending)
         for kind, (rate, new, old) in enumerate(zip(rates, usage[:3], before[:3], strict=False)):
             self._excess[kind] = max(0.0, self._excess[kind] + new - old - rate * (now - then))
             if self._excess[kind] >= rate * self._window:
@@ -63,7 +66,8 @@ def read_usage(pid: int) -> Usage:
     family = processes.with_descendants([pid])
     stats = [stat for member in family if (stat := processes.stat(member))]
     ticks = sum(int(ticks) for stat in stats for ticks in stat[_ALL_TICKS])
-    spinning = (processes.stat(f"{pid}/task/{thread}") for thread in _threads_that_spin(pid))
+    threads = {thread: stat for member in family for thread, stat in _threads(member)}
+    spinning = [threads.pop(thread) for thread in list(threads) if thread == pid or _is_of_autograd(pid, thread)]
     ticks -= sum(int(ticks) for stat in spinning for ticks in stat[_OWN_TICKS])
     return Usage(
         bytes=sum(map(_bytes, family)),
@@ -71,17 +75,21 @@ def read_usage(pid: int) -> Usage:
         cpu=ticks / os.sysconf("SC_CLK_TCK"),
         main_bytes=_bytes(f"{pid}/task/{pid}"),
         disk_waits=processes.count_waits(pid) if processes.odd_state(pid) == processes.IN_KERNEL else None,
+        runnable=frozenset(thread for thread, stat in threads.items() if stat[_STATE] == b"R"),
     )
 
 
-def _threads_that_spin(pid: int) -> list[int]:
-    found = [pid]
+def _threads(pid: int) -> list[tuple[int, list[bytes]]]:
     with suppress(OSError):
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(OSError):  # ended meanwhile
-                if (thread / "comm").read_bytes().startswith(b"pt_autograd"):
-                    found.append(int(thread.name))
-    return found
+        names = os.listdir(f"/proc/{pid}/task")
+        return [(int(name), stat) for name in names if (stat := processes.stat(f"{pid}/task/{name}"))]
+    return []
+
+
+def _is_of_autograd(pid: int, thread: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/task/{thread}/comm").read_bytes().startswith(b"pt_autograd")
+    return False
 
 
 def _bytes(process: int | str) -> int:

@@ -14,8 +14,7 @@ from rdzv_core.dynamic.machine.report import Position, Standstill
 from rdzv_core.torchrun import assumptions, processes, stacks
 from rdzv_core.torchrun.activity import Activity, read_usage
 from rdzv_core.worker.board import Slot
-from rdzv_core.worker.samples import Sample
-from rdzv_core.worker.watch import INTERVAL
+from rdzv_core.worker.samples import INTERVAL, Sample
 
 LONGEST_INTERVAL = 5.0
 """A launcher looks at its workers ten times within ``hang_timeout``, and at least so often."""

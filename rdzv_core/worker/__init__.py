@@ -12,7 +12,7 @@ import threading
 from functools import cache, partial
 from time import monotonic, sleep
 
-from rdzv_core.worker import evidence, watch
+from rdzv_core.worker import evidence
 from rdzv_core.worker.board import (
     AT,
     CALLS,
@@ -124,6 +124,8 @@ def _slot() -> memoryview[float] | None:
     if not may_only_help and not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
         _claim(slot)
     if samples is not None:
+        from rdzv_core.worker import watch  # not before: it imports ctypes
+
         watch.start(samples, int(rank), partial(_claim, slot))
     return slot
 

@@ -55,13 +55,16 @@ def read_counters() -> list[Counter]:
     return [Counter(*key, begun) for key, begun in found.items()]
 
 
-def read_statuses(counters: Iterable[Counter]) -> list[Status]:
-    """Return what the flight recorders know of the groups in use; nothing if there are none, or if they are off."""
+def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
+    """Return what the flight recorders know of the groups in use; None if there are none, or if they are off."""
+    backends = sorted({counter.backend for counter in counters})
+    dumps = {backend: json.loads(dump(False, False)) for backend in backends if (dump := _recorder(backend))}
+    if not any(dump.get("pg_config") or dump.get("pg_status") for dump in dumps.values()):
+        return None
     return [
         Status(backend, int(status["last_enqueued_collective"]), int(status["last_completed_collective"]))
-        for backend in sorted({counter.backend for counter in counters})
-        if (dump := _recorder(backend))
-        for status in (json.loads(dump(False, False)).get("pg_status") or {}).values()
+        for backend, dump in dumps.items()
+        for status in (dump.get("pg_status") or {}).values()
     ]
 
 

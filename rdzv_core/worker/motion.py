@@ -13,6 +13,7 @@ import itertools
 import sys
 import threading
 import time
+from contextlib import suppress
 from functools import lru_cache
 from traceback import walk_stack
 from types import CodeType, FrameType
@@ -35,6 +36,7 @@ class Motion:
         self._looked_at, self._cpu = time.monotonic(), time.clock_gettime(self._clock)
         self._poll: tuple[FrameType, int] | None = None
         """Where it seemed to poll at the last look. No other frame is kept: it would keep its tensors alive."""
+        self._was_runnable = False
 
     def has_moved(self) -> bool:
         """Return whether it has moved since the last call."""
@@ -42,7 +44,9 @@ class Motion:
         is_idle = cpu - self._cpu < POLLING_CPU * (now - self._looked_at)
         before, self._looked_at, self._cpu = self._poll, now, cpu
         self._poll = _find_poll(self._frames()) if is_idle else None
-        return self._probe.has_run() and (self._poll is None or self._poll != before)
+        was_runnable, self._was_runnable = self._was_runnable, self._poll is not None and _is_runnable()
+        is_starved = was_runnable and self._was_runnable  # on a busy host, work may get little CPU time
+        return self._probe.has_run() and (self._poll is None or self._poll != before or is_starved)
 
     def forget(self) -> None:
         """Let go of the frame, until the next call of :meth:`has_moved`."""
@@ -78,6 +82,12 @@ class _Probe:
         if self._add_pending_call(self._libc.sem_post, self._semaphore):  # the queue is full: unknown is not idle
             self._libc.sem_post(self._semaphore)
         return True
+
+
+def _is_runnable() -> bool:
+    with suppress(OSError), open("/proc/self/stat", "rb") as file:
+        return file.read().rpartition(b") ")[2].startswith(b"R")
+    return False
 
 
 def _find_poll(frames: list[FrameType]) -> tuple[FrameType, int] | None:

@@ -18,6 +18,9 @@ from rdzv_core.worker.board import find_memory, share_memory
 VARIABLE = "RDZV_WORKER_SAMPLES"
 """Tells the workers where the memory is, as the board's variable does."""
 
+INTERVAL = 0.5
+"""Seconds between two samples."""
+
 _REQUEST, _HEAD = struct.Struct("=di?"), struct.Struct("=II")
 _START, _SLOT = 64, 64 * 1024
 

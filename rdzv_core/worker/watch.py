@@ -9,16 +9,13 @@ import signal
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from rdzv_core.worker import collectives
-from rdzv_core.worker.samples import Sample, Samples
+from rdzv_core.worker.motion import Motion
+from rdzv_core.worker.samples import INTERVAL, Sample, Samples
 
-if TYPE_CHECKING:
-    from rdzv_core.worker.motion import Motion
-
-INTERVAL, FIRST_INTERVAL = 0.5, 0.05
-"""Seconds between two samples, and between two looks for the first process group."""
+FIRST_INTERVAL = 0.05
+"""Seconds between two looks for the first process group."""
 
 
 class Sampler:
@@ -41,7 +38,8 @@ class Sampler:
             self._counters, self._statuses, self._counted_at = counters, None, now
             self._motion.forget()
             return Sample(os.getpid(), now, now, now, begun, [])
-        if (statuses := collectives.read_statuses(counters)) != self._statuses:
+        found = collectives.read_statuses(counters)
+        if (statuses := found or []) != self._statuses:
             self._statuses, self._pending, self._counted_at = statuses, None, now
         if self._pending is None and now - self._counted_at >= self._patience:
             self._pending = collectives.find_pending(counters, statuses, exactly=True)
@@ -51,7 +49,7 @@ class Sampler:
             pending = counters  # as in recv() of gloo, or while NCCL connects: no recorder shows these
         if self._motion.has_moved():
             self._moved_at = now
-        is_readable = bool(statuses) or sum(begun.values()) < 2
+        is_readable = found is not None or sum(begun.values()) < 2  # NCCL's recorder begins when it has connected
         names, stack = [counter.name for counter in pending], self._motion.stack()
         return Sample(os.getpid(), now, self._counted_at, self._moved_at, begun, names, is_readable, stack)
 
@@ -100,8 +98,6 @@ class _Watch:
                 return
         if _is_sampled(self._samples, self._rank):
             return
-        from rdzv_core.worker.motion import Motion  # most Pythons behind a wrapper never need ctypes
-
         self._on_join()
         sampler = Sampler(Motion(), self._samples.request.patience)
         try:

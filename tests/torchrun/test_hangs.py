@@ -6,9 +6,11 @@ import json
 import os
 import re
 import sys
+from dataclasses import replace
 from functools import partial
 
 import pytest
+from rdzv_testing.suite import eventually
 
 from tests.torchrun.launcher import WORKERS, run_torchrun
 from tests.torchrun.looking import history, rdzv
@@ -21,10 +23,10 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
 @pytest.fixture(autouse=True)
-def _needs_counters():
+def _needs_counters(request):
     import torch
 
-    if torch.__version__ < "2.9":
+    if torch.__version__ < "2.9" and "is_an_error" not in request.node.name:
         pytest.skip("this torch does not count the collectives of gloo")
 
 
@@ -89,17 +91,17 @@ def test_a_hang_before_the_first_collective_names_one_of_several_workers_of_a_ho
 )
 def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):
     job = run(*deeds)
-    job.wait(job.nodes["a"].lives, "the first round")
+    job.wait(lambda: "is complete" in logs(job), "the first round")
     for deed in deeds:
         said = r"rank 2 on 127.0.0.3 has kept 2 ranks waiting in wait_as_nccl \S+ for (\d+) s; it works in \S+ \S+"
         before = len(logs(job).split("is delayed"))
 
         def has_lasted(said=said):
             found = re.search(said, rdzv(job.endpoint, job.backend, "show", job.run_id), re.IGNORECASE)
-            return job.nodes["a"].lives() > 1 or (found and int(found[1]) >= 2 * TIMEOUT)
+            return "Restarting" in logs(job) or (found and int(found[1]) >= 2 * TIMEOUT)
 
         job.wait(has_lasted, f"a long delay by {deed}")
-        assert job.nodes["a"].lives() == 1, deed
+        assert "Restarting" not in logs(job), deed
         job.wait(lambda before=before: len(logs(job).split("is delayed")) > before, "the leader's warning")
         (tmp_path / deed).touch()
         job.wait(lambda: not has_lasted(), "the end of the delay")
@@ -123,13 +125,14 @@ print("FACTS", json.dumps([facts, "rdzv_core" in sys.modules]))
 """
 
 
-def launch(tmp_path, name, conf, *command, workers=1, **variables):
+def launch(tmp_path, name, conf, *command, workers=1, meanwhile=lambda: None, **variables):
     """Run the command torchrun for one node to its end, and return its output."""
     meeting = ["--rdzv-backend=folder", f"--rdzv-endpoint={tmp_path / 'meet'}", f"--rdzv-id={name}"]
     options = [f"--nproc-per-node={workers}", "--local-addr=127.0.0.1", f"--rdzv-conf={conf}"]
-    environment = {**os.environ, "RDZV_TEST_NODE": "a", "RDZV_TEST_PROGRESS": str(tmp_path), **variables}
+    environment = {**os.environ, **variables}
     with run_torchrun([*meeting, *options, *command], environment, tmp_path / name) as launcher:
         try:
+            meanwhile()
             status = launcher.wait(300)
         finally:
             launcher.terminate()
@@ -155,7 +158,7 @@ def test_the_program_sees_what_it_would_see_without_the_option(tmp_path):
 
 @pytest.mark.parametrize("way", ["shell", "warm", exhaustive("script"), exhaustive("module"), exhaustive("spawn")])
 def test_a_hang_ends_however_the_program_is_started(tmp_path, way):
-    program = [str(WORKERS / "stock.py"), "sleeps", f"--folder={tmp_path}"]
+    program = [str(WORKERS / "stock.py"), "evaluates", "sleeps", f"--folder={tmp_path}"]
     helpers = f"{sys.executable} -c 'raise KeyError'; {sys.executable} -c 'import time; time.sleep(600)' &"
     command = {
         "shell": ["--no-python", "sh", "-c", f"{helpers} {sys.executable} {' '.join(program)}; s=$?; kill $!; exit $s"],
@@ -164,20 +167,37 @@ def test_a_hang_ends_however_the_program_is_started(tmp_path, way):
     }.get(way, program)
     conf = f"hang_timeout={TIMEOUT}" + ",warm_workers=true" * (way == "warm")
 
-    status, log = launch(tmp_path, "job", conf, *command, workers=2, PYTHONPATH=with_path(WORKERS))
+    def let_it_hang():
+        ready = partial(re.findall, r"is ready\. It waits at \S*stock.py")
+        eventually("standbys", lambda: way != "warm" or len(ready((tmp_path / "job").read_text())) >= 2, within=240)
+        (tmp_path / "evaluates").touch()
+
+    status, log = launch(
+        tmp_path, "job", conf, *command, workers=2, meanwhile=let_it_hang, PYTHONPATH=with_path(WORKERS)
+    )
 
     assert status == 0, log
     assert "has stalled: rank 1 on 127.0.0.1 is in sleeps (stock.py:" in log
     assert "in sleeps\n" in log, "the stack"
     if way == "warm":
-        assert "starts cold" not in log
-        assert re.search(r"It waits at \S*(stock|progress).py", log)
+        assert "Local rank 1 starts warm" in log
 
 
 def test_a_recorder_that_is_off_is_an_error(tmp_path):
     status, log = launch(tmp_path, "job", "hang_timeout=9", "--no-python", "true", TORCH_FR_BUFFER_SIZE="0")
     assert status == 1
     assert "Option 'hang_timeout' cannot work: with TORCH_FR_BUFFER_SIZE=0" in log
+
+
+def test_a_torch_without_counters_is_an_error(monkeypatch):
+    import torch
+
+    from rdzv_core.torchrun import assumptions
+
+    for name in ("_dump_fr_trace_json", "_dump_nccl_trace_json"):
+        monkeypatch.delattr(torch._C._distributed_c10d, name, raising=False)
+    (refusal,) = replace(assumptions.COUNTERS).refusals({"hang_timeout": 9})
+    assert refusal.startswith("Option 'hang_timeout' cannot work. rdzv-core does not recognize the counters")
 
 
 def test_a_wrapper_that_hides_the_program_gets_a_warning(tmp_path):

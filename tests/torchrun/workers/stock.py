@@ -1,4 +1,4 @@
-"""A program that knows nothing of rdzv-core. In its first life, the last rank does what its arguments name.
+"""A program that knows nothing of rdzv-core. In the first round, the last rank does what its arguments name.
 
 Each of these lasts until a file of its name exists in ``--folder``. The other ranks wait for it meanwhile.
 """
@@ -16,7 +16,6 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from progress import Progress
 
 SPINS = "import os, sys\nwhile not os.path.exists(sys.argv[1]): pass"
 
@@ -38,7 +37,9 @@ def stops(_):
 
 
 def keeps_the_lock(_):
-    ctypes.PyDLL(None).sleep(3600)
+    mutex = ctypes.create_string_buffer(64)
+    for _ in range(2):
+        ctypes.PyDLL(None).pthread_mutex_lock(mutex)
 
 
 def spins_like_cuda(_):
@@ -164,7 +165,7 @@ if __name__ == "__main__":
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--wait", default="wait_as_nccl")
     parser.add_argument("--steps", type=int, default=3, help="before the first deed")
-    arguments, progress = parser.parse_args(), Progress()
+    arguments = parser.parse_args()
     dist.init_process_group("gloo")
     CHAIN = [dist.new_group([rank, rank + 1]) for rank in range(dist.get_world_size() - 1)]
     for _ in range(arguments.steps):
@@ -172,7 +173,7 @@ if __name__ == "__main__":
         for work in [dist.all_reduce(torch.ones(size), async_op=True) for size in (2_000_000, 1)]:
             work.wait()
     for deed in arguments.deeds:
-        if progress.life == 0 and dist.get_rank() == dist.get_world_size() - 1:
+        if os.environ["RDZV_ROUND"] == "1" and dist.get_rank() == dist.get_world_size() - 1:
             globals()[deed](arguments.folder / deed)
         globals()[arguments.wait]()
     dist.barrier()
