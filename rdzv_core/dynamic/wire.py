@@ -18,7 +18,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from rdzv_core.dynamic.machine.causes import weigh
+from rdzv_core.dynamic.machine.kinds import judge_status, judge_words
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import (
     LISTED_RANKS,
@@ -70,7 +70,20 @@ _UNREACHABLE_WORDS = "no connection to rank 0"
 _FAILURE = re.compile(
     r"(?:rank [^(]*\((?P<error>.*?)\)?|.*exited with status (?P<status>\d+)|.*killed by SIG(?P<vague>ABRT|TERM|PIPE))"
 )
-"""How nodes before minor version 3 describe the failure of a worker."""
+"""How nodes before minor version 4 describe the failure of a worker."""
+
+_STORED_EVIDENCE = {
+    Evidence.LOST_PEER: (0, ""),
+    Evidence.WAITED: (0, "waited"),
+    Evidence.ABORTED: (1, "aborted"),
+    Evidence.UNEXPLAINED: (1, ""),
+    Evidence.OWN_ERROR: (2, ""),
+    Evidence.PROGRAM: (2, "program"),
+    Evidence.OUT_OF_MEMORY: (2, "memory"),
+    Evidence.CARD_FAULT: (2, "card"),
+}
+"""The fields ``evidence`` and ``kind`` of a report. Nodes of minor version 3 refuse any other number."""
+_READ_EVIDENCE = {stored: evidence for evidence, stored in _STORED_EVIDENCE.items()}
 
 _Id = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 _Word = Annotated[str, msgspec.Meta(max_length=64)]
@@ -228,7 +241,8 @@ class _Report(_Form):
     unreachable: _Line = ""
     attempts: _Count = 0
     failure: _Line = ""
-    evidence: Evidence = Evidence.OWN_ERROR
+    evidence: Annotated[int, msgspec.Meta(ge=0, le=2)] = 2
+    kind: _Word = ""
     symptom: _Line = ""
     final: bool = False
     stopped: bool = False
@@ -243,6 +257,9 @@ class _Report(_Form):
     advanced: bool = False
     vouches: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MOST_VOUCHED)] = ()
     standstill: _Standstill | None = None
+
+
+_STORED_DEFAULTS = msgspec.structs.asdict(_Report())
 
 
 class _Page(_Form):
@@ -383,10 +400,22 @@ def encode_record(record: Record) -> bytes:
     if record.tls:
         attrs[f"{OWN_ATTRIBUTE}.tls"] = "true"
     if record.report != NO_REPORT:
-        for name, value in msgspec.json.decode(_encode(record.report, _Report, MAX_RECORD, "report")).items():
-            if value not in (getattr(NO_REPORT, name), []):
+        for name, value in msgspec.json.decode(_encode_report(record.report)).items():
+            if value not in (_STORED_DEFAULTS[name], []):
                 attrs[f"{OWN_ATTRIBUTE}.{name}"] = msgspec.json.encode(value).decode()
     return _encode(replace(record, attrs=attrs), _Record, MAX_RECORD, "record")
+
+
+def _encode_report(report: Report) -> bytes:
+    evidence, kind = _STORED_EVIDENCE[report.evidence]
+    return _encode(report, _Report, MAX_RECORD, "report", evidence=evidence, kind=kind)
+
+
+def _decode_report(data: bytes) -> Report:
+    """A kind that this node does not know is ignored."""
+    read = _read(data, _Report, MAX_RECORD, "report")
+    read.evidence = _READ_EVIDENCE.get((read.evidence, read.kind), _READ_EVIDENCE[read.evidence, ""])
+    return _convert(read, Report, "report")
 
 
 def decode_record(data: bytes) -> Record:
@@ -399,11 +428,13 @@ def decode_record(data: bytes) -> Record:
     report, tls = NO_REPORT, fields.pop("tls", None) is not None
     if fields:
         with suppress(RendezvousStateError):  # the node can take part without it
-            report = _decode(msgspec.json.encode(fields), _Report, Report, MAX_RECORD, "report")
+            report = _decode_report(msgspec.json.encode(fields))
     version = int(minor) if minor.isdecimal() else 0
     if report.failure and version < 3:
         failure = read_failure(report.failure)
         report = replace(report, evidence=failure.evidence, symptom=failure.symptom)
+    elif report.failure and version < 4 and _STORED_EVIDENCE[told := read_failure(report.failure).evidence][1]:
+        report = replace(report, evidence=told)  # a kind that this node could not store
     return replace(record, attrs=_of_hooks(record.attrs), minor=version, tls=tls, report=report)
 
 
@@ -412,8 +443,11 @@ def read_failure(text: str) -> WorkerFailure:
     found = _FAILURE.fullmatch(text)
     if found is None or found["error"] is not None:
         error = found["error"] if found else text
-        return WorkerFailure(text=text, evidence=weigh(None, error), symptom=error)
-    evidence = Evidence.UNEXPLAINED if found["vague"] else weigh(int(found["status"][:9]), "")
+        return WorkerFailure(text=text, evidence=judge_words(error), symptom=error)
+    if found["vague"]:
+        evidence = Evidence.ABORTED if found["vague"] == "ABRT" else Evidence.UNEXPLAINED
+    else:
+        evidence = judge_status(int(found["status"][:9]))
     return WorkerFailure(text=text, evidence=evidence, symptom=text)
 
 

@@ -176,6 +176,10 @@ def _check_error_files() -> bool:
     return _sets(_agent(), "_pcontext") and _sets(torch_module("elastic.multiprocessing").PContext, "error_files")
 
 
+def _check_stderr_files() -> bool:
+    return _sets(torch_module("elastic.multiprocessing").PContext, "stderrs")
+
+
 def _check_signals() -> bool:
     """``PContext`` installs a signal handler that we recognize."""
     context = torch_module("elastic.multiprocessing").PContext
@@ -291,6 +295,7 @@ AT_START = (
     Assumption(_check_result, "how the launcher ends", "it may exit with 0 if a worker is stuck"),
     Assumption(_check_made_up_id, "how the launcher makes up a run id", "an empty --rdzv-id is not refused"),
     Assumption(_check_error_files, "where workers record their errors", "reports of failures lack the exception"),
+    Assumption(_check_stderr_files, "where the stderr of workers goes", "an abort may never count against a host"),
     Assumption(_check_subprocess, "how the agent starts a worker", "warm_workers has no effect"),
     Assumption(_check_loader_signals, "the signal handlers of DataLoader", "SIGTERM to all processes prevents a save"),
     Assumption(_check_loader_classes, "how DataLoader makes a batch", "slow loading is not noticed"),

@@ -21,7 +21,8 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 from rdzv_core.dynamic.machine.report import Evidence, WorkerFailure
 from rdzv_core.dynamic.machine.supervise import Work
 from rdzv_core.torchrun import assumptions, processes
-from rdzv_core.torchrun.exits import ExitWatch, describe_failure, recorded, recorded_error
+from rdzv_core.torchrun.exits import ExitWatch, count_memory_kills, describe_failure, recorded, recorded_exceptions
+from rdzv_core.torchrun.stderr import Stderr
 from rdzv_core.torchrun.writes import Writes
 from rdzv_core.worker.board import Slot
 
@@ -38,6 +39,7 @@ class _Worker:
     pid: int
     poll: Callable[[], int | None]
     error_file: str
+    stderr: Stderr
     status: int | None = None
     failure: WorkerFailure | None = None
     exit_watch: ExitWatch = field(default_factory=ExitWatch)
@@ -60,6 +62,7 @@ class Group:
         self._context: Any = getattr(agent, "_pcontext", None)
         self._prints_errors = isinstance(agent.get_worker_group().spec.entrypoint, str)
         polls, error_files = _polls(self._context), getattr(self._context, "error_files", {})
+        stderrs, self._memory_kills = getattr(self._context, "stderrs", {}), count_memory_kills()
         self._workers = [
             _Worker(
                 rank=worker.global_rank,
@@ -67,6 +70,7 @@ class Group:
                 pid=worker.id,
                 poll=polls[worker.local_rank],
                 error_file=error_files.get(worker.local_rank, ""),
+                stderr=Stderr(worker.global_rank, stderrs.get(worker.local_rank, "")),
                 leaders={worker.id: processes.started_at(worker.id)},
             )
             for worker in agent.get_worker_group().workers
@@ -115,8 +119,7 @@ class Group:
         """Return the failure that says most; also that of a worker which has recorded an error, and not ended yet."""
         failures = [worker.failure for worker in self._failed if worker.failure]
         running = [worker for worker in self._workers if worker.status is None and not self._is_stopping]
-        errors = {worker.rank: recorded_error(worker.error_file) for worker in running}
-        failures += [describe_failure(rank, None, error) for rank, error in errors.items() if error]
+        failures += [self._describe(worker) for worker in running if recorded_exceptions(worker.error_file)]
         if self._result is not None and self._result.state != WorkerState.SUCCEEDED:
             failures += failures_in(self._result)
         return max(failures, key=lambda failure: failure.evidence, default=None)
@@ -138,15 +141,23 @@ class Group:
             slot = self._read_slot(worker.rank)
             hangs = worker.status is None and worker.exit_watch.hangs(worker.pid, worker.error_file, slot, now)
             if worker.status or hangs:
-                worker.failure = describe_failure(worker.rank, worker.status, recorded_error(worker.error_file))
+                worker.failure = self._describe(worker)
                 self._failed.append(worker)
                 self._log_failure(worker, worker.failure)
+
+    def _describe(self, worker: _Worker) -> WorkerFailure:
+        lacked = count_memory_kills() > self._memory_kills
+        return describe_failure(worker.rank, worker.status, worker.error_file, worker.stderr, lacked_memory=lacked)
 
     def _log_failure(self, worker: _Worker, failure: WorkerFailure) -> None:
         how = "has failed, and does not end" if worker.status is None else "has failed"
         trace = "" if self._prints_errors else recorded(worker.error_file)[1].rstrip()
         text = "The worker of local rank %d (process %d) %s: %s.%s"
         logger.warning(text, worker.local_rank, worker.pid, how, failure.text, trace and f"\n{trace}")
+        if failure.evidence is Evidence.ABORTED and not worker.stderr.is_readable:
+            logger.info(
+                "An abort blames no host unless its error can be read. To allow that, pass --tee=2 to torchrun."
+            )
 
     @contextmanager
     def _unstoppable(self, applies: bool) -> Iterator[None]:
@@ -232,7 +243,7 @@ def failures_in(result: Any) -> list[WorkerFailure]:
     if not result.failures:
         return [_STUCK] if result.state == WorkerState.UNHEALTHY else []
     own = {rank: one for rank, one in result.failures.items() if one.exitcode != -signal.SIGTERM} or result.failures
-    return [describe_failure(rank, one.exitcode, recorded_error(one.error_file)) for rank, one in own.items()]
+    return [describe_failure(rank, one.exitcode, one.error_file) for rank, one in own.items()]
 
 
 def _polls(context: Any) -> dict[int, Callable[[], int | None]]:

@@ -63,6 +63,21 @@ def test_the_same_error_on_a_second_host_is_a_bad_sample_if_it_comes_in_one_step
     assert run.drained == drained
 
 
+def test_a_card_fault_is_never_the_programs_although_it_comes_back_on_the_same_rank():
+    run = Run("abcde")
+    for host in "bbbccc":
+        run.end_round(host, error="RuntimeError: CUDA error: uncorrectable ECC error encountered")
+    assert run.drained == ["b", "c"]
+
+
+def test_a_job_that_always_runs_out_of_memory_ends_and_loses_no_host():
+    run = Run("abc")
+    for size in range(5):
+        run.end_round("a", step=None, error=f"OutOfMemoryError: CUDA out of memory. Tried to allocate {size} GiB.")
+    assert run.drained == []
+    assert "host-a ran out of memory" in run.hall.register.closed.reason
+
+
 def test_two_bad_hosts_are_both_drained():
     run = Run("abcde")
     for _ in range(6):

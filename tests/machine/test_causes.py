@@ -6,7 +6,7 @@ import pytest
 
 from rdzv_core.dynamic.machine.causes import failure_cause, stall_cause
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.report import Place, Report, Stall
+from rdzv_core.dynamic.machine.report import Evidence, Place, Report, Stall
 from rdzv_core.dynamic.wire import read_failure
 
 OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
@@ -47,6 +47,8 @@ def stalled(*places) -> list[Record]:
         (["", BARE], "h1"),
         ([BARE, ABORTED, "", "", ""], ""),
         ([OWN, OWN], ""),
+        ([ABORTED, ""], ""),
+        ([ABORTED, VICTIMS[0]], ""),
         ([OWN, OWN, ""], ""),
         (["", OWN, OWN, "", ""], "h1"),
     ],
@@ -56,6 +58,27 @@ def test_the_errors_decide_and_not_their_order(failures, host):
         failure_cause(members({"failure": text, "evidence": read_failure(text).evidence} for text in failures), 1).host
         == host
     )
+
+
+@pytest.mark.parametrize(
+    ("kinds", "host", "words"),
+    [
+        ("WAITED -", "", "h0 lost a peer"),
+        ("WAITED ABORTED", "", "h1 aborted"),
+        ("WAITED UNEXPLAINED", "", "recorded no error"),
+        ("WAITED OWN_ERROR", "h1", "h1 failed"),
+        ("OUT_OF_MEMORY -", "", "h0 ran out of memory"),
+        ("OWN_ERROR OUT_OF_MEMORY - - -", "", "h1 ran out of memory"),
+        ("PROGRAM UNEXPLAINED", "", "h0 failed with an error of the program"),
+        ("OUT_OF_MEMORY OWN_ERROR CARD_FAULT", "h2", "h2 failed"),
+        ("OWN_ERROR OWN_ERROR", "", "the program is the likely cause"),
+        ("CARD_FAULT CARD_FAULT", "", "no single host"),
+    ],
+)
+def test_the_kind_of_an_error_decides_whether_it_counts_against_a_host(kinds, host, words):
+    reports = ({} if kind == "-" else {"failure": "any", "evidence": Evidence[kind]} for kind in kinds.split())
+    cause = failure_cause(members(reports), 1)
+    assert (cause.host, words in cause.reason) == (host, True)
 
 
 @pytest.mark.parametrize(

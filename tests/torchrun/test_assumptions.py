@@ -30,6 +30,7 @@ NOTICED = {
     "_remaining_restarts>_left": "how the agent watches its workers",
     "subprocess_handlers>children": "the processes of the workers",
     "_pcontext>_processes": "where workers record their errors",
+    "stderrs>error_logs": "where the stderr of workers goes",
     "_popen>_spawn": "how the agent starts a worker",
 }
 HARMLESS = r"\b_rendezvous\b>_meet _invoke_run>_loop run_result>seen _terminate_process_handler>_on_signal"

@@ -27,7 +27,8 @@ def make(job_over_any_store):
 
 
 @pytest.mark.parametrize(
-    ("error", "blamed"), [("OSError('Connection closed by peer')", "127.0.0.2"), ("KeyError('loss')", "")]
+    ("error", "blamed"),
+    [("RuntimeError('[gloo/transport/tcp/pair.cc:547] Connection closed')", "127.0.0.2"), ("KeyError('loss')", "")],
 )
 def test_an_error_counts_although_its_worker_is_slow_to_exit(make, end, error, blamed):
     job = make("1:2", conf={**STEADY, "max_node_failures": 1})
@@ -40,6 +41,36 @@ def test_an_error_counts_although_its_worker_is_slow_to_exit(make, end, error, b
     wait_for_history(job, "round 2 with")
     events = history(job.endpoint, job.run_id, job.backend)
     assert {event["host"] for event in events if event["event"] in ("node_failed", "host_drained")} == {blamed}
+
+
+ECC = "CUDA error: uncorrectable ECC error encountered"
+
+
+@pytest.mark.parametrize(
+    ("error", "environment", "blamed", "said"),
+    [
+        (f"[Rank 1] {ECC}", {}, "127.0.0.2", ECC),
+        (ECC, {"PET_TEE": "2"}, "127.0.0.2", ECC),
+        (ECC, {}, "", "aborted, maybe only because they waited"),
+        ("[Rank 1] Watchdog caught collective operation timeout", {}, "", "lost a peer"),
+    ],
+    ids=["shared file", "own file", "no rank in the line", "victim"],
+)
+def test_an_abort_counts_against_a_host_only_by_its_last_line(make, end, error, environment, blamed, said):
+    job = make("1:2", conf={**STEADY, "max_node_failures": 1, "leave_notice": 600}, environment=environment)
+    head = (
+        "import ctypes, os, resource, time\ntime.sleep(600 * life)\nresource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
+    )
+    start(job, "a", head + "time.sleep(600)")
+    throw = f"ctypes.CDLL('libstdc++.so.6')._ZSt21__throw_runtime_errorPKc(b'{error}')"
+    start(job, "b", head + f"while not os.path.exists('{end}'): time.sleep(0.02)\n{throw}")
+    wait_until_all_say(job, WATCHES)
+    end.touch()
+
+    wait_for_history(job, "round 2 with")
+    events = history(job.endpoint, job.run_id, job.backend)
+    assert {event["host"] for event in events if event["event"] in ("node_failed", "host_drained")} == {blamed}
+    assert said in str(events)
 
 
 def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from rdzv_core.torchrun import processes, stacks
-from rdzv_core.torchrun.exits import recorded_error
+from rdzv_core.torchrun.exits import recorded_exceptions
 from rdzv_core.worker.board import RECOUNTED, LauncherBoard
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -91,18 +91,16 @@ def test_a_line_that_needs_the_gpu_may_wait_for_others(tmp_path, source, waits):
     assert stacks.place_of(0, f'  File "{tmp_path}/train.py", line 1 in main\n').waits == waits
 
 
-@pytest.mark.parametrize(
-    ("cause", "line"), [("None", "ValueError: no step"), ("OSError('reset by peer')", "OSError: reset by peer")]
-)
-def test_an_uncaught_exception_is_recorded(start, tmp_path, cause, line):
-    assert start(f"import rdzv_core.worker\nraise ValueError('no step') from {cause}").wait(60) == 1
-    assert recorded_error(str(tmp_path / "error.json")) == line
+def test_an_uncaught_exception_is_recorded(start, tmp_path):
+    assert start("import rdzv_core.worker\nraise ValueError('no step') from OSError('no disk')").wait(60) == 1
+    chain = recorded_exceptions(str(tmp_path / "error.json"))
+    assert (chain[0].lines, chain[-1].lines) == (("ValueError: no step",), ("OSError: no disk",))
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"message": "text"}', b'{"message": {"message": ""}}'])
 def test_an_error_file_of_another_form_says_nothing(tmp_path, content):
     (tmp_path / "error.json").write_bytes(content)
-    assert recorded_error(str(tmp_path / "error.json")) == ""
+    assert recorded_exceptions(str(tmp_path / "error.json")) == []
 
 
 @pytest.mark.parametrize(("steps", "first"), [([0, 1], 0), ([5, 5, 6], 5), ([5, 6, 0, 7], RECOUNTED)])

@@ -101,7 +101,7 @@ def test_the_cause_is_chosen_when_the_evidence_is_in(run):
 from rdzv_core import worker
 ready(); wait_for("go")
 if rank == 0:
-    raise RuntimeError("Connection closed by peer")
+    raise RuntimeError("[gloo/transport/tcp/pair.cc:547] Connection closed by peer")
 wait_for("cleaned up")
 raise ValueError("sample 4711 has no label")
 """

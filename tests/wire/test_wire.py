@@ -235,6 +235,34 @@ def test_so_is_the_kind_of_a_drain(kind, words):
     assert wire.decode_register(data).drained["gpu-7"].kind is kind
 
 
+def with_failure(evidence: Evidence, text: str = "any", minor: int = 4) -> bytes:
+    return wire.encode_record(replace(PLAIN, minor=minor, report=Report(round=1, failure=text, evidence=evidence)))
+
+
+@pytest.mark.parametrize(("evidence", "number"), list(zip(Evidence, "00112222", strict=True)))
+def test_each_kind_of_failure_has_a_number_that_minor_3_knows(evidence, number):
+    data = with_failure(evidence)
+    assert wire.decode_record(data).report.evidence is evidence
+    assert json.loads(data)["attrs"].get("rdzv.evidence", "2") == number
+
+
+def test_an_unknown_kind_of_failure_counts_as_its_number():
+    data = with_failure(Evidence.ABORTED).replace(b"aborted", b"newer")
+    assert wire.decode_record(data).report.evidence is Evidence.UNEXPLAINED
+
+
+@pytest.mark.parametrize(
+    ("stored", "text", "evidence"),
+    [
+        (Evidence.UNEXPLAINED, "rank 3 was killed by SIGABRT", Evidence.ABORTED),
+        (Evidence.OWN_ERROR, "rank 3 exited with status 1 (OutOfMemoryError: none left)", Evidence.OUT_OF_MEMORY),
+    ],
+)
+def test_a_node_of_minor_3_is_not_blamed_for_an_abort_or_for_memory(stored, text, evidence):
+    assert wire.decode_record(with_failure(stored, text, minor=3)).report.evidence is evidence
+    assert wire.decode_record(with_failure(stored, text)).report.evidence is stored
+
+
 @pytest.mark.parametrize(("minor", "evidence"), [(2, Evidence.UNEXPLAINED), (3, Evidence.LOST_PEER)])
 def test_only_the_failure_of_an_older_node_is_judged_by_its_words(minor, evidence):
     report = Report(round=1, failure="rank 3 exited with status 1", evidence=Evidence.LOST_PEER)

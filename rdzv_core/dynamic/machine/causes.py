@@ -6,7 +6,6 @@ evidence, and never who was first.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -14,31 +13,14 @@ from rdzv_core.dynamic.machine.hangs import Counts, read_counts
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.report import MOST_PLACES, Evidence, Place, Stall, merged
 
-_LOST_PEER = re.compile(
-    r"\bpeer\b|gloo/transport|connectFullMesh|monitoredBarrier|Dist(Network|Store)Error|Socket Timeout|Broken pipe"
-    r"|Connection (was likely )?(closed|reset)|remote process exit|nccl(RemoteError|SystemError|UniqueId)"
-    r"|communicator was aborted|collective operation timeout",
-    re.IGNORECASE,
-)
-"""Phrases of gloo, NCCL and torch's stores."""
-
-_ABRT, _PIPE, _TERM = -6, -13, -15
-_FATAL_IN_SHELL = range(135, 140)
-"""A shell turns SIGBUS to SIGSEGV into these statuses."""
-
-
-def weigh(status: int | None, error: str) -> Evidence:
-    """Judge the failure of a worker.
-
-    Args:
-        status: Its exit status, or minus the signal that ended it; None if it has not ended.
-        error: One line of the exception that it has recorded; empty without one.
-    """
-    if error:
-        return Evidence.LOST_PEER if _LOST_PEER.search(error) else Evidence.OWN_ERROR
-    # NCCL's watchdog aborts a worker that only waits.
-    is_vague = status is None or status in (_ABRT, _PIPE, _TERM) or (status > 0 and status not in _FATAL_IN_SHELL)
-    return Evidence.UNEXPLAINED if is_vague else Evidence.OWN_ERROR
+_BLAMELESS = {
+    Evidence.LOST_PEER: "lost a peer",
+    Evidence.WAITED: "lost a peer",
+    Evidence.ABORTED: "aborted, maybe only because they waited",
+    Evidence.PROGRAM: "failed with an error of the program",
+    Evidence.OUT_OF_MEMORY: "ran out of memory",
+}
+"""The failures that never count against a host, and what a reason says of each."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +34,8 @@ class Cause:
     """Its error, or where it hangs."""
     suspects: int = 1
     """Against how many members there is such evidence."""
+    is_card_fault: bool = False
+    """No program can have caused it."""
 
     @property
     def host(self) -> str:
@@ -69,13 +53,17 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
     node, count = min(suspects, key=lambda record: record.addr), len(suspects)
     failure = node.report.failure
     who = "the workers on " + (node.addr if count == 1 else f"{node.addr} and {count - 1} more")
-    if strongest is Evidence.LOST_PEER:
-        return Cause(reason=f"{who} lost a peer: {failure}")
-    if count > 1 and strongest is Evidence.UNEXPLAINED:
+    if strongest in _BLAMELESS:
+        return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
+    # An exit without a word may be the result of another worker's abort.
+    if strongest is Evidence.UNEXPLAINED and sum(record.report.evidence > Evidence.LOST_PEER for record in failed) > 1:
         return Cause(reason=f"{who} failed, and recorded no error (torch's @record does): {failure}")
+    is_card_fault = strongest is Evidence.CARD_FAULT
     if not _are_few(suspects, members):
-        return Cause(reason=f"{who} failed, so the program is the likely cause: {failure}")
-    return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom, suspects=count)
+        verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
+        return Cause(reason=f"{who} failed, so {verdict}: {failure}")
+    reason, symptom = f"{who} failed: {failure}", node.report.symptom
+    return Cause(reason=reason, node=node, symptom=symptom, suspects=count, is_card_fault=is_card_fault)
 
 
 def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True) -> Cause | None:

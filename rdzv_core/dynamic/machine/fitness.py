@@ -53,7 +53,7 @@ def cause_of_loss(view: View) -> Cause | None:
 
 def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -> bool:
     """Whether a failure has outlived the drain of its host. One sign alone is likely with a second bad host too."""
-    if cause.node is None or cause.suspects < drain.suspects:
+    if cause.node is None or cause.is_card_fault or cause.suspects < drain.suspects:
         return False
     new = drain_for(cause, cause.node, view)
     # With fewer nodes, a bad sample comes to another rank in a later step, which looks like progress.

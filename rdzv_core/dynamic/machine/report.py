@@ -20,8 +20,17 @@ class Evidence(IntEnum):
     """What the failure of a worker says about it, weakest first."""
 
     LOST_PEER = 0
-    UNEXPLAINED = 1
-    OWN_ERROR = 2
+    """It has raised an exception because another worker has gone, or has not come."""
+    WAITED = 1
+    """NCCL's watchdog has aborted it for such a reason."""
+    ABORTED = 2
+    """It has aborted, and may be the culprit or a victim."""
+    UNEXPLAINED = 3
+    OWN_ERROR = 4
+    """Its host or the program may be the cause."""
+    PROGRAM = 5
+    OUT_OF_MEMORY = 6
+    CARD_FAULT = 7
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

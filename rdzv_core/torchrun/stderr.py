@@ -1,0 +1,67 @@
+"""Finds the last error line of a worker that has aborted, if its stderr is a regular file.
+
+The launcher never stands between a worker and its output. So what goes to a terminal or a pipe cannot be read.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from contextlib import suppress
+
+INHERITED = "/proc/self/fd/2"
+"""The launcher's own stderr, which its workers share unless torchrun redirects theirs."""
+
+TAIL = 1024 * 1024
+"""Bytes that are read from the end. The stacks of all workers may follow the line."""
+
+_FATAL = re.compile(r"what\(\): +|terminated with exception: |(?=Aborting process)|\[F\d{3,4} [\d:.]+ [\w.]+:\d+\] ")
+"""What comes before the error in a line of C++, of NCCL's watchdog, or of a fatal check in torch."""
+
+_RANK = re.compile(r"\[rank(\d+)\]:|^\s*what\(\): +\[(?:PG [^\]]*\(default_pg\) )?Rank (\d+)\]")
+"""The rank in the job. In other places, "Rank" counts within a process group."""
+
+
+class Stderr:
+    """The stderr of the worker with this ``rank``. ``path`` is the file that torchrun has made for it, or empty."""
+
+    def __init__(self, rank: int, path: str) -> None:
+        self._rank = rank
+        self._is_shared = not path
+        self._path = path or INHERITED
+        self._start = (_size(self._path) or 0) if self._is_shared else 0
+        """What comes before is from earlier rounds."""
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether it is a regular file."""
+        return _size(self._path) is not None
+
+    def last_error(self) -> str:
+        """Return the error that has ended the worker; empty if there is none, or if it may be another worker's."""
+        for line in reversed(self._tail().splitlines()):
+            parts = _FATAL.split(line)
+            if len(parts) > 1 and (not self._is_shared or _rank_in(line) == str(self._rank)):
+                return parts[-1].strip()
+        return ""
+
+    def _tail(self) -> str:
+        if (size := _size(self._path)) is not None:  # to read a pipe would take output away
+            with suppress(OSError), open(self._path, "rb") as file:
+                file.seek(max(self._start, size - TAIL))
+                return file.read(TAIL).decode(errors="replace")
+        return ""
+
+
+def _rank_in(line: str) -> str | None:
+    """The rank that has written a line; None if it names none, or if the lines of several ranks are mixed in it."""
+    ranks = {prefix or in_text for prefix, in_text in _RANK.findall(line)}
+    return ranks.pop() if len(ranks) == 1 else None
+
+
+def _size(path: str) -> int | None:
+    with suppress(OSError):
+        found = os.stat(path)
+        return found.st_size if stat.S_ISREG(found.st_mode) else None
+    return None
