@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-lowest test-compat test-hiredis test-cluster chaos verdicts bench servers conda trainers docs dist clean test-slow \
+	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
 	simulate-meanwhile FORCE
 
 help: ## List the verbs
@@ -90,6 +90,9 @@ test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part
 
 test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
 	@sh scripts/cluster.sh $(RUN) $(ARGS)
+
+test-gpu: venv ## Not in CI: faults on two real GPUs, as a table for a bug report; needs no server
+	@$(RUN) -m tests.gpu $(ARGS)
 
 test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (several GB)
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy

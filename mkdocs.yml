@@ -71,6 +71,7 @@ nav:
           - docs/launchers.md
           - docs/restarts.md
           - docs/bad-nodes.md
+          - docs/gpus.md
           - docs/network.md
           - docs/scale.md
           - docs/slow-stores.md

@@ -124,6 +124,7 @@ class Job:
         conf: ``--rdzv-conf``, times in seconds.
         local_addr: ``--local-addr``; None to leave it out.
         environment: Added to every node's environment.
+        patience: Seconds after which a wait is given up; None for :data:`PATIENCE`.
     """
 
     folder: Path
@@ -139,6 +140,7 @@ class Job:
     conf: Mapping[str, object] = field(default_factory=CONF.copy)
     local_addr: str | None = "127.0.0.1"
     environment: Mapping[str, str] = field(default_factory=dict)
+    patience: float | None = None
     nodes: dict[str, Node] = field(default_factory=dict)
 
     def __enter__(self) -> Job:
@@ -185,11 +187,12 @@ class Job:
         return node
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
-        """Wait until ``condition`` holds; fail after :data:`PATIENCE` with ``what`` and the nodes' stories."""
-        deadline = time.monotonic() + PATIENCE
+        """Wait until ``condition`` holds; fail after ``patience`` with ``what`` and the nodes' stories."""
+        patience = self.patience or PATIENCE
+        deadline = time.monotonic() + patience
         while not condition():
             if time.monotonic() > deadline:
-                raise AssertionError(f"waited {PATIENCE:.0f} s for {what}, in vain.\n{self.story()}")
+                raise AssertionError(f"waited {patience:.0f} s for {what}, in vain.\n{self.story()}")
             time.sleep(0.02)
 
     def let_pass(self, seconds: float) -> None:

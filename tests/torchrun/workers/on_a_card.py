@@ -1,0 +1,111 @@
+"""The training of ``make test-gpu``. The first worker on card 1 has its fault when the file ``fault`` exists."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import resource
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+from cards import Gpu, StandIn
+from progress import Progress
+from torch.utils.data import DataLoader
+
+WIDTH, PACE, FOR_EVER = 64, 0.05, 3600
+PIECES = 16
+"""The last save writes so many, four in a second: it lasts longer than ``kill_timeout``."""
+
+
+class Samples:
+    """A data set without an end. It hangs once ``trigger`` exists."""
+
+    def __init__(self, trigger: Path | None, progress: Progress) -> None:
+        self._trigger, self._progress = trigger, progress
+
+    def __len__(self) -> int:
+        return 10**9
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        if self._trigger is not None and self._trigger.exists():
+            self._progress.say("sleeps")
+            time.sleep(FOR_EVER)
+        return torch.ones(WIDTH)
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--card", type=int, required=True)
+    parser.add_argument("--stand-in", action="store_true")
+    parser.add_argument("--fault", choices=["loader", "assert", "memory", "timeout", "exit", "save"])
+    parser.add_argument("--plain", action="store_true", help="import nothing of rdzv-core")
+    parser.add_argument("--handler", action="store_true", help="at SIGTERM, end after the step, as Lightning does")
+    parser.add_argument("--large", action="store_true", help="take most memory of the card")
+    return parser.parse_args()
+
+
+def misbehave(fault: str, card: Gpu | StandIn) -> None:
+    if fault == "assert":
+        card.index_out_of_range()
+    elif fault == "memory":
+        card.take_too_much_memory()
+    elif fault == "timeout":
+        time.sleep(FOR_EVER)
+    elif fault == "exit":
+        os._exit(1)
+    elif fault == "save":
+        os.abort()
+
+
+def save_slowly(weights: torch.Tensor, progress: Progress, path: Path) -> None:
+    with path.open("wb") as file:
+        for _ in range(PIECES):
+            torch.save(weights.cpu(), file)
+            file.flush()
+            time.sleep(0.25)
+    progress.say("saved")
+
+
+def main() -> None:
+    arguments, progress, signals = parse(), Progress(), []
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if not arguments.plain:
+        from rdzv_core import worker
+    if arguments.handler:
+        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    card = (StandIn if arguments.stand_in else Gpu)(arguments.card, arguments.folder)
+    if arguments.large:
+        card.take_most_memory()
+    trigger, checkpoint = arguments.folder / "fault", arguments.folder / "checkpoint"
+    is_bad = arguments.card == 1 and progress.life == 0
+    samples = Samples(trigger if is_bad and arguments.fault == "loader" else None, progress)
+    loader = DataLoader(samples, num_workers=1, multiprocessing_context="fork")
+    weights = torch.ones(WIDTH, WIDTH, device=card.device)
+
+    for step, batch in enumerate(loader, int(checkpoint.read_text()) + 1 if checkpoint.exists() else 0):
+        news = [is_bad and trigger.exists(), not arguments.plain and worker.notice() is not None]
+        outputs = (batch.to(card.device) @ weights).flatten()
+        is_due, must_save, *_ = card.add_up(torch.cat([torch.tensor(news).to(outputs), outputs]))
+        progress.say("step", step=step, life=progress.life)
+        if must_save:
+            if arguments.card == 0:
+                checkpoint.write_text(str(step))
+            worker.saved(wait=True)
+        if is_due and arguments.fault == "timeout":
+            card.shorten_timeout()
+        if is_due and is_bad:
+            misbehave(arguments.fault, card)
+        if is_due and arguments.fault == "save":
+            save_slowly(weights, progress, arguments.folder / "model")
+            return
+        if signals:
+            sys.exit()
+        time.sleep(PACE)
+
+
+if __name__ == "__main__":
+    main()
