@@ -40,6 +40,7 @@ ANYWHERE = {
     ],
     Evidence.LOST_PEER: [
         "DistNetworkError: Failed to recv, got 0 bytes.",
+        NCCL + "socketFinalizeConnect: Connection reset by peer",
         "DistStoreError: wait timeout after 600000ms",
         "DistBackendError: [Rank 7] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=199)",
         "RuntimeError: Aborting process on rank 3 due to timeout - collective operation timed out",
@@ -73,9 +74,9 @@ ANYWHERE = {
 ONLY_IN_TORCH = [
     "RuntimeError: Connection reset by peer",
     "RuntimeError: Connection closed by peer",
-    "DistError: Failed to recv, got 0 bytes. Connection was likely closed.",
+    "RuntimeError: Failed to recv, got 0 bytes. Connection was likely closed.",
     "RuntimeError: Broken pipe",
-    "DistBackendError: Socket Timeout",
+    "RuntimeError: Socket Timeout",
 ]
 
 
@@ -116,7 +117,7 @@ def test_a_collective_that_fails_in_the_clean_up_does_not_hide_a_known_error(kin
         ("[Rank 7] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=199)", Evidence.WAITED),
         ("Aborting process on rank 3 due to error - timeout watchdog detected operation error", Evidence.ABORTED),
         ("ProcessGroupNCCL's watchdog got stuck for 480 seconds", Evidence.ABORTED),
-        ("Connection reset by peer", Evidence.ABORTED),
+        ("Connection reset by peer", Evidence.WAITED),
         ("", Evidence.ABORTED),
     ],
 )

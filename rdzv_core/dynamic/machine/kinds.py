@@ -48,6 +48,14 @@ class Sign:
         return any(phrase in line for phrase in self.phrases)
 
 
+_BROKEN_CONNECTION = (
+    "Connection reset",
+    "Connection closed",
+    "Connection was likely closed",
+    "Broken pipe",
+    "Socket Timeout",
+)
+
 SIGNS = (
     Sign(
         kind=Evidence.CARD_FAULT,
@@ -100,16 +108,11 @@ SIGNS = (
             "monitoredBarrier",
         ),
     ),
+    Sign(kind=Evidence.LOST_PEER, phrases=_BROKEN_CONNECTION, types=("DistError", "DistBackendError")),
     Sign(
         kind=Evidence.LOST_PEER,
-        phrases=(
-            "Connection reset",
-            "Connection closed",
-            "Connection was likely closed",
-            "Broken pipe",
-            "Socket Timeout",
-        ),
-        types=("RuntimeError", "DistError", "DistBackendError"),
+        phrases=_BROKEN_CONNECTION,
+        types=("RuntimeError",),
         folders=("/torch/distributed/", "/torch/autograd/", "/torch/nn/parallel/"),
     ),
     # The card or the program, such as "Invalid access of peer GPU memory over nvlink or a hardware error".
@@ -142,7 +145,7 @@ def judge_exception(chain: Sequence[Raised]) -> tuple[Evidence, str]:
 
 def judge_abort(line: str) -> Evidence:
     """Judge an abort by the last error line of the worker. Culprit and victim have the same status."""
-    kind = next((sign.kind for sign in SIGNS if not sign.folders and sign.is_in(line)), Evidence.ABORTED)
+    kind = next((sign.kind for sign in SIGNS if sign.is_in(line)), Evidence.ABORTED)
     return Evidence.WAITED if kind is Evidence.LOST_PEER else kind
 
 
