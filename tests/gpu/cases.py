@@ -197,6 +197,11 @@ CASES = (
         play=lambda scene: _blame(scene, "--fault=memory"),
     ),
     Case(
+        name="sleeping-loader",
+        expected=f"{_ALONE}; {BAD} is blamed",
+        play=lambda scene: _blame(scene, "--fault=loader", "--plain", hang_timeout=5),
+    ),
+    Case(
         name="nccl-timeout",
         expected=f"{_BOTH}; nobody is blamed; the workers on {GOOD} lost a peer",
         play=lambda scene: _blame(scene, "--fault=timeout", "--plain"),
