@@ -48,16 +48,16 @@ def stalled(*places) -> list[Record]:
         ([BARE, ABORTED, "", "", ""], ""),
         ([OWN, OWN], ""),
         ([ABORTED, ""], ""),
-        ([ABORTED, VICTIMS[0]], ""),
+        ([ABORTED, VICTIMS[0]], "h0"),
+        ([ABORTED, VICTIMS[0], ""], ""),
+        ([ABORTED, VICTIMS[2]], ""),
         ([OWN, OWN, ""], ""),
         (["", OWN, OWN, "", ""], "h1"),
     ],
 )
 def test_the_errors_decide_and_not_their_order(failures, host):
-    assert (
-        failure_cause(members({"failure": text, "evidence": read_failure(text).evidence} for text in failures), 1).host
-        == host
-    )
+    reports = ({"failure": f.text, "evidence": f.evidence, "symptom": f.symptom} for f in map(read_failure, failures))
+    assert failure_cause(members(reports), 1).host == host
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from rdzv_core.dynamic.machine.hangs import Counts, read_counts
+from rdzv_core.dynamic.machine.kinds import is_of_gloo
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.report import MOST_PLACES, Evidence, Place, Stall, merged
 
@@ -53,6 +54,9 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
     node, count = min(suspects, key=lambda record: record.addr), len(suspects)
     failure = node.report.failure
     who = "the workers on " + (node.addr if count == 1 else f"{node.addr} and {count - 1} more")
+    others = (record.report_on(number) for record in members if record is not node)
+    if strongest is Evidence.ABORTED and len(members) > 1 and all(is_of_gloo(report.symptom) for report in others):
+        return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom)
     if strongest in _BLAMELESS:
         return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
     # An exit without a word may be the result of another worker's abort.

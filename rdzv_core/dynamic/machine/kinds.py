@@ -149,6 +149,11 @@ def judge_abort(line: str) -> Evidence:
     return Evidence.WAITED if kind is Evidence.LOST_PEER else kind
 
 
+def is_of_gloo(line: str) -> bool:
+    """Return whether gloo has lost a connection. It has no watchdog, so it aborts no worker that waits."""
+    return "gloo/transport" in line
+
+
 def judge_status(status: int) -> Evidence:
     """Judge a worker that has left only its exit status, or minus the signal that ended it."""
     if status in ABORT_STATUSES:
