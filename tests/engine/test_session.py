@@ -706,6 +706,41 @@ def test_a_slow_store_makes_a_round_late_and_no_work_is_done_twice(hall: Hall, s
     assert not any(isinstance(event, DecisionDropped) for event in a.events)
 
 
+@pytest.mark.parametrize("seconds", [3.0, 4.0])
+def test_a_record_outlasts_calls_that_are_several_slow_requests(hall: Hall, seconds: float):
+    """As on etcd."""
+    a = hall.node("a")
+
+    def wait(call: Call) -> None:
+        hall.now += seconds * (2 if call.name in ("announce", "keep_alive", "publish", "set_state_for") else 1)
+        assert hall.now < 400, "no round in 300 s"
+
+    a.before = wait
+    joined = a.join(timeout=600)
+    run_until(hall, a, joined.done)
+    calls = a.count()
+    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (1, 1, 1)
+    assert not any("does not lead" in line for line in map(str, a.session.reporter.story))
+
+
+def test_slow_keep_alives_are_rarer_and_last_longer_until_one_is_fast(hall: Hall):
+    (a,) = in_a_round(hall, "a")
+    sent: list[tuple[float, float]] = []
+
+    def wait(call: Call) -> None:
+        if call.name == "keep_alive":
+            assert len(sent) < 2 or a.session.vouching.own_plea(a.session.follower.stage, hall.now) is None
+            sent.append((hall.now, call.args[2]))
+            assert len(sent) < 10, "it has time for nothing else"
+            assert len(sent) != 5 or a.session.contact.at_risk_after < 15, "this one may shorten the TTL unanswered"
+            hall.now += 8.0 * (len(sent) <= 3)
+
+    a.before = wait
+    run_until(hall, a, lambda: len(sent) >= 6)
+    assert [ttl for _, ttl in sent] == [15, 60, 60, 60, 15, 15]
+    assert [later[0] - earlier[0] for earlier, later in pairwise(sent)] == pytest.approx([8, 20, 20, 5, 5])
+
+
 def test_a_new_leader_sends_keep_alives_while_it_reads_many_pages(hall: Hall):
     old, new, *others = in_a_round(hall, *(f"n{number:02}" for number in range(40)))
     for node in (*others, old):

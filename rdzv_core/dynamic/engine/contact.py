@@ -42,6 +42,8 @@ class Contact:
         """When the last call failed."""
         self.kept_alive_at = -math.inf
         """When the last keep-alive was sent that has renewed this node's record."""
+        self.at_risk_after = rules.ttl - 1.5 * rules.interval
+        """Seconds after that keep-alive from which the record may soon expire."""
         self._report_at = 0.0
         self._kept_alive: deque[float] = deque()
         """When the keep-alives of the last TTL were sent, without those before a break."""
@@ -91,9 +93,10 @@ class Contact:
         """There is no time for a pause."""
         self.retry_at = min(self.retry_at, now)
 
-    def kept_alive(self, sent: float) -> None:
-        """The store has renewed this node's record."""
+    def kept_alive(self, sent: float, stretch: int = 1) -> None:
+        """The store has renewed this node's record, for ``stretch`` times the run's TTL."""
         self.kept_alive_at = sent
+        self.at_risk_after = stretch * (self._rules.ttl - 1.5 * self._rules.interval)
         self._kept_alive.append(sent)
         while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
             self._kept_alive.popleft()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -14,6 +15,17 @@ from rdzv_core.dynamic.machine.record import LONGEST_DOMAIN, MINOR, Claim, Recor
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.wire import encode_record
 
+LONGEST_STRETCH = 8
+"""On a slow store, a node's TTL and interval are at most so many times those of the run."""
+
+
+def stretch_for(seconds: float, interval: float) -> int:
+    """Return the factor for TTL and interval after a keep-alive that took so long (rule 3).
+
+    It leaves half of the time for other calls. It is a power of two, because a new TTL costs some stores a write.
+    """
+    return 1 if seconds <= interval else min(2 ** math.ceil(math.log2(2 * seconds / interval)), LONGEST_STRETCH)
+
 
 class Presence:
     """Writes this node's record, and knows which one the store has."""
@@ -22,7 +34,6 @@ class Presence:
         self.identity = replace(identity, minor=MINOR)
         """What the record says at every stage. Its address is empty until it was found out."""
         self._settings = settings
-        self._ttl = settings.rules.ttl
         self._clock = clock
         self._seq = 0
         self._built = self.identity
@@ -35,6 +46,22 @@ class Presence:
         """The store may hold a record, which must be kept alive or withdrawn."""
         self.keep_alive_at = 0.0
         """When the next keep-alive is due."""
+        self._stretches = (1, 1)
+        """The factors of the last keep-alive, and of the next."""
+
+    @property
+    def _ttl(self) -> float:
+        return self._settings.rules.ttl * self._stretches[1]
+
+    @property
+    def stretch(self) -> int:
+        """The record has at least so many times the run's TTL, whether or not the next keep-alive arrives."""
+        return min(self._stretches)
+
+    @property
+    def interval(self) -> float:
+        """The longest time between two keep-alives."""
+        return self._settings.rules.interval * max(self._stretches)
 
     def describe(self, attributes: Mapping[str, str]) -> None:
         """Add attributes to the record. The attribute ``domain`` sets the node's domain if it has none."""
@@ -87,7 +114,7 @@ class Presence:
 
     def keep_alive(self, group: str, *, lead: bool) -> Steps[KeepAliveAnswer]:
         """Renew the record."""
-        sent, node_id, keep = self._clock.monotonic(), self.identity.node_id, self._settings.keep
+        sent, node_id, keep = self._clock.monotonic(), self.identity.node_id, max(self._settings.keep, 2 * self._ttl)
         answer = yield from ask(
             CoordinationBackend.keep_alive, node_id, self._seq, self._ttl, lead=lead, keep=keep, group=group
         )
@@ -95,7 +122,9 @@ class Presence:
         return answer
 
     def _took(self, answer: KeepAliveAnswer, sent: float) -> None:
-        self.keep_alive_at = sent + self._settings.rules.interval
+        interval = self._settings.rules.interval
+        self._stretches = self._stretches[1], stretch_for(self._clock.monotonic() - sent, interval)
+        self.keep_alive_at = sent + interval * self.stretch
         if not answer.leads and answer.lease_remaining > 0:
             self.keep_alive_soon(answer.lease_remaining + 0.01)  # the lease may be vacant then
         if not answer.known:

@@ -339,8 +339,8 @@ class Session:
 
     def _keep_alive(self) -> Steps[None]:
         interval, tenure, stored = self._settings.rules.interval, self.lease.tenure, self.replica.stored
-        if tenure is not None and tenure.roster_age > 2.5 * interval + tenure.delay:  # read every two intervals
-            self.lease.decline("its roster is old")
+        if tenure is not None and tenure.roster_age > 2.5 * self.presence.interval + tenure.delay:
+            self.lease.decline("its roster is old")  # it is read every two intervals
         sent = self._clock.monotonic()
         group = stored.round_id if stored is not None else ""
         answer = yield from self.presence.keep_alive(group, lead=self.lease.is_wanted)
@@ -356,7 +356,7 @@ class Session:
     def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
         """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
         if answer.known:
-            self.contact.kept_alive(sent)
+            self.contact.kept_alive(sent, self.presence.stretch)
         self.replica.compare(answer.token)
         yield from self.lease.took(leads=answer.leads)
 

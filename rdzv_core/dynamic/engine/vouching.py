@@ -37,7 +37,7 @@ class Vouching:
         Another thread calls this, because the session may be waiting for the store.
         """
         seat, rules, silence = stage.member_of, self._settings.rules, now - self._contact.kept_alive_at
-        is_cut_off = rules.ttl - 1.5 * rules.interval < silence < self._settings.store_outage_timeout + rules.ttl
+        is_cut_off = self._contact.at_risk_after < silence < self._settings.store_outage_timeout + rules.ttl
         if seat is None or not is_cut_off or stage.own_report.failure:
             return None
         others = stage.own_report.vouches if seat.rank == 0 else ()  # it cannot write their ranks itself
