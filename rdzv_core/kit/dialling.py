@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import Any, TypeVar
 
-__all__ = ["LARGEST_ANSWER", "ask_dns", "dial", "in_thread", "keep_alive", "resolve", "send", "time_left"]
+__all__ = ["LARGEST_ANSWER", "ask_dns", "awaiting", "dial", "in_thread", "keep_alive", "resolve", "send", "time_left"]
 
 LARGEST_ANSWER = 32 * 1024 * 1024
 """The largest answer that a client takes from a server, in bytes. The records of 10,000 nodes, each with the largest
@@ -24,7 +24,9 @@ attributes, are 13 MB; in JSON with base64 20 MB."""
 
 T = TypeVar("T")
 
-_UNRESOLVED: ContextVar[list[str]] = ContextVar("unresolved")
+AWAITS_DNS = "DNS has not answered yet"
+
+_AWAITED: ContextVar[list[str]] = ContextVar("awaited")
 
 # Detects within 45 s that the other end of an idle connection is gone.
 _KEEP_ALIVE = {
@@ -137,22 +139,30 @@ def resolve(host: str, port: int, seconds: float) -> list[str]:
 
 
 @contextmanager
-def noting_unresolved(names: list[str]) -> Iterator[None]:
-    """While a call in this block waits for DNS, keep its host in ``names``. Another thread can then name the cause."""
-    token = _UNRESOLVED.set(names)
+def awaiting(cause: str) -> Iterator[None]:
+    """In an attempt of a ``Connector``: if a caller stops waiting during this block, its error has this text."""
+    (causes := _AWAITED.get([])).append(cause)
     try:
         yield
     finally:
-        _UNRESOLVED.reset(token)
+        causes.remove(cause)
+
+
+@contextmanager
+def noting_awaited(causes: list[str]) -> Iterator[None]:
+    """Keep in ``causes`` what the calls in this block wait for. Another thread can then name it."""
+    token = _AWAITED.set(causes)
+    try:
+        yield
+    finally:
+        _AWAITED.reset(token)
 
 
 def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:
     with suppress(socket.gaierror):
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    (unresolved := _UNRESOLVED.get([])).append(host)
     try:
-        return ask_dns(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), seconds)
+        with awaiting(AWAITS_DNS):
+            return ask_dns(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), seconds)
     except TimeoutError as late:
         raise OSError(f"The name '{host}' was not resolved within {seconds:.2g} s: is DNS slow or down?") from late
-    finally:
-        unresolved.remove(host)

@@ -9,13 +9,15 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from time import monotonic
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
-from rdzv_core.kit.dialling import in_thread, noting_unresolved
+from rdzv_core.kit.dialling import AWAITS_DNS, in_thread, noting_awaited
 
 __all__ = ["Connector", "DnsTimeout", "Patience", "insisting", "waiting_until"]
 
@@ -24,6 +26,7 @@ T = TypeVar("T")
 _USUAL_TTL = 15.0
 _SLOWEST_UPLOAD = 100_000  # bytes a second; a server is silent until it has the whole request
 _MOST_ATTEMPTS = 6
+_MEMORY = 60.0  # seconds for which a late call makes the next ones wait longer
 
 _END: ContextVar[float] = ContextVar("end", default=-math.inf)
 _INSISTS: ContextVar[bool] = ContextVar("insists", default=False)
@@ -70,10 +73,31 @@ class Patience:
         self.ttl = _USUAL_TTL
         self.delay = 0.0
         self._is_balanced = is_balanced
+        self._late_at = -math.inf
 
     def note_answer(self, seconds: float) -> None:
         """An answer has taken so long."""
         self.delay = min(max(seconds, self.delay / 2), self._longest / 2)
+
+    def wait_for(self, call: Future[Any], deadline: float) -> bool:
+        """Wait for a call that another thread has just begun. Return whether it has ended.
+
+        For clients that do not show single answers; use it in place of ``note_answer``. After a call has succeeded
+        late, all calls get twice as long as it took. Quick ones do not end that: they may be of another kind.
+        """
+        asked_at = monotonic()
+        if asked_at > self._late_at + _MEMORY:
+            self.delay = 0.0
+        with suppress(futures.TimeoutError, futures.CancelledError):
+            call.exception(max(deadline - asked_at, 2 * self.delay))
+        has_ended = call.done()
+        call.add_done_callback(partial(self._note_end, asked_at, self.timeout))
+        return has_ended
+
+    def _note_end(self, asked_at: float, timeout: float, call: Future[Any]) -> None:
+        now = monotonic()
+        if now - asked_at > timeout and not call.cancelled() and call.exception() is None:
+            self.delay, self._late_at = min(max(now - asked_at, self.delay), self._longest / 2), now
 
     @property
     def silence(self) -> float:
@@ -124,7 +148,7 @@ class Connector(Generic[T]):
         self._spare = spare
         self._lock = threading.Lock()
         self._left: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
-        self._unresolved: list[str] = []
+        self._awaited: list[str] = []
         self._is_closed = False
 
     def take(self, connect: Callable[[float], T], deadline: float, *, is_open: Callable[[T], bool]) -> T:
@@ -152,6 +176,11 @@ class Connector(Generic[T]):
             if self._is_closed:
                 self.close()
 
+    def timeout_error(self) -> TimeoutError:
+        """Return the error for a caller that stops waiting. It says what the attempts are ``awaiting``."""
+        cause = ["timeout", *self._awaited][-1]
+        return DnsTimeout(cause) if cause == AWAITS_DNS else TimeoutError(cause)
+
     def close(self) -> None:
         """Pass the connections that no caller has taken to ``spare``, also those that are made later."""
         with self._lock:
@@ -162,7 +191,7 @@ class Connector(Generic[T]):
         while not (done := [one for one in attempts if one.done()]):
             now, pause = monotonic(), self._patience.reconnect
             if attempts and now >= deadline:
-                raise DnsTimeout("DNS has not answered yet") if self._unresolved else TimeoutError("timeout")
+                raise self.timeout_error()
             if now >= max(attempts.values(), default=-math.inf) + pause:  # the others may lead to a frozen server
                 attempts[in_thread(self._attempt, connect, now + _MOST_ATTEMPTS * pause)] = now
             wait(attempts, min(deadline, max(attempts.values()) + pause) - now, FIRST_COMPLETED)
@@ -173,7 +202,7 @@ class Connector(Generic[T]):
         return connection
 
     def _attempt(self, connect: Callable[[float], T], deadline: float) -> T:
-        with noting_unresolved(self._unresolved):
+        with noting_awaited(self._awaited):
             return connect(deadline)
 
     def _discard(self, attempts: dict[Future[T], float]) -> None:

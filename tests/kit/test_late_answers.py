@@ -93,3 +93,13 @@ def test_a_store_waits_beyond_the_deadline_of_a_request(client):
     assert getting.blocks()
     client.servers[0].send(answer(b"value"))
     assert getting.result() == b"value"
+
+
+def test_a_watch_takes_a_spare_connection_but_not_the_only_one(client):
+    with closing(client.pool.take_spare(monotonic() + LONG)):
+        assert len(client.servers) == 2
+    with client.pool.borrow(monotonic() + LONG):
+        with client.pool.borrow(monotonic() + LONG) as spare:
+            pass
+        with closing(client.pool.take_spare(monotonic() + LONG)) as taken:
+            assert (taken, len(client.servers)) == (spare, 3)

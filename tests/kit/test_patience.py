@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from concurrent.futures import Future
 from queue import Queue
 from time import monotonic
 
@@ -32,6 +33,21 @@ def test_a_slow_answer_extends_the_limits_and_fast_ones_take_that_back():
     for _ in range(3):
         patience.note_answer(0.001)
     assert (patience.answer_due(2.0, 0.0, 0.0), patience.silence) == (2.0, 5.0)
+
+
+def test_a_call_that_succeeds_late_extends_the_limits_for_a_minute(monkeypatch):
+    now, patience = [0.0], Patience(2.0)
+    monkeypatch.setattr("rdzv_core.kit.patience.monotonic", lambda: now[0])
+    failed, late, quick = Future(), Future(), Future()
+    assert not any(patience.wait_for(call, 0.0) for call in (failed, late))
+    now[0] = 4.0
+    failed.set_exception(TimeoutError())
+    assert patience.delay == 0.0
+    late.set_result(None)
+    quick.set_result(None)
+    for now[0], delay in ((5.0, 4.0), (63.0, 4.0), (65.0, 0.0)):
+        assert patience.wait_for(quick, 0.0)
+        assert patience.delay == delay
 
 
 def test_a_store_waits_while_it_hears_the_server_and_longer_if_it_must_not_repeat():

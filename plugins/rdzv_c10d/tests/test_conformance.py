@@ -46,6 +46,7 @@ class TCPStoreLaws(CoordinationConformance):
     powers = frozenset(Power)
     connections = 3  # one for all calls, and one for each thread that waits
     reconnect = 2.0
+    is_patient = True
     forks = True
     late_notice = None  # a TCPStore has no clock: each client must watch a record for a TTL
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +19,7 @@ from rdzv_etcd.v2.access import clients_of
 from rdzv_etcd.v2.names import RunNames
 from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
+from rdzv_testing.suite import eventually
 
 from tests.between_waits import BetweenWaits
 
@@ -61,10 +64,11 @@ class EtcdBackDoor(ProxyBackDoor):
 
     def _restart(self, change):
         server = self.raw.server
-        server.kill()
+        os.kill(server.pid, signal.SIGTERM)  # after SIGKILL, etcd 3.5.1 may lack a write that it has confirmed
         try:
+            eventually("etcd has ended", lambda: server.pid is None)
             change(server.folder / "data", server.folder / "copy")
-        finally:  # other tests use it too
+        finally:  # other tests may use it too
             server.start()
 
     def let_calls_take(self, seconds):
@@ -76,15 +80,16 @@ class EtcdBackDoor(ProxyBackDoor):
 class EtcdLaws(BetweenWaits, CoordinationConformance):
     powers = frozenset(Power)
     forks = True
-    connections = 6  # four threads make calls, and two of them also watch
+    connections = 5  # one for each of four threads, and a watch leaves one for calls
     ttl = 1.0  # etcd's leases have whole seconds
     late_notice = 5.0  # a lease lasts at least 2 s, and a busy etcd removes it late
     reconnect = 5.0
     is_patient = True
 
     @pytest.fixture
-    def server(self):
-        raise NotImplementedError
+    def server(self, request):
+        restarts_it = Power.ROLL_BACK in getattr(request.function, "needs", ())
+        return request.getfixturevalue("own_server" if restarts_it else "etcd35")
 
     @pytest.fixture
     def proxy(self, server):
@@ -116,9 +121,7 @@ class EtcdLaws(BetweenWaits, CoordinationConformance):
 
 
 class TestOnEtcd35(EtcdLaws):
-    @pytest.fixture
-    def server(self, etcd35):
-        return etcd35
+    pass
 
 
 # A connection that is reset before the TLS handshake: CPython leaves that socket to the garbage collector.
@@ -187,15 +190,12 @@ class V2BackDoor(EtcdBackDoor):
 
     def let_calls_take(self, seconds):
         for backend in self.backends:
-            backend._access.timeout = seconds
-            for client in backend._access._clients:
-                client._read_timeout = seconds
+            backend._access.timeout = backend._access.patience.timeout = seconds
 
 
 @pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 class V2Laws(EtcdLaws):
     connections = 5  # it writes no history
-    is_patient = False  # python-etcd closes a connection whose answer is late
 
     @pytest.fixture
     def back_door(self, server, proxy, backends):
@@ -206,9 +206,7 @@ class V2Laws(EtcdLaws):
 
 
 class TestV2OnEtcd35(V2Laws):
-    @pytest.fixture
-    def server(self, etcd35):
-        return etcd35
+    pass
 
 
 class TestV2OnOtherVersions(V2Laws):

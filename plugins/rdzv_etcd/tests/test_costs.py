@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from contextlib import contextmanager
 
@@ -168,6 +169,24 @@ def test_a_node_needs_two_connections_and_a_leader_three(connect, proxy):
     for _ in range(5):
         backend.roster(version, 0.01)
     assert proxy.open_connections == 3
+
+
+def test_a_watch_takes_the_connection_of_its_read_while_a_call_is_under_way(connect, proxy):
+    backend = connect(proxy.endpoint)
+    with backend._gateway._pool.borrow(0, time.monotonic() + LONG):
+        backend.wait_state(None, 0.01)
+    assert proxy.connections == 2
+
+
+def test_a_watch_gets_more_time_after_a_slow_read(backend, monkeypatch):
+    """Otherwise it fails on a slow store, and its connection is made again."""
+    late, limits, gateway = [0.0], [], backend._gateway
+    read, watch = gateway.range, gateway.watch
+    monkeypatch.setattr("rdzv_etcd.listening.monotonic", lambda: time.monotonic() + sum(late))
+    monkeypatch.setattr(gateway, "range", lambda *arguments: late.append(LONG) or read(*arguments))
+    monkeypatch.setattr(gateway, "watch", lambda *where, within: limits.append(within) or watch(*where, within=within))
+    backend.wait_state(None, 0.01)
+    assert limits[0] > LONG
 
 
 def test_a_round_costs_a_node_six_requests(connect, proxy, etcd35):

@@ -376,8 +376,8 @@ def test_connections_that_a_firewall_has_forgotten_cost_one_call(opened, etcd35)
         assert proxy.connections > 1
         proxy.mend()
         proxy.forget()
-        if opened is by_v3:
-            backend._gateway.patience.ttl = 3 * QUICK["read_timeout"]  # the silence that ends a connection is one call
+        patience = backend._gateway.patience if opened is by_v3 else backend._access.patience
+        patience.ttl = 3 * QUICK["read_timeout"]  # the silence that ends a connection is one call
         refusal(backend.get_state)
         assert backend.get_state() is None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 
 import pytest
 from rdzv_testing.conformance import Power
@@ -11,6 +12,9 @@ from rdzv_testing.conformance import Power
 from plugins.rdzv_folder.tests.laws import BackDoor, FolderLaws
 
 pytestmark = pytest.mark.slow
+
+HASTY = 0.1
+"""The timeout of a call while the folder is slow."""
 
 
 class LocalBackDoor(BackDoor):
@@ -28,8 +32,19 @@ class LocalBackDoor(BackDoor):
         """Like an unmount. Nodes would make the folder again, if its parent stayed."""
         self.folder.parent.rename(self.folder.parent.with_suffix(".cut"))
 
+    def slow_down(self):
+        """Only renames are slow, so quick calls come between the late ones."""
+        real = os.rename
+        self.monkeypatch.setattr(os, "rename", lambda *paths: time.sleep(2 * HASTY) or real(*paths))
+        for backend in self.backends:
+            backend._access.get().patience.timeout = HASTY
+
+    def connections_made(self):
+        return 0
+
     def mend(self):
-        self.folder.parent.with_suffix(".cut").rename(self.folder.parent)
+        if (cut := self.folder.parent.with_suffix(".cut")).exists():
+            cut.rename(self.folder.parent)
 
     def lose_next_answer(self):
         self.settle()
@@ -45,6 +60,8 @@ class LocalBackDoor(BackDoor):
 
 class TestLocalFolder(FolderLaws):
     powers = FolderLaws.powers | {Power.CUT, Power.LOSE_ANSWER}
+    is_patient = True
+    connections = 0
 
     @pytest.fixture
     def back_door(self, tmp_path, monkeypatch):

@@ -460,6 +460,8 @@ def test_cephfs_has_a_longer_timeout_from_the_first_call_on(folder, mount, monke
         return SimpleNamespace(done=set())
 
     monkeypatch.setattr(access, "wait", never_in_time)
+    monkeypatch.setattr(access, "monotonic", lambda: 0)
+    monkeypatch.setattr(access.Patience, "wait_for", lambda _, future, end: never_in_time([future], end).done)
     handler = get_rendezvous_handler(RendezvousParameters("folder", str(folder), "job", 1, 1, **options))
     with closing(handler.backend), pytest.raises(RendezvousConnectionError, match=f"no answer within {seconds} s"):
         handler.backend.get_state()

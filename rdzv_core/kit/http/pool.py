@@ -39,12 +39,14 @@ class Pool:
         self._check_open()
         held = self._held.get()
         self._await_late(held, deadline)
+        return self._take_idle(held) or self.open(deadline)
+
+    def take_spare(self, deadline: float) -> Connection:
+        """Like ``take``, but leave a connection for requests. If a firewall forgets both, a request shows that."""
+        held = self._held.get()
         with held.lock:
-            while held.idle:
-                if (connection := held.idle.pop()).is_reusable():
-                    return connection
-                connection.close()
-        return self.open(deadline)
+            has_spare = bool(held.idle) and len(held.idle) + len(held.lent) + len(held.late) > 1
+        return (self._take_idle(held) if has_spare else None) or self.open(deadline)
 
     def open(self, deadline: float) -> Connection:
         """Return a new connection, which the caller must close."""
@@ -91,6 +93,14 @@ class Pool:
                 connection.close()
             else:
                 held.idle.append(connection)
+
+    def _take_idle(self, held: _Held) -> Connection | None:
+        with held.lock:
+            while held.idle:
+                if (connection := held.idle.pop()).is_reusable():
+                    return connection
+                connection.close()
+        return None
 
     def _await_late(self, held: _Held, deadline: float) -> None:
         with held.lock:

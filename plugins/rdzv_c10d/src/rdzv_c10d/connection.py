@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Any, NoReturn, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.tcp_store import await_keys
 
 from .client_thread import ClientThread, Job, NotStarted
@@ -46,6 +47,8 @@ class Closed(Exception):
 class StoreConnection:
     """Runs jobs at a store, from any thread, and reconnects after a failure.
 
+    A late job goes on, and the next call waits for it. The connection ends only if the job hangs for long.
+
     Args:
         source: Opens the clients.
         call_timeout: Seconds that one job may take, including a new connection.
@@ -53,13 +56,23 @@ class StoreConnection:
 
     def __init__(self, source: Source, call_timeout: float) -> None:
         self.source = source
-        self.call_timeout = call_timeout
+        self.patience = Patience(call_timeout)
         self._lock = threading.Lock()
         self.is_closed = False
         self._thread: ClientThread | None = None
         self._thread_since = 0.0
         self._connect_timeout = CONNECT_TIMEOUT
         self._waiters: list[KeyWaiter] = []
+        self._late: dict[futures.Future[Any], float] = {}  # the jobs of that thread without a caller, and their start
+
+    @property
+    def call_timeout(self) -> float:
+        """Seconds for one job, unless jobs were late recently."""
+        return self.patience.timeout
+
+    @call_timeout.setter
+    def call_timeout(self, seconds: float) -> None:
+        self.patience.timeout = seconds
 
     def call(self, what: str, job: Callable[[Any], T], *, writes: bool = False) -> T:
         """Run a job in the client's thread and return its result.
@@ -81,18 +94,19 @@ class StoreConnection:
         while True:
             thread = self._get_thread()
             self._await_connected(thread, what, deadline)
+            if not self._await_late(what, deadline):
+                self._drop(thread)
+                continue
+            asked_at, future = monotonic(), thread.submit(job)
+            if not self.patience.wait_for(future, deadline):
+                with self._lock:
+                    if self._thread is thread:
+                        self._late = {**self._late, future: asked_at}
+                raise self._no_answer(what, maybe_applied=writes)
             try:
-                return thread.submit(job).result(deadline - monotonic())
+                return future.result()
             except NotStarted:
                 continue  # another caller has dropped this connection
-            except futures.TimeoutError:
-                self._drop(thread)
-                raise RendezvousConnectionError(
-                    f"Could not {what}: {self.source.where} did not answer within {self.call_timeout:g} s. Its host "
-                    "hangs, or the network between it and this node is down.",
-                    maybe_applied=writes,
-                    backend="c10d",
-                ) from None
             except RendezvousConnectionError as error:  # the job lost a race; an earlier call of it may have written
                 error.maybe_applied = error.maybe_applied or writes
                 raise
@@ -103,6 +117,28 @@ class StoreConnection:
                 if not may_retry:
                     raise self.broken(what, error, maybe_applied=writes) from error
                 may_retry = False
+
+    def _await_late(self, what: str, deadline: float) -> bool:
+        """Wait for the late jobs. Return whether the connection can take the next one."""
+        for future, asked_at in self._late.items():
+            silent_at = asked_at + self.patience.silence
+            if not futures.wait([future], min(deadline, silent_at) - monotonic()).done:
+                if silent_at <= deadline:
+                    return False
+                raise self._no_answer(what, maybe_applied=False)
+            if not isinstance(future.exception(), RendezvousError | None):
+                return False
+            with self._lock:
+                self._late = {other: at for other, at in self._late.items() if other is not future}
+        return True
+
+    def _no_answer(self, what: str, *, maybe_applied: bool) -> RendezvousConnectionError:
+        return RendezvousConnectionError(
+            f"Could not {what}: {self.source.where} did not answer within {self.call_timeout:g} s. Its host hangs, or "
+            "the network between it and this node is down.",
+            maybe_applied=maybe_applied,
+            backend="c10d",
+        )
 
     def _await_connected(self, thread: ClientThread, what: str, deadline: float) -> None:
         try:
@@ -123,6 +159,7 @@ class StoreConnection:
                 raise RendezvousConnectionError(f"The connection to {self.source.where} was closed.", backend="c10d")
             if self._thread is None or not self._thread.is_alive:
                 self._thread, self._thread_since = ClientThread(self.source.open), monotonic()
+                self._late = {}
             return self._thread
 
     def _drop(self, thread: ClientThread) -> None:
@@ -158,7 +195,7 @@ class StoreConnection:
 
     def attempts(self) -> Iterator[int]:
         """Count the attempts at a compare-and-set, from 0. Raises ``RendezvousConnectionError`` after the timeout."""
-        deadline = monotonic() + self.call_timeout
+        deadline = monotonic() + max(self.call_timeout, 2 * self.patience.delay)
         for attempt in itertools.count():
             yield attempt
             if monotonic() > deadline:

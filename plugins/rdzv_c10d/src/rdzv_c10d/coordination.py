@@ -116,6 +116,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. Four commands."""
         record = check_size(bytes(record), "The record of a node")
+        self._connection.patience.ttl = ttl
 
         def announce(client: Any) -> KeepAliveAnswer:
             number = client.add(self._keys.log, 1)

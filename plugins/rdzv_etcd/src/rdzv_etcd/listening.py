@@ -32,8 +32,10 @@ class Watcher:
         self._read_seconds = 0.0  # of the read after the last watch that failed
         self._warned = threading.Lock()
 
-    def open(self, what: str, keys: tuple[bytes, bytes], revision: int) -> Watch | None:
+    def open(self, what: str, keys: tuple[bytes, bytes], revision: int, read_seconds: float = 0.0) -> Watch | None:
         """Watch a range from ``revision`` on. None if that fails: then :meth:`pause`, and read again.
+
+        A watch gets more time if the read before it took long: ``read_seconds``.
 
         Raises:
             EtcdError: Reads fail too.
@@ -42,8 +44,9 @@ class Watcher:
         if began < self._polls_until:
             return None
         seconds = self._gateway.cluster.timeout / 2
+        within = seconds + 2 * max(read_seconds, self._read_seconds)
         try:
-            watch = self._gateway.watch(what, *keys, revision, within=seconds + 2 * self._read_seconds)
+            watch = self._gateway.watch(what, *keys, revision, within=within)
         except EtcdError as error:
             failed_at = monotonic()
             self._gateway.range(what, Range(keys[0], count_only=True))
@@ -107,7 +110,8 @@ class Listening:
             self._gateway.pause(_SHORTEST_LIFE)
         self._begun_at = monotonic()
         revision = self._read()
-        self._watch = self._watcher.open(f"listen to {self._what}", self._keys, revision + 1)
+        took = monotonic() - self._begun_at
+        self._watch = self._watcher.open(f"listen to {self._what}", self._keys, revision + 1, took)
         return True
 
     def next(self, timeout: float) -> tuple[Change, ...] | None:

@@ -7,9 +7,11 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
+from time import monotonic
 from typing import TypeVar
 
 from rdzv_core import RendezvousConnectionError
+from rdzv_core.kit.patience import Patience
 
 from .cells import Cells
 from .examination import UNTESTED, describe_mount
@@ -46,7 +48,7 @@ class Access:
 
     def __init__(self, root: str, run_id: str, timeout: float | None) -> None:
         self.cells = Cells(Files(root), run_name(run_id))
-        self.timeout = READ_TIMEOUT if timeout is None else timeout
+        self.patience = Patience(READ_TIMEOUT if timeout is None else timeout)
         self._has_default_timeout = timeout is None
         self._run_id = run_id
         self._threads = Threads(THREADS)
@@ -54,6 +56,11 @@ class Access:
         self._last_cleaning: Future[None] | None = None
         self._is_checked = False
         self._has_written = False
+
+    @property
+    def timeout(self) -> float:
+        """Seconds for one call, unless calls were late recently."""
+        return self.patience.timeout
 
     def call(self, call: Callable[[], T], *, writes: bool = False) -> T:
         """Return the result of file operations.
@@ -105,14 +112,14 @@ class Access:
         files = self.cells.files
         files.check()
         if self._has_default_timeout and files.mount.is_ceph:
-            self.timeout = CEPH_READ_TIMEOUT
+            self.patience.timeout = CEPH_READ_TIMEOUT
         files.check_owner(self.cells.path)
         self._is_checked = True
 
     def _result(self, future: Future[T], *, writes: bool = False) -> T:
         try:
             first = self.timeout  # the first call finds the file system, which may have a longer default
-            if not (wait([future], first).done or wait([future], self.timeout - first).done):
+            if not (self.patience.wait_for(future, monotonic() + first) or wait([future], self.timeout - first).done):
                 future.cancel()
                 raise TimeoutError(f"no answer within {self.timeout:g} s. Check the file server, or raise read_timeout")
             return future.result()

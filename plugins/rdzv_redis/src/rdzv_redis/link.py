@@ -228,7 +228,7 @@ class Link(Unpicklable):
         if not listens and (stream := own.stream) is not None:
             stream.await_late_replies(deadline)
         if not own.connecting.acquire(timeout=max(deadline - monotonic(), 0)):
-            raise TimeoutError(own.dialler.awaited)
+            raise own.new_stream.timeout_error()
         try:
             if own.stream is None or not own.stream.is_usable():
                 own.stream = None
@@ -237,7 +237,7 @@ class Link(Unpicklable):
                 if own.new_listener is not None:
                     own.new_listener.close()
                 own.new_listener = Connector(self.patience, Stream.close)
-                own.stream = self._take(own.new_stream, self._open, deadline)
+                own.stream = own.new_stream.take(self._open, deadline, is_open=Stream.is_usable)
                 if isinstance(own.finder, Sentinels):
                     own.finder.primary = own.stream.address
             if not listens or (own.stream.takes_both and not self._listens_apart):
@@ -246,18 +246,10 @@ class Link(Unpicklable):
                 assert own.new_listener is not None
                 ips = [own.stream.connection.host] if own.stream.address else []
                 connect = partial(own.dialler.open, self.target, own.stream.address, ips=ips)
-                own.listener = self._take(own.new_listener, connect, deadline)
+                own.listener = own.new_listener.take(connect, deadline, is_open=Stream.is_usable)
             return own.listener
         finally:
             own.connecting.release()
-
-    def _take(self, connector: Connector[Stream], connect: Callable[[float], Stream], deadline: float) -> Stream:
-        try:
-            return connector.take(connect, deadline, is_open=Stream.is_usable)
-        except TimeoutError as error:
-            if str(error) != "timeout":
-                raise
-            raise TimeoutError(self._connections.get().dialler.awaited) from None
 
     def _open(self, deadline: float) -> Stream:
         own = self._connections.get()

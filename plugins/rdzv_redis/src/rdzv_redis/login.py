@@ -14,7 +14,7 @@ import redis
 from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
 
 from rdzv_core.endpoint import Address
-from rdzv_core.kit.dialling import dial, in_thread, resolve, time_left
+from rdzv_core.kit.dialling import awaiting, dial, in_thread, resolve, time_left
 from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.tls_errors import diagnose, speaks_tls
 
@@ -28,6 +28,7 @@ __all__ = ["Dialler"]
 _OTHER_NAME = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 _CLIENT_FILES = "the options ssl_certfile and ssl_keyfile"
 _NO_TLS = "timeout; if this port has no TLS, write redis://"
+_NO_LOGIN = "the credential provider has not answered yet"
 _TEARS_PUSHES = (9,), (9, 1, 2)
 """From the first to before the second of these versions, Valkey tears a message apart that a connection sends to
 itself: a large one always, and each one if it has many I/O threads."""
@@ -38,7 +39,6 @@ class Dialler:
 
     def __init__(self, patience: Patience) -> None:
         self._patience = patience
-        self.awaited = "timeout"  # what to tell a caller that stops waiting
         self._lock = threading.Lock()
         self._streams: WeakSet[Stream] = WeakSet()
         self.closed = threading.Event()
@@ -47,12 +47,11 @@ class Dialler:
     def open(self, target: Target, address: Address | None, deadline: float, ips: Sequence[str] = ()) -> Stream:
         """Log in at the first IP address that takes a connection. The address None is the target's Unix socket."""
         try:
-            self.awaited = "DNS has not answered yet"
             ips = (ips or resolve(address.host, address.port, time_left(deadline))) if address else [""]
-            self.awaited = "the credential provider has not answered yet"
             login = in_thread(target.read_login) if target.credential_provider else None
-            if login and not wait([login], time_left(deadline)).done:
-                raise TimeoutError(self.awaited)
+            with awaiting(_NO_LOGIN):
+                if login and not wait([login], time_left(deadline)).done:
+                    raise TimeoutError(_NO_LOGIN)
             return self._log_in(target, address, [*ips], login.result() if login else target.read_login(), deadline)
         except (OSError, NotRedis) as error:
             if obstacle := _explain(error, target, address, deadline):
@@ -81,7 +80,6 @@ class Dialler:
             # Sentinels and clusters name servers by IP address. The certificate may have a host of the endpoint.
             names += filter(None, [self.names.get(address), *(one.host for one in target.endpoint.addresses)])
         while True:
-            self.awaited = "timeout"
             where = {"host": ips[0], "port": address.port} if address else {"path": target.endpoint.path}
             connection = _connection(target, protocol=protocol, socket_connect_timeout=None, **where, **login)
             stream = Stream(connection, address, names[0], self._patience)
@@ -95,8 +93,8 @@ class Dialler:
                     # A dead address must not hide the others. TCP's own retries would be late after an outage.
                     share = min(time_left(deadline), target.read_timeout) / len(ips)
                     stream.tap.socket = dial(ips[0], address.port, share)
-                self.awaited = _NO_TLS if target.has_tls else "it has not answered the login yet"
-                return _greet(stream, target, deadline)
+                with awaiting(_NO_TLS if target.has_tls else "it has not answered the login yet"):
+                    return _greet(stream, target, deadline)
             except FAILURES as failure:
                 stream.close()
                 if getattr(failure, "verify_code", 0) in _OTHER_NAME and names[1:]:

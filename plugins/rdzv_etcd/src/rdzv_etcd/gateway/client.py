@@ -254,11 +254,11 @@ class Gateway(Unpicklable):
                 for member, broken in sorted(failures.items())
             )
         said = f"Could not {what} at etcd {self.cluster}: {why}."
-        if permanent or "; if it " in why:
+        if permanent or any(broken.has_advice for broken in failures.values()):
             advice = ""
         elif unsure:
             advice = " The write may have been applied: read again before you retry."
-        elif "etcd says" in why or any(broken.sent for broken in failures.values()):
+        elif any(broken.is_from_etcd or broken.sent for broken in failures.values()):
             advice = " Nothing was changed. Check that the cluster has a quorum and is not overloaded."
         else:
             advice = (
@@ -287,7 +287,7 @@ class Gateway(Unpicklable):
                 if token is None or not refusal.wants_login:
                     raise
                 self._login.forget(token)
-        raise Broken("etcd says that the token it has just issued is invalid", sent=False)
+        raise Broken("etcd says that the token it has just issued is invalid", sent=False, is_from_etcd=True)
 
     def _wait_for_login(self, member: int, deadline: float) -> None:
         with self._pool.borrow(member, deadline):
@@ -379,7 +379,9 @@ def _read(read: Callable[[Json], _T], reply: Json) -> _T:
         return read(reply)
     except MALFORMED as error:
         raise Broken(
-            "its answer has another form than etcd's; if it is not etcd, correct the endpoint", sent=True
+            "its answer has another form than etcd's; if it is not etcd, correct the endpoint",
+            sent=True,
+            has_advice=True,
         ) from error
 
 
@@ -409,6 +411,7 @@ def _understood(answer: _Answer) -> Any:
         refusal = Refusal(int(code) if isinstance(code, int) else 2, said)
         if refusal.is_temporary:
             advice = f" ({refusal.advice})" if refusal.advice else ""
-            raise Broken(f"etcd says: {said}{advice}", sent=refusal.remedy is Remedy.NEXT_MEMBER_UNSURE)
+            sent = refusal.remedy is Remedy.NEXT_MEMBER_UNSURE
+            raise Broken(f"etcd says: {said}{advice}", sent=sent, is_from_etcd=True)
         raise refusal
     raise broken_by_page(answer.body.decode(errors="replace"), answer.status)

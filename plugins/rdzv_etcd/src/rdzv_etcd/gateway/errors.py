@@ -93,13 +93,19 @@ class Broken(Exception):
     Attributes:
         sent: The call may have reached it.
         permanent: Whether a retry on this member is useless.
+        is_from_etcd: etcd itself has answered, so the network is not at fault.
+        has_advice: The reason says what to do.
     """
 
-    def __init__(self, reason: str, *, sent: bool, permanent: bool = False) -> None:
+    def __init__(
+        self, reason: str, *, sent: bool, permanent: bool = False, is_from_etcd: bool = False, has_advice: bool = False
+    ) -> None:
         super().__init__(reason)
         self.reason = reason
         self.sent = sent
         self.permanent = permanent
+        self.is_from_etcd = is_from_etcd
+        self.has_advice = has_advice
 
 
 def reject_grpc(start: bytes) -> None:
@@ -138,7 +144,7 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     if isinstance(error, TimeoutError):
         return Broken(str(error) if isinstance(error, DnsTimeout) else "no answer in time", sent=sent)
     reason = error.strerror or str(error) or type(error).__name__
-    if isinstance(error, ConnectionResetError | BrokenPipeError):
+    if is_closed := isinstance(error, ConnectionResetError | BrokenPipeError):
         if isinstance(error, http.client.RemoteDisconnected):
             reason = "it closed the connection without an answer"
         # If only one end uses TLS, the other may close the connection before its answer is read.
@@ -146,4 +152,4 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
             reason += "; if it does not speak TLS, write http:// in place of https://"
         else:
             reason += "; if it speaks TLS, write https:// in place of http://"
-    return Broken(reason[:1].lower() + reason[1:], sent=sent)
+    return Broken(reason[:1].lower() + reason[1:], sent=sent, has_advice=is_closed)

@@ -29,6 +29,7 @@ class LoginPending(Broken):
         super().__init__(
             "no answer in time to the login; if it is checking the passwords of many nodes, this one keeps its place",
             sent=False,
+            has_advice=True,
         )
 
 
@@ -95,7 +96,13 @@ class Login:
             token = self._authenticate(member, password, deadline)
         except Broken as broken:
             was_checked = broken.sent
-            error = Broken(broken.reason, sent=False, permanent=broken.permanent)  # the call itself was not sent
+            error = Broken(
+                broken.reason,
+                sent=False,  # of the call itself
+                permanent=broken.permanent,
+                is_from_etcd=broken.is_from_etcd,
+                has_advice=broken.has_advice,
+            )
         except EtcdError as refusal:
             error = refusal
         finally:

@@ -35,9 +35,9 @@ class Pool:
         self._files_version: object = None
 
     def connect(self, member: int, deadline: float) -> http.Connection:
-        """Open a connection that the caller owns. Raise ``Broken`` if that fails."""
+        """Take a spare connection, or open one. The caller owns it. Raise ``Broken`` if that fails."""
         try:
-            return self._connections[member].open(deadline)
+            return self._connections[member].take_spare(deadline)
         except OSError as error:
             raise broken_by(error, sent=False, tls=self._cluster.tls) from error
 

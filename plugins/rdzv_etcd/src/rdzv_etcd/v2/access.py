@@ -2,18 +2,24 @@
 
 python-etcd itself repeats writes whose answer was lost. So there is one client per member, without retries of its own,
 and this module retries. A client that the caller passes keeps its settings.
+
+python-etcd also closes a connection when its timeout is over. So our clients have a longer one, and make their calls in
+a thread. A caller whose time is over only stops waiting.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from random import SystemRandom
 from time import monotonic, sleep
 from typing import Any, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.dialling import in_thread
 from rdzv_core.kit.forks import PerProcess
+from rdzv_core.kit.patience import Patience
 
 from ..gateway.cluster import Cluster
 from ..gateway.errors import Broken, EtcdError, broken_by, broken_by_page
@@ -26,6 +32,7 @@ _PAUSE = 0.05
 _LONGEST_PAUSE = 0.5
 _T = TypeVar("_T")
 
+_NO_ANSWER = "no answer in time"
 _NOT_JSON = "Bad response : "  # python-etcd puts this before the text of an answer
 _V2_IS_OFF = (
     "this server does not serve the v2 API. Use the backend etcd-v3 (--rdzv-backend=etcd-v3), or start etcd 3.5 or "
@@ -103,7 +110,9 @@ class Access:
         self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)
         """Seconds for one call, with its retries."""
         self.where = ",".join(each.base_uri for each in self._clients)
+        self.patience = Patience(self._own.cluster.share if self._own else self.timeout)
         self._usable = PerProcess(self._without_connections)
+        self._late: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)  # by member
 
     def _without_connections(self) -> list[Any]:
         """Drop the idle connections of the clients: in a forked child they are the parent's."""
@@ -116,8 +125,18 @@ class Access:
         if self._closes_clients:
             self._without_connections()
 
-    def call(self, what: str, call: Callable[[Any], _T], *, writes: bool = False, repeatable: bool = True) -> _T:
+    def call(
+        self,
+        what: str,
+        call: Callable[[Any], _T],
+        *,
+        writes: bool = False,
+        repeatable: bool = True,
+        blocks: bool = False,
+    ) -> _T:
         """Make a call, and return its result. If it is ``repeatable``, it must do no harm if it arrives twice.
+
+        A call that ``blocks`` until an event has a timeout of its own.
 
         Raises:
             Refused: etcd refused the call.
@@ -131,7 +150,8 @@ class Access:
             member = self._present
             files_version = self._own and self._own.files_version
             try:
-                return call(self._usable.get()[member])
+                client = self._usable.get()[member]
+                return call(client) if blocks or self._own is None else self._try(call, client, member)
             except Exception as error:
                 trouble = _trouble_of(error, tls=self._clients[member].protocol == "https")
                 if trouble is None:
@@ -143,11 +163,26 @@ class Access:
                     continue  # the password or a certificate was renewed
                 failed.add(member)
                 hopeless = trouble.permanent and len(failed) == len(self._clients)
-                wait = backoff.next() if len(failed) == len(self._clients) else 0.0
+                pause = backoff.next() if len(failed) == len(self._clients) else 0.0
                 self._present = (member + 1) % len(self._clients)
-                if hopeless or (unsure and not repeatable) or monotonic() + wait >= deadline:
+                if hopeless or (unsure and not repeatable) or monotonic() + pause >= deadline:
                     raise self._failed(what, trouble, unsure=unsure) from error
-                sleep(wait)
+                sleep(pause)
+
+    def _try(self, call: Callable[[Any], _T], client: Any, member: int) -> _T:
+        """Wait for a late answer of this member, and then call it."""
+        late, deadline = self._late.get(), monotonic() + self.patience.timeout
+        if member in late and not wait([late[member]], self.patience.timeout).done:
+            raise Broken(_NO_ANSWER, sent=False)
+        client._read_timeout = self.patience.silence  # python-etcd has no other way, for writes
+        errors: list[Exception] = []
+        answer: Future[_T] = in_thread(_answer_to, call, client, errors)
+        if not self.patience.wait_for(answer, deadline):
+            late[member] = answer
+            raise Broken(_NO_ANSWER, sent=True)
+        if errors:
+            raise errors.pop()
+        return answer.result()
 
     def read(self, what: str, key: str, **how: Any) -> Any:
         """Read a key or a directory, from a quorum; None if it does not exist."""
@@ -205,6 +240,20 @@ class Refused(Exception):
         self.unsure = unsure
 
 
+def _answer_to(call: Callable[[Any], object], client: Any, errors: list[Exception]) -> Any:
+    """Make the call. Raise only if etcd has not answered: a refusal shows its delay too.
+
+    The caller takes the error from ``errors``. In the future it would form a cycle, and keep the caller's objects.
+    """
+    try:
+        return call(client)
+    except Exception as error:
+        errors.append(error)
+        if _is_refusal(error):
+            return None
+    raise ConnectionError
+
+
 def _is_refusal(error: Exception) -> bool:
     import etcd
 
@@ -216,6 +265,8 @@ def _trouble_of(error: Exception, *, tls: bool) -> Broken | None:
     import etcd
     from urllib3.exceptions import HTTPError
 
+    if isinstance(error, Broken):
+        return error
     if isinstance(error, etcd.EtcdInsufficientPermissions):
         return Broken(
             "user or password is wrong, or this user may not use these keys. Check RDZV_ETCD_USERNAME and "

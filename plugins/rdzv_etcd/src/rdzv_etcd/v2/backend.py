@@ -162,6 +162,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. Three requests; one more for a new node or a new leader."""
         what = "announce a node"
+        self._access.patience.ttl = ttl
         key = self._names.node(node_id)
         value = f"+ {seq} {b64encode(bytes(record)).decode()}"
         for _ in range(_TRIES):

@@ -137,7 +137,7 @@ class V2Keyspace:
                 return  # the caller reads again
 
         try:
-            self._access.call("wait for a key", wait)
+            self._access.call("wait for a key", wait, blocks=True)
         except RendezvousConnectionError:
             sleep(_PAUSE)  # the caller reads again, and gets the error
 

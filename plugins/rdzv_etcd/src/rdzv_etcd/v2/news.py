@@ -78,7 +78,7 @@ class News:
 
         while not self.is_closed:
             try:
-                event = self._access.call("listen to the run", partial(self._next, index + 1))
+                event = self._access.call("listen to the run", partial(self._next, index + 1), blocks=True)
             except etcd.EtcdEventIndexCleared as cleared:
                 index = int((cleared.payload or {}).get("index", index))
                 self._happened()
