@@ -14,13 +14,14 @@ import pytest
 import rdzv_dashboard.store
 from rdzv_dashboard.server import Dashboard
 from rdzv_dashboard.store import Store
-from rdzv_redis import RedisServer
+from rdzv_redis import RedisRendezvousBackend, RedisServer
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.wire import encode_record
+from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinVetoed, NodeFailed, RunClosed
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import open_run
@@ -153,6 +154,22 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
         'rdzv_bad_nodes{run="old",host="gpu-1",state="unfit"} 1',
         'rdzv_host_failures{run="old",host="gpu-2",kind="failed"} 2',
     } <= {*get(dashboard, "/metrics")[1].splitlines()}
+
+
+@pytest.mark.parametrize(("damaged", "state"), [("history", "waiting"), ("get_state", "unreadable")])
+def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, monkeypatch, damaged: str, state: str):
+    for run in ("bad", "good"):
+        crowd(redis, run, range(1))
+    real = getattr(RedisRendezvousBackend, damaged)
+
+    def read(backend: RedisRendezvousBackend) -> Any:
+        if "'bad'" in repr(backend):
+            raise RendezvousConnectionError("It has files of another program.")
+        return real(backend)
+
+    monkeypatch.setattr(RedisRendezvousBackend, damaged, read)
+    assert [run[:2] for run in next(watch(dashboard))["runs"]] == [["bad", state], ["good", "waiting"]]
+    assert get(dashboard, "/metrics")[0] == 200
 
 
 def test_a_store_that_is_away_is_a_sentence_until_it_is_back(dashboard: Dashboard, redis: RedisServer):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -19,6 +20,7 @@ ENDED_FRESH = 30.0
 """The same for runs of which only the history is left: a store may have thousands."""
 
 T = TypeVar("T")
+Listed = tuple[Overview, tuple[Event, ...]]
 
 
 class Store:
@@ -45,11 +47,19 @@ class Store:
         """The events of a run, oldest first."""
         return self._read(run, _history)
 
-    def everything(self) -> dict[str, tuple[Overview, tuple[Event, ...]]]:
-        """All runs with their histories; those that have ended come last."""
-        found = {run: (self.overview(run), self.history(run)) for run in self.runs()}
+    def everything(self) -> dict[str, Listed]:
+        """All runs with their histories; those that have ended come last. One damaged run hides no other."""
+        found = {run: self._read_listed(run, _present) for run in self.runs()}
         ended = [run for run in self._read("rdzv", _remembered_runs) if run not in found]
-        return found | {run: self._read(run, _ended) for run in ended}
+        return found | {run: self._read_listed(run, _ended) for run in ended}
+
+    def _read_listed(self, run: str, read: Callable[[CoordinationBackend], Listed]) -> Listed:
+        try:
+            return self._read(run, read)
+        except ValueError as error:
+            if isinstance(self._ask("rdzv", _runs), ValueError):
+                raise  # the store is away
+            return Overview(state="unreadable", sentence=str(error), nodes=()), ()
 
     def _read(self, run: str, read: Callable[[CoordinationBackend], T]) -> T:
         with self._lock:
@@ -80,7 +90,14 @@ def _remembered_runs(backend: CoordinationBackend) -> tuple[str, ...]:
     return backend.remembered_runs() or ()
 
 
-def _ended(backend: CoordinationBackend) -> tuple[Overview, tuple[Event, ...]]:
+def _present(backend: CoordinationBackend) -> Listed:
+    seen = look(backend)
+    with suppress(RendezvousError):  # the present is worth showing without the past
+        return seen, _history(backend)
+    return seen, ()
+
+
+def _ended(backend: CoordinationBackend) -> Listed:
     return look(backend), _history(backend)
 
 
