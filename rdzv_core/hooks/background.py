@@ -25,6 +25,8 @@ class Background:
         self._sink = sink
         self._queue: queue.Queue[Event] = queue.Queue(LIMIT)
         self._lock = threading.Lock()
+        self._changed = threading.Condition()  # gevent's Queue does not show its unfinished tasks
+        self._unfinished = 0
         self._thread: threading.Thread | None = None
         self._has_dropped = False
 
@@ -33,11 +35,14 @@ class Background:
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
                 self._queue = queue.Queue(LIMIT)  # a forked child has neither the thread nor the events of its parent
+                self._changed, self._unfinished = threading.Condition(), 0
                 self._thread = threading.Thread(target=self._feed, name="rdzv-event-hooks", daemon=True)
                 self._thread.start()
                 atexit.register(self.drain, _AT_EXIT)
         try:
-            self._queue.put_nowait(event)
+            with self._changed:
+                self._queue.put_nowait(event)
+                self._unfinished += 1
         except queue.Full:
             if not self._has_dropped:
                 self._has_dropped = True
@@ -45,11 +50,12 @@ class Background:
 
     def drain(self, timeout: float) -> bool:
         """Wait up to ``timeout`` seconds until the queue is empty. Return whether it is."""
-        done = self._queue.all_tasks_done
-        with done:
-            return done.wait_for(lambda: not self._queue.unfinished_tasks, timeout)
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._unfinished, timeout)
 
     def _feed(self) -> None:
         while True:
             self._sink(self._queue.get())
-            self._queue.task_done()
+            with self._changed:
+                self._unfinished -= 1
+                self._changed.notify_all()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import os
 import re
+import sys
 from random import Random, SystemRandom
 from typing import Any
 
@@ -22,6 +24,7 @@ from rdzv_core.dynamic.runtime.peers import Peers
 from rdzv_core.dynamic.runtime.runner import Runner
 from rdzv_core.dynamic.runtime.signed import SignedBackend
 from rdzv_core.endpoint import Endpoint
+from rdzv_core.errors import RendezvousError
 from rdzv_core.events import fan_out
 from rdzv_core.kit.register_coordination import RegisterCoordination
 from rdzv_core.kit.store_tls import StoreTLS, run_key
@@ -44,6 +47,11 @@ def build_runner(
     node_id: str | None,
 ) -> Runner:
     """Build a node that has not started yet. The arguments are those of ``DynamicRendezvousHandler.with_options``."""
+    if any(map(_is_patched_by_gevent, ("queue", "socket"))) and not _is_patched_by_gevent("threading"):
+        raise RendezvousError(
+            "gevent has patched queue or socket, but not threading. The threads of the rendezvous would hang. Call "
+            "patch_all() with thread=True, or make the rendezvous in a process without gevent."
+        )
     clock, key = Clock(), run_key(values)
     tls = StoreTLS(key, values["store_tls"])
     node_id = _choose_node_id(node_id, backend.name)
@@ -74,7 +82,7 @@ def build_runner(
     if stores is None:
         ports = values["bootstrap_ports"]
         enough = ports is None or len(ports) > ports_of_stores()  # a round must not lack one
-        if values["peer_connections"] and max_nodes > 1 and enough:
+        if values["peer_connections"] and max_nodes > 1 and enough and _may_run_a_loop():
             peers = Peers(node_id, ports and ports[::-1])  # far from MASTER_PORT
         stores = TCPBootstrap(
             run_id=run_id,
@@ -90,6 +98,20 @@ def build_runner(
     if values["lock_files"]:
         lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)
     return Runner(session, level2, stores, clock, lock_files, peers, history)
+
+
+def _is_patched_by_gevent(module: str) -> bool:
+    return bool((monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched(module))
+
+
+def _may_run_a_loop() -> bool:
+    """With gevent, all threads are one for asyncio, and that has room for one event loop only."""
+    if is_patched := _is_patched_by_gevent("threading"):
+        logging.getLogger(__name__).warning(
+            "gevent has patched threading, so this node has no connections to the other launchers. A lost node is "
+            "noticed only after its TTL. Set peer_connections=false to hide this warning."
+        )
+    return not is_patched
 
 
 def _choose_node_id(given: str | None, backend: str) -> str:
