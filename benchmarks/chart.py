@@ -1,7 +1,8 @@
-"""Draws seconds as bars, in SVG."""
+"""Draws seconds as bars or lines, in SVG."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from html import escape
 
@@ -26,6 +27,35 @@ def stacked_bars(title: str, bars: Mapping[str, Mapping[str, float]], parts: Seq
     for column, (part, colour) in enumerate(zip(parts, COLOURS, strict=True)):
         x, y = MARGIN + column * WIDTH / len(parts), height - MARGIN
         shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, part)]
+    return _picture(height, shapes)
+
+
+def lines(title: str, series: Mapping[str, Mapping[float, float | None]], x_name: str) -> str:
+    """Draw a line for each name, through its seconds at each x. A value of None is a cross at the top."""
+    left, top, bottom, height = 60, 50, 330, 390
+    xs = sorted({x for points in series.values() for x in points})
+    step = 10 * math.ceil(max(y or 1 for points in series.values() for y in points.values()) / 50)
+
+    def at(x: float, seconds: float) -> tuple[float, float]:
+        return left + LONGEST * x / (xs[-1] or 1), round(bottom - (bottom - top) * seconds / (5 * step), 1)
+
+    shapes = [_box(0, 0, WIDTH, height, "white"), _text(MARGIN, 28, title, "bold")]
+    for seconds in range(0, 6 * step, step):
+        y = at(0, seconds)[1]
+        shapes += [_box(left, y, LONGEST, 1, "#dddddd"), _text(MARGIN, y + 5, str(seconds))]
+    shapes += [_text(at(x, 0)[0] - 6, bottom + 22, f"{x:g}") for x in xs]
+    shapes.append(_text(left + LONGEST / 2 - 70, height - MARGIN, x_name))
+    for row, ((name, points), colour) in enumerate(zip(series.items(), COLOURS, strict=False)):
+        path = " ".join("{:.1f},{}".format(*at(x, y)) for x, y in sorted(points.items()) if y is not None)
+        shapes.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="3"/>')
+        for x in (x for x, y in points.items() if y is None):
+            shapes.append(f'<g fill="{colour}">{_text(at(x, 0)[0] - 4, top, "x", "bold")}</g>')
+        x, y = left + LONGEST + 30, top + LINE * (row + 1)
+        shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, name)]
+    return _picture(height, shapes)
+
+
+def _picture(height: int, shapes: Sequence[str]) -> str:
     frame = f'width="{WIDTH}" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" font-size="14"'
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {frame}>', *shapes, "</svg>\n"])
 
