@@ -135,7 +135,6 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/release.py
 	$(RUN) benchmarks/crowd.py --nodes 100 1000 10000
 	$(RUN) benchmarks/crowd.py --nodes 1000 --forks
-	$(RUN) benchmarks/restart.py
 	$(RUN) benchmarks/server_cpu.py
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py

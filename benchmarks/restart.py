@@ -1,6 +1,6 @@
 """Many nodes over TLS outlive a restart of Redis, which comes back empty.
 
-    python benchmarks/restart.py [--nodes 1000] [--processes 4]
+    python benchmarks/restart.py [--nodes 1000] [--processes 4] [--key RSA]
 
 Each node is a whole handler with default options, and connects to rank 0's store and launcher. They meet, the server is
 killed and started again, and they go on for a minute. Like torchrun, each asks all the time whether it must restart.
@@ -51,7 +51,7 @@ def count_connections() -> Counter[int]:
     return made
 
 
-def serve(pipe: Connection, endpoint: str, tls: dict[str, str], mine: int, nodes: int) -> None:
+def serve(pipe: Connection, endpoint: str, tls: dict[str, str], mine: int, nodes: int, interval: float) -> None:
     """One process: meet, and watch for a restart until the pipe asks for the result."""
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
     os.setsid()  # as launchers have: Linux may share the CPU by session
@@ -60,7 +60,7 @@ def serve(pipe: Connection, endpoint: str, tls: dict[str, str], mine: int, nodes
     sys.setswitchinterval(1.0)  # else each of hundreds of threads that wait for Python's lock wakes every 5 ms
     made = count_connections()
     backends = [RedisRendezvousBackend.connect(endpoint, RUN, tls) for _ in range(mine)]
-    options = {"lock_files": False}  # on a cluster, each host has one launcher
+    options = {"lock_files": False, "keep_alive_interval": interval}  # on a cluster, each host has one launcher
     handlers = [
         DynamicRendezvousHandler.from_backend(RUN, None, backend, nodes, nodes, "127.0.0.1", options=options)
         for backend in backends
@@ -77,10 +77,10 @@ def serve(pipe: Connection, endpoint: str, tls: dict[str, str], mine: int, nodes
     pipe.recv()  # the others must not see these nodes die
 
 
-def make_certificates(folder: Path) -> dict[str, str]:
-    """Write one RSA certificate for server and clients. Return the options of the clients."""
-    authority = trustme.CA(key_type=trustme.KeyType.RSA)
-    issued = authority.issue_cert("127.0.0.1", key_type=trustme.KeyType.RSA)
+def make_certificates(folder: Path, key: trustme.KeyType) -> dict[str, str]:
+    """Write one certificate for server and clients. Return the options of the clients."""
+    authority = trustme.CA(key_type=key)
+    issued = authority.issue_cert("127.0.0.1", key_type=key)
     files = {
         "ssl_certfile": issued.cert_chain_pems[0],
         "ssl_keyfile": issued.private_key_pem,
@@ -117,7 +117,7 @@ def measure(server: RedisServer, tls: dict[str, str], given: argparse.Namespace)
     pipes, nodes = [], given.nodes
     for first in range(min(given.processes, nodes)):
         here, there = multiprocessing.Pipe()
-        arguments = there, server.endpoint, tls, len(range(first, nodes, given.processes)), nodes
+        arguments = there, server.endpoint, tls, len(range(first, nodes, given.processes)), nodes, given.interval
         multiprocessing.get_context("fork").Process(target=serve, args=arguments, daemon=True).start()
         there.close()
         pipes.append(here)
@@ -150,6 +150,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--processes", type=int, default=4)
+    parser.add_argument("--key", choices=["ECDSA", "RSA"], default="ECDSA", help="RSA costs the nodes more CPU time")
+    parser.add_argument("--interval", type=float, default=5.0, help="seconds between keep-alives")
     parser.add_argument("--seconds", type=float, default=60.0, help="how long to watch after the restart")
     given = parser.parse_args()
     leave_the_network()  # rank 0's TCPStore asks DNS for the name of each node
@@ -158,7 +160,7 @@ def main() -> int:
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     with tempfile.TemporaryDirectory() as folder:
-        tls = make_certificates(Path(folder))
+        tls = make_certificates(Path(folder), trustme.KeyType[given.key])
         with RedisServer(
             tls_cert=tls["ssl_certfile"], tls_key=tls["ssl_keyfile"], tls_ca=tls["ssl_ca_certs"]
         ) as server:
