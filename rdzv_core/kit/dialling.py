@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import socket
+import struct
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
@@ -15,6 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from time import monotonic
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 __all__ = ["LARGEST_ANSWER", "ask_dns", "awaiting", "dial", "in_thread", "keep_alive", "resolve", "send", "time_left"]
 
@@ -26,7 +28,7 @@ T = TypeVar("T")
 
 AWAITS_DNS = "DNS has not answered yet"
 
-_AWAITED: ContextVar[list[str]] = ContextVar("awaited")
+_LAST_DATA_RECEIVED = struct.Struct("=52xI")  # in Linux's tcp_info; milliseconds ago
 
 # Detects within 45 s that the other end of an idle connection is gone.
 _KEEP_ALIVE = {
@@ -34,6 +36,27 @@ _KEEP_ALIVE = {
     for name, value in (("TCP_KEEPIDLE", 30), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
     if hasattr(socket, name)
 }
+
+
+class Notes:
+    """What some attempts to connect wait for, and their sockets. Another thread reads it."""
+
+    def __init__(self) -> None:
+        self.awaited: list[str] = []
+        self.sockets: WeakSet[socket.socket] = WeakSet()
+
+    def heard_at(self) -> float:
+        """Return when a server last sent something, by the monotonic clock. The kernel also sees a handshake."""
+        ages = []
+        with suppress(RuntimeError):  # an attempt has added a socket meanwhile
+            for one in list(self.sockets):
+                with suppress(OSError, AttributeError, struct.error):  # closed, or not on Linux
+                    info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
+                    ages.append(_LAST_DATA_RECEIVED.unpack(info)[0] / 1000)
+        return monotonic() - min(ages, default=math.inf)
+
+
+_NOTES: ContextVar[Notes] = ContextVar("notes")
 
 
 def time_left(deadline: float) -> float:
@@ -72,6 +95,7 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
                 failure = error
             else:
                 unless_connected.pop_all()
+                _NOTES.get(Notes()).sockets.add(opened)
                 return opened
     raise failure
 
@@ -141,7 +165,7 @@ def resolve(host: str, port: int, seconds: float) -> list[str]:
 @contextmanager
 def awaiting(cause: str) -> Iterator[None]:
     """In an attempt of a ``Connector``: if a caller stops waiting during this block, its error has this text."""
-    (causes := _AWAITED.get([])).append(cause)
+    (causes := _NOTES.get(Notes()).awaited).append(cause)
     try:
         yield
     finally:
@@ -149,13 +173,13 @@ def awaiting(cause: str) -> Iterator[None]:
 
 
 @contextmanager
-def noting_awaited(causes: list[str]) -> Iterator[None]:
-    """Keep in ``causes`` what the calls in this block wait for. Another thread can then name it."""
-    token = _AWAITED.set(causes)
+def noting(notes: Notes) -> Iterator[None]:
+    """Keep ``notes`` of the calls in this block."""
+    token = _NOTES.set(notes)
     try:
         yield
     finally:
-        _AWAITED.reset(token)
+        _NOTES.reset(token)
 
 
 def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:

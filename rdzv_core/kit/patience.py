@@ -16,8 +16,9 @@ from contextvars import ContextVar
 from functools import partial
 from time import monotonic
 from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
-from rdzv_core.kit.dialling import AWAITS_DNS, in_thread, noting_awaited
+from rdzv_core.kit.dialling import AWAITS_DNS, Notes, in_thread, noting
 
 __all__ = ["Connector", "DnsTimeout", "Patience", "insisting", "waiting_until"]
 
@@ -26,6 +27,7 @@ T = TypeVar("T")
 _USUAL_TTL = 15.0
 _SLOWEST_UPLOAD = 100_000  # bytes a second; a server is silent until it has the whole request
 _MOST_ATTEMPTS = 6
+_MOST_PAUSES = 3  # by which the answers of a server put the next attempt off; it may only drip
 _MEMORY = 60.0  # seconds for which a late call makes the next ones wait longer
 
 _END: ContextVar[float] = ContextVar("end", default=-math.inf)
@@ -148,7 +150,7 @@ class Connector(Generic[T]):
         self._spare = spare
         self._lock = threading.Lock()
         self._left: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
-        self._awaited: list[str] = []
+        self._notes = Notes()
         self._is_closed = False
 
     def take(self, connect: Callable[[float], T], deadline: float, *, is_open: Callable[[T], bool]) -> T:
@@ -178,7 +180,7 @@ class Connector(Generic[T]):
 
     def timeout_error(self) -> TimeoutError:
         """Return the error for a caller that stops waiting. It says what the attempts are ``awaiting``."""
-        cause = ["timeout", *self._awaited][-1]
+        cause = ["timeout", *self._notes.awaited][-1]
         return DnsTimeout(cause) if cause == AWAITS_DNS else TimeoutError(cause)
 
     def close(self) -> None:
@@ -192,17 +194,23 @@ class Connector(Generic[T]):
             now, pause = monotonic(), self._patience.reconnect
             if attempts and now >= deadline:
                 raise self.timeout_error()
-            if now >= max(attempts.values(), default=-math.inf) + pause:  # the others may lead to a frozen server
+            if not attempts or now >= self._silent_at(attempts, pause):  # the others may lead to a frozen server
+                self._notes.sockets = WeakSet()
                 attempts[in_thread(self._attempt, connect, now + _MOST_ATTEMPTS * pause)] = now
-            wait(attempts, min(deadline, max(attempts.values()) + pause) - now, FIRST_COMPLETED)
+            wait(attempts, min(deadline, self._silent_at(attempts, pause)) - now, FIRST_COMPLETED)
         first = max(done, key=lambda one: (not one.exception(), attempts[one]))
         del attempts[first]
         connection = first.result()
         self._discard(attempts)
         return connection
 
+    def _silent_at(self, attempts: dict[Future[T], float], pause: float) -> float:
+        """A login that the server answers, however slowly, needs no second one. That would add to its load."""
+        began = max(attempts.values())
+        return min(max(began, self._notes.heard_at()), began + _MOST_PAUSES * pause) + pause
+
     def _attempt(self, connect: Callable[[float], T], deadline: float) -> T:
-        with noting_awaited(self._awaited):
+        with noting(self._notes):
             return connect(deadline)
 
     def _discard(self, attempts: dict[Future[T], float]) -> None:

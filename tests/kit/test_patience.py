@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import socket
 from concurrent.futures import Future
 from queue import Queue
 from time import monotonic
@@ -11,6 +12,7 @@ import pytest
 from rdzv_testing.conformance import eventually
 
 from rdzv_core.dynamic.engine.contact import SLOWEST_RETRY
+from rdzv_core.kit.dialling import dial
 from rdzv_core.kit.patience import Connector, Patience, insisting, waiting_until
 
 LONG = 60.0
@@ -116,6 +118,31 @@ def test_a_second_attempt_runs_beside_a_silent_one_and_the_loser_is_closed(winne
     assert attempts.connector.take(connect, monotonic() + LONG / 2, is_open=bool) == "winner"
     attempts.begun[1 - winner].put("loser")
     eventually("it is closed", lambda: attempts.closed == ["loser"])
+
+
+@pytest.mark.parametrize(("pauses", "expected"), [(1.5, 1), (4, 2)], ids=["slow", "dripping"])
+def test_no_second_attempt_runs_beside_one_that_the_server_answers(pauses, expected):
+    attempts, dialled = Attempts(LONG), Queue()
+
+    def connect(deadline):
+        with dial(*server.getsockname(), LONG) as connection:
+            dialled.put(connection)
+            return attempts.connect(deadline)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with pytest.raises(TimeoutError):
+            attempts.connector.take(connect, monotonic(), is_open=bool)
+        connection = dialled.get(timeout=LONG)
+        with server.accept()[0] as accepted:
+            accepted.sendall(b"hello")
+            connection.recv(1)
+            attempts.connector._left = {one: began - pauses * LONG for one, began in attempts.connector._left.items()}
+            with pytest.raises(TimeoutError):
+                attempts.connector.take(connect, monotonic() + 0.5, is_open=bool)
+            assert len(attempts.connector._left) == expected
+            eventually("all have connected", lambda: len(attempts.begun) == expected)
+    for outcome in attempts.begun:
+        outcome.put("")
 
 
 def test_a_connection_that_comes_after_the_close_is_closed():
