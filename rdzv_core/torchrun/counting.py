@@ -102,7 +102,9 @@ class Counting:
                 worker.activity, works = None, False  # its counts say enough, and cost less
             else:
                 worker.activity = worker.activity or Activity(self._timeout / 4)
-                works = worker.activity.shows_work(read_usage(sample.pid), now, is_pending=_waits(sample, now))
+                usage = read_usage(sample.pid)
+                usage = usage._replace(bytes=usage.bytes + sample.traffic)
+                works = worker.activity.shows_work(usage, now, is_pending=_waits(sample, now))
             if works or now < slots[rank].at + slots[rank].pause:
                 worker.worked_at = now
 

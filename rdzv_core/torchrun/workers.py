@@ -45,6 +45,7 @@ class EarlierRounds:
     first_steps_timeout: float = 0.0
     """See :attr:`StepTimes.first_steps_timeout`."""
     downtime: Downtime = field(default_factory=Downtime)
+    has_counted: bool = False
     settled: set[str] = field(default_factory=set)
     """The timeouts that have had an effect, or of which the log has said that they have none."""
 
@@ -105,6 +106,12 @@ class WorkerMonitor:
         if not is_stalled or not self._pids or self._has_reported_stacks:
             return
         self._has_reported_stacks = True
+        if self._counting.reported is not None and not self._is_stalled:
+            logger.warning(
+                "The job hangs: no collective of this node has begun or ended for %.0f s, and no rank shows a sign of "
+                "work. If that was a healthy pause, raise hang_timeout.",
+                self._counting.reported.seconds,
+            )
         stall = self._steps.hindmost(time.monotonic(), self._state_of)
         slots = {rank: self._board.read(rank) for rank in self._pids}
         standstill = self._counting.at_stall(slots, time.monotonic(), self._state_of)
@@ -195,6 +202,8 @@ class WorkerMonitor:
         timeout, settled = self._handler.options["hang_timeout"], self._earlier.settled
         if not timeout or "hang_timeout" in settled:
             return
+        if self._counting.has_samples:
+            self._earlier.has_counted = True
         if ranks := self._counting.unreadable:
             settled.add("hang_timeout")
             logger.error(
@@ -202,7 +211,7 @@ class WorkerMonitor:
                 "complete. torch 2.6 does so only for NCCL. Use a newer torch, or stall_timeout.",
                 ranks[0],
             )
-        elif not self._counting.has_samples and self._pids and seconds > max(timeout, self._start_seconds):
+        elif not self._earlier.has_counted and self._pids and seconds > max(timeout, self._start_seconds):
             if self._start_seconds < IMPORT_SECONDS and all(map(self._is_ready_to_count, self._pids)):
                 self._start_seconds = IMPORT_SECONDS
                 return

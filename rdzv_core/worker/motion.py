@@ -23,6 +23,7 @@ POLLING_CPU = 0.02
 
 MOST_FRAMES = 150
 
+_NETWORK = ("socket", "ssl", "http", "urllib")
 _RESUMES = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
@@ -101,6 +102,8 @@ def _find_poll(frames: list[FrameType]) -> tuple[FrameType, int] | None:
 def _only_waits(frame: FrameType) -> bool:
     """A DataLoader calls ``_try_get_data`` every five seconds, until it has a batch."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    if package in _NETWORK:
+        return False
     return package in sys.stdlib_module_names or (package, frame.f_code.co_name) == ("torch", "_try_get_data")
 
 

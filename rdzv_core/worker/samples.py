@@ -53,6 +53,8 @@ class Sample(NamedTuple):
     """Whether torch tells which collectives are complete."""
     stack: str = ""
     """That of the main thread, as ``faulthandler`` writes it; empty while the counts change."""
+    traffic: int = 0
+    """Bytes on its TCP connections, as of its last look."""
 
 
 class Samples:

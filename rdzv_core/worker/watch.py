@@ -13,6 +13,7 @@ from time import monotonic
 from rdzv_core.worker import collectives
 from rdzv_core.worker.motion import Motion
 from rdzv_core.worker.samples import INTERVAL, Sample, Samples
+from rdzv_core.worker.traffic import Traffic
 
 FIRST_INTERVAL = 0.05
 """Seconds between two looks for the first process group."""
@@ -22,7 +23,7 @@ class Sampler:
     """Takes the samples of this process. While it begins collectives, each costs only a look at the counters."""
 
     def __init__(self, motion: Motion, patience: float) -> None:
-        self._motion = motion
+        self._motion, self._traffic, self._bytes = motion, Traffic(), 0
         self._patience = patience
         self._counters: list[collectives.Counter] | None = None
         self._statuses: list[collectives.Status] | None = None
@@ -37,7 +38,7 @@ class Sampler:
         if counters != before:
             self._counters, self._statuses, self._counted_at = counters, None, now
             self._motion.forget()
-            return Sample(os.getpid(), now, now, now, begun, [])
+            return Sample(os.getpid(), now, now, now, begun, [], traffic=self._bytes)
         found = collectives.read_statuses(counters)
         if (statuses := found or []) != self._statuses:
             self._statuses, self._pending, self._counted_at = statuses, None, now
@@ -50,8 +51,8 @@ class Sampler:
         if self._motion.has_moved():
             self._moved_at = now
         is_readable = found is not None or sum(begun.values()) < 2  # NCCL's recorder begins when it has connected
-        names, stack = [counter.name for counter in pending], self._motion.stack()
-        return Sample(os.getpid(), now, self._counted_at, self._moved_at, begun, names, is_readable, stack)
+        names, stack, self._bytes = [counter.name for counter in pending], self._motion.stack(), self._traffic.total()
+        return Sample(os.getpid(), now, self._counted_at, self._moved_at, begun, names, is_readable, stack, self._bytes)
 
 
 def start(samples: Samples, rank: int, on_join: Callable[[], None]) -> None:

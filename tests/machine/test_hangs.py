@@ -85,6 +85,7 @@ def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
     delay = find_delay(standing(works(a=7), {**waits(a=8), "count": 8}, waits(a=8)), 1)
     assert delay.reason == "rank 0 on h0 has kept 9 ranks waiting in backward for 60 s; it works in save"
     assert find_delay(standing(works(a=7), rests(a=7)), 1) is None
+    assert find_delay(standing({**waits(a=8), "works": True}, waits(a=8)), 1).node is None
 
 
 @pytest.mark.parametrize("last", [{"works": True}, {"waits": True}, {}])

@@ -85,8 +85,8 @@ def test_a_hang_before_the_first_collective_names_one_of_several_workers_of_a_ho
 @pytest.mark.parametrize(
     "deeds",
     [
-        ["evaluates", "saves_slowly", "runs_a_child"],
-        exhaustive(["calls_functions", "computes", "reads_in_a_thread", "computes_in_a_thread"]),
+        ["evaluates", "downloads", "runs_a_child"],
+        exhaustive(["calls_functions", "computes", "saves_slowly", "reads_in_a_thread", "computes_in_a_thread"]),
     ],
 )
 def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):

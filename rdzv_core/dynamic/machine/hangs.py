@@ -72,11 +72,14 @@ def find_delay(members: Sequence[Record], number: int) -> Delay | None:
     if not counts.waiting or counts.is_hang:
         return None
     waiter = max((p for _, p in counts.positions if p.waits and not p.works), key=lambda position: position.count)
-    ranks = "1 rank" if counts.waiting == 1 else f"{counts.waiting:,} ranks"
+    pending = sum(position.count for _, position in counts.positions if position.waits)
+    ranks = "1 rank" if pending == 1 else f"{pending:,} ranks"
     waited = f"{waiter.where and f' in {waiter.where}'} for {counts.seconds:.0f} s"
-    late = counts.behind or [(record, position) for record, position in counts.positions if position.works]
+    late = counts.behind or [
+        (record, position) for record, position in counts.positions if position.works and not position.waits
+    ]
     if not late:
-        reason = f"{ranks} {'has' if counts.waiting == 1 else 'have'} waited{waited}"
+        reason = f"{ranks} {'has' if pending == 1 else 'have'} waited{waited}"
         return Delay(node=None, seconds=counts.seconds, is_complete=counts.is_complete, reason=reason)
     node, position = min(late, key=lambda pair: (not pair[1].works, pair[1].rank))
     doing = position.where and f"; it {'works' if position.works else 'is'} in {position.where}"

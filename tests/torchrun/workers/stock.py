@@ -8,6 +8,7 @@ import ctypes
 import hashlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -96,6 +97,19 @@ def saves_slowly(end):
         while not os.path.exists(end):
             file.write(b"x")
             time.sleep(0.2)
+
+
+def downloads(end):
+    def serve():
+        with server.accept()[0] as connection:
+            while not os.path.exists(end):
+                connection.sendall(bytes(20_000))
+                time.sleep(0.2)
+
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        threading.Thread(target=serve).start()
+        while client.recv(2**16):
+            pass
 
 
 def reads_in_a_thread(end):
