@@ -13,6 +13,7 @@ from rdzv_core.discovery import BACKENDS, SCHEMES, TORCHRUN, Discovery, PluginEr
 from rdzv_core.discovery.compat import EXTRAS
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.hooks.manager import Hooks
+from rdzv_core.options.plugins import declare
 from rdzv_core.text import show
 
 __all__ = [
@@ -79,7 +80,9 @@ class RendezvousHandlerRegistry:
             ValueError: The backend is unknown or broken. The text lists the others and says what to install.
             RuntimeError: The backend's handler has another name.
         """
-        handler = self._creator(params.backend)(params)
+        creator = self._creator(params.backend)
+        with declare(self._hooks.options() if self._hooks is not None else ()):
+            handler = creator(params)
         name = handler.get_backend()
         if name != params.backend:
             raise RuntimeError(
@@ -87,7 +90,7 @@ class RendezvousHandlerRegistry:
                 f"must return '{params.backend}'."
             )
         if self._hooks is not None and isinstance(handler, RendezvousHandler):  # torch's own handlers have no observe()
-            handler.observe(self._hooks.observers(params.run_id))
+            handler.observe(self._hooks.observers(params.run_id, params.config))
         return handler
 
     def _installed(self) -> set[str]:

@@ -11,6 +11,7 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import pluggy
@@ -20,6 +21,9 @@ from rdzv_core.discovery import HOOKS, Discovery
 from rdzv_core.events import Event
 from rdzv_core.hooks import specs
 from rdzv_core.hooks.background import Background
+from rdzv_core.options import HANDLER_OPTIONS, Option, OptionValues
+from rdzv_core.options.plugins import shares_name
+from rdzv_core.options.reading import read_declared
 from rdzv_core.text import clean, is_on
 
 __all__ = ["Hooks"]
@@ -57,14 +61,35 @@ class Hooks:
                 self._manager = self._load()
             return self._manager
 
-    def observers(self, run_id: str) -> Observers:
-        """Return the callbacks for a handler of ``run_id``."""
+    def options(self) -> tuple[Option, ...]:
+        """Return the options that the plugins declare, without invalid ones, which are logged."""
+        found: list[Option] = []
+        for plugin, call in self._each("rdzv_options"):
+            answer = self._guarded(plugin, "rdzv_options", call)
+            for option in answer if isinstance(answer, list | tuple) else filter(None, [answer]):
+                if not isinstance(option, Option):
+                    self._warn_once(plugin, f"returned {option!r} from rdzv_options; expected a list of Option")
+                elif shares_name(option, (*HANDLER_OPTIONS, *found)):
+                    self._warn_once(plugin, f"cannot declare the option '{option.name}': that name is taken")
+                else:
+                    found.append(option)
+        return tuple(found)
+
+    def observers(self, run_id: str, config: Mapping[str, Any] | None = None) -> Observers:
+        """Return the callbacks for a handler of ``run_id``.
+
+        The plugins' options come from ``config``, which may have others too, and from the environment.
+
+        Raises:
+            OptionError: One of them has a wrong value.
+        """
+        options = self._read(config)
         return Observers(
             events=self.event,
-            attributes=self.node_attributes(),
-            before_join=self.veto,
-            after_join=self.veto_round,
-            place=lambda members, previous: self.place(run_id, members, previous),
+            attributes=self.node_attributes(options=options),
+            before_join=partial(self.veto, options=options),
+            after_join=partial(self.veto_round, options=options),
+            place=partial(self.place, run_id, options=options),
         )
 
     def event(self, event: Event) -> None:
@@ -76,11 +101,11 @@ class Hooks:
         """Wait up to ``timeout`` seconds until the hooks have handled all events. Return whether they have."""
         return self._events.drain(timeout)
 
-    def node_attributes(self) -> dict[str, str]:
+    def node_attributes(self, *, options: OptionValues | None = None) -> dict[str, str]:
         """Return the attributes of this node from all plugins, without invalid ones, which are logged."""
         merged: dict[str, str] = {}
         for plugin, call in self._each("rdzv_node_attributes"):
-            answer = self._guarded(plugin, "rdzv_node_attributes", call)
+            answer = self._guarded(plugin, "rdzv_node_attributes", call, options=self._or_read(options))
             if isinstance(answer, Mapping):
                 for key, value in answer.items():
                     _keep(merged, key, value, plugin)
@@ -88,13 +113,27 @@ class Hooks:
                 log.warning("Hook plugin '%s' returned %r from rdzv_node_attributes; expected a dict.", plugin, answer)
         return merged
 
-    def veto(self, run_id: str, node_id: str) -> str | None:
+    def veto(self, run_id: str, node_id: str, *, options: OptionValues | None = None) -> str | None:
         """Return the first plugin's reason why this node must not join, or None."""
-        return self._first_objection("rdzv_before_join", run_id=run_id, node_id=node_id)
+        return self._first_objection("rdzv_before_join", run_id=run_id, node_id=node_id, options=self._or_read(options))
 
-    def veto_round(self, run_id: str, node_id: str, joined: JoinedRound) -> str | None:
+    def veto_round(
+        self, run_id: str, node_id: str, joined: JoinedRound, *, options: OptionValues | None = None
+    ) -> str | None:
         """Return the first plugin's reason why this node must leave its new round, or None."""
-        return self._first_objection("rdzv_after_join", run_id=run_id, node_id=node_id, joined=joined)
+        options = self._or_read(options)
+        return self._first_objection("rdzv_after_join", run_id=run_id, node_id=node_id, joined=joined, options=options)
+
+    def _read(self, config: Mapping[str, Any] | None) -> OptionValues:
+        return read_declared(self.options(), config or {}, self._environ)
+
+    def _or_read(self, options: OptionValues | None) -> OptionValues:
+        return self._read(None) if options is None else options
+
+    def _warn_once(self, plugin: str, what: str) -> None:
+        if (plugin, what) not in self._logged:
+            self._logged.add((plugin, what))
+            log.warning("Hook plugin '%s' %s.", plugin, what)
 
     def _first_objection(self, hook: str, **arguments: object) -> str | None:
         objections = (_objection(plugin, call, arguments) for plugin, call in self._each(hook))
@@ -106,6 +145,8 @@ class Hooks:
         members: Sequence[Candidate],
         previous: Mapping[str, int],
         deadline: float = PLACEMENT_DEADLINE,
+        *,
+        options: OptionValues | None = None,
     ) -> Placed:
         """Call the placement hook. Raises nothing.
 
@@ -114,6 +155,7 @@ class Hooks:
             members: The members of the new round, in the order of the option ``placement``.
             previous: The ranks of the last round, by node id.
             deadline: The timeout in seconds. The hook is not called again until its late call has returned.
+            options: The values of the plugins' options; None to read them from the environment.
         """
         hook = self.manager.hook.rdzv_place
         if not hook.get_hookimpls():
@@ -125,7 +167,8 @@ class Hooks:
 
         def ask() -> None:
             try:
-                placed = _checked(hook(run_id=run_id, members=shown), [m.node_id for m in shown])
+                order = hook(run_id=run_id, members=shown, options=self._or_read(options))
+                placed = _checked(order, [m.node_id for m in shown])
             except BaseException as error:  # a SystemExit too needs an answer
                 placed = Placed(failure=f"It raised {type(error).__name__}: {error}")
             self._placing.release()  # first: the next round may follow the answer at once

@@ -14,6 +14,7 @@ import pluggy
 
 from rdzv_core.api import JoinedRound
 from rdzv_core.events import Event
+from rdzv_core.options import Option, OptionValues
 
 __all__ = ["PROJECT", "Member", "hookimpl", "hookspec"]
 
@@ -43,6 +44,15 @@ class Member:
 
 
 @hookspec
+def rdzv_options() -> Sequence[Option]:  # type: ignore[empty-body]
+    """Return the options of this plugin. Users set them as those of the handler, such as in ``--rdzv-conf``.
+
+    Called when a handler is created. Other hooks get the values as ``options``. An option whose name the handler or
+    another plugin has is left out, with a warning. An exception is logged.
+    """
+
+
+@hookspec
 def rdzv_event(event: Event) -> None:
     """Handle an event of this node.
 
@@ -52,7 +62,7 @@ def rdzv_event(event: Event) -> None:
 
 
 @hookspec
-def rdzv_node_attributes() -> dict[str, str]:  # type: ignore[empty-body]
+def rdzv_node_attributes(options: OptionValues) -> dict[str, str]:  # type: ignore[empty-body]
     """Return attributes of this node for placement, such as its switch or rack.
 
     Called once, when the handler is created. The answers of all plugins are merged; the first one wins. Names and
@@ -61,7 +71,7 @@ def rdzv_node_attributes() -> dict[str, str]:  # type: ignore[empty-body]
 
 
 @hookspec
-def rdzv_before_join(run_id: str, node_id: str) -> str | None:
+def rdzv_before_join(run_id: str, node_id: str, options: OptionValues) -> str | None:
     """Return why this node must not join, or None if it may.
 
     Called before each round, in the thread of the launcher; a slow check delays only this node. An exception also keeps
@@ -70,7 +80,7 @@ def rdzv_before_join(run_id: str, node_id: str) -> str | None:
 
 
 @hookspec
-def rdzv_after_join(run_id: str, node_id: str, joined: JoinedRound) -> str | None:
+def rdzv_after_join(run_id: str, node_id: str, joined: JoinedRound, options: OptionValues) -> str | None:
     """Return why this node must leave the round that it has just joined, or None if it may stay.
 
     Called on every member before its workers start, in the thread of the launcher. An exception also makes it leave.
@@ -78,7 +88,7 @@ def rdzv_after_join(run_id: str, node_id: str, joined: JoinedRound) -> str | Non
 
 
 @hookspec(firstresult=True)
-def rdzv_place(run_id: str, members: tuple[Member, ...]) -> Sequence[str] | None:
+def rdzv_place(run_id: str, members: tuple[Member, ...], options: OptionValues) -> Sequence[str] | None:
     """Return the node ids of all ``members`` in the order of their ranks, or None to leave it to other plugins.
 
     Called on the leader for each new round, with ``members`` in the order of the option ``placement``. The first answer
@@ -87,10 +97,18 @@ def rdzv_place(run_id: str, members: tuple[Member, ...]) -> Sequence[str] | None
     """
 
 
+@hookspec
+def rdzv_launcher(spec: Any, options: OptionValues) -> AbstractContextManager[object] | None:
+    """Return a context for the launcher that has torch's ``WorkerSpec``, or None.
+
+    The launcher enters it before its first join, and leaves it at its end. An exception ends the launcher.
+    """
+
+
 @hookspec(firstresult=True)
 def rdzv_warm_workers(spec: Any) -> AbstractContextManager[object] | None:
     """Return a context that keeps the next workers of torch's ``WorkerSpec`` ready, or None to leave it to others.
 
-    Called only with the option ``warm_workers``. The launcher enters the context before its first join, and leaves it
-    at its end. An exception ends the launcher.
+    Like :func:`rdzv_launcher`, for plugins of earlier releases. Called only if ``warm_workers`` is set, and no plugin
+    declares it.
     """

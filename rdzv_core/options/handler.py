@@ -21,7 +21,13 @@ def ttl_of(values: Mapping[str, Any]) -> float:
 
 
 def _seconds(
-    name: str, default: float | Derived, sentence: str, *, or_zero: bool = False, aliases: tuple[str, ...] = ()
+    name: str,
+    default: float | Derived,
+    sentence: str,
+    *,
+    or_zero: bool = False,
+    aliases: tuple[str, ...] = (),
+    needs_launcher: bool = False,
 ) -> Option:
     return Option(
         name=name,
@@ -31,6 +37,7 @@ def _seconds(
         above=None if or_zero else 0,
         minimum=0 if or_zero else None,
         aliases=aliases,
+        needs_launcher=needs_launcher,
         sentence=sentence,
     )
 
@@ -97,6 +104,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     Option(
         name="finish_timeout",
+        needs_launcher=True,
         kind="duration",
         unit="s",
         minimum=0,
@@ -109,6 +117,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "How long torchrun's workers may take to end by themselves if no next round will come, or none can form yet. "
         "While they write files or have announced a pause, they get up to 5 minutes.",
         or_zero=True,
+        needs_launcher=True,
     ),
     _seconds(
         "kill_timeout",
@@ -116,6 +125,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "The time between SIGTERM and SIGKILL for torchrun's workers after a loss, a failure or a stall. Those that "
         "write files or have announced a pause get torch's 30 s. If you set `--shutdown-timeout`, that is the default.",
         or_zero=True,
+        needs_launcher=True,
     ),
     _seconds(
         "connect_timeout",
@@ -181,6 +191,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     Option(
         name="hang_timeout",
+        needs_launcher=True,
         kind="duration",
         unit="s",
         above=0,
@@ -189,6 +200,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     Option(
         name="stall_timeout",
+        needs_launcher=True,
         kind="duration",
         choices=("auto",),
         unit="s",
@@ -198,6 +210,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     Option(
         name="drain_bad_nodes",
+        needs_launcher=True,
         kind="flag",
         default=False,
         sentence="Whether to leave out a host that fails again and again, and to end a job that gets nowhere. It sets "
@@ -240,21 +253,18 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         0.0,
         "How long the workers of all nodes get to save their work when this node gets SIGTERM. 0: it leaves at once.",
         or_zero=True,
+        needs_launcher=True,
     ),
     Option(
         name="notice_command",
+        needs_launcher=True,
         kind="text",
         sentence="A command that the launcher runs again and again. When it exits with 0, this node gives notice and "
         "leaves.",
     ),
     Option(
-        name="warm_workers",
-        kind="flag",
-        default=False,
-        sentence="Whether torchrun's next workers run their imports ahead, to restart sooner; needs the extra `warm`.",
-    ),
-    Option(
         name="ready_file",
+        needs_launcher=True,
         kind="text",
         sentence="A file that exists while this torchrun is a member of a round, for a readiness probe.",
     ),

@@ -71,6 +71,8 @@ class Option:
     """Variables of other programs, read if nothing else is set; a bad value there is ignored."""
     secret: bool = False
     """Whether to hide the value everywhere."""
+    needs_launcher: bool = False
+    """Only a launcher can follow it. A program that sets it, and uses the handler alone, gets a warning."""
 
     def __post_init__(self) -> None:
         for name in (self.name, *self.aliases):

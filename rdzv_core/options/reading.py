@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rdzv_core.options.option import Derived, Option, environment_name
+from rdzv_core.options.plugins import add_to
 from rdzv_core.text import clean, clean_secret, decode_percent, show
 
 OF_TORCHS_BACKENDS = frozenset(
@@ -109,7 +110,7 @@ def read_options(
     """Read the options of all ``groups`` from one configuration and the environment.
 
     Args:
-        groups: The declared options: the handler's, the backend's.
+        groups: The declared options: the handler's, the backend's. Those of hook plugins come with the handler's.
         config: What the user gave, as in ``RendezvousParameters.config``; None counts as not set.
         environ: The environment, usually ``os.environ``.
 
@@ -117,7 +118,7 @@ def read_options(
         OptionError: Options are unknown or have wrong values; lists all faults.
         ValueError: Two groups declare the same name.
     """
-    options = [option for group in groups for option in group]
+    options = add_to([option for group in groups for option in group])
     names = _names(options)
     given = _unquoted(config or {})
     environment = {clean(name): value for name, value in (environ or {}).items() if clean(value)}
@@ -138,6 +139,13 @@ def read_options(
     if problems:
         raise OptionError(problems)
     return OptionValues(options, values, sources, warnings)
+
+
+def read_declared(options: Sequence[Option], config: Mapping[str, Any], environ: Mapping[str, str]) -> OptionValues:
+    """Like :func:`read_options`, from a configuration that has other options too."""
+    names = _names(options)
+    own = {key: value for key, value in _unquoted(config).items() if key in names}
+    return read_options(options, config=own, environ=environ)
 
 
 def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -232,6 +240,12 @@ def _note_overruled(option: Option, config: Mapping[str, Any], sources: Mapping[
         if isinstance(config.get(alias), str) and source in ("config", option.environment_name):
             winner = option.name if source == "config" else source
             warnings.append(f"Option '{alias}' has no effect, because {winner} is given too.")
+
+
+def set_for_launcher(values: OptionValues) -> list[str]:
+    """Return the names of the options that need a launcher, and that the user has changed from their default."""
+    given = (option for option in values.options if option.needs_launcher and values.sources[option.name] != "default")
+    return [option.name for option in given if values[option.name] != _default(option, values)]
 
 
 def describe(values: OptionValues) -> str:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import zlib
-from collections.abc import Mapping
 from typing import Any
 
 from rdzv_core.dynamic.runtime import slurm
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.events import Event, NodeSpare
-from rdzv_core.options import OptionError
+from rdzv_core.options import OptionError, OptionValues
+from rdzv_core.options.reading import set_for_launcher
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean, is_on
 from rdzv_core.torchrun import agent
@@ -24,6 +24,10 @@ DEFAULT_RUN_ID = "none"
 
 STORE = "RDZV_WORKER_STORE"
 """A variable that workers inherit: a checksum of their launcher's endpoint, which may hold a password."""
+
+_WORK_WITHOUT_AGENT = frozenset({"ready_file", "notice_command"})
+_ONLY_LIMIT_A_WAIT = frozenset({"finish_timeout", "exit_timeout", "kill_timeout"})
+"""A job loses little without these, so they are never refused."""
 
 _GIVE_AN_ID = "Give all nodes of this job the same --rdzv-id (or PET_RDZV_ID, if the launcher has no such option)"
 
@@ -124,12 +128,11 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
         raise OptionError([text])
 
 
-def check_without_agent(options: Mapping[str, Any]) -> None:
+def check_without_agent(options: OptionValues) -> None:
     """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
-    names = ["hang_timeout", "stall_timeout", "leave_notice", "drain_bad_nodes", "warm_workers"]
-    names = [name for name in names if options[name]]
+    names = [name for name in set_for_launcher(options) if name not in _WORK_WITHOUT_AGENT]
     problems = [f"Option '{name}' cannot work: no ElasticAgent of torch asks for the round." for name in names]
-    if problems and agent.max_restarts() is not None:
+    if not _ONLY_LIMIT_A_WAIT.issuperset(names) and agent.max_restarts() is not None:
         raise OptionError(problems)
     for problem in problems:
         logger.warning(problem)

@@ -38,10 +38,10 @@ from rdzv_core.torchrun.environment import pass_variables
 from rdzv_core.torchrun.failures import ending_with, last_line, log_last_line, torch_errors, with_last_line
 from rdzv_core.torchrun.group import Group, failures_in
 from rdzv_core.torchrun.notice_command import watch_command
+from rdzv_core.torchrun.plugins import enter_plugins
 from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.store import AgentStore
 from rdzv_core.torchrun.supervision import Supervision, limits_of
-from rdzv_core.torchrun.warm import warm_workers
 from rdzv_core.torchrun.workers import EarlierRounds, WorkerMonitor
 
 logger = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._has_failed = False
         self._sigterm_at: float | None = None
         self._command: threading.Thread | None = None
-        self._standbys = ExitStack()
+        self._plugins = ExitStack()
         self._has_ended = threading.Event()
         self._was_spare = threading.Event()
         handler.observe(Observers(events=partial(_note_spare, self._was_spare)))
@@ -177,6 +177,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def _serve(self, caller: Any) -> None:
         """Get to know the agent that calls."""
+        self._handler.note_launcher()
         if caller is None and not self._handler.round:
             check_without_agent(self._handler.options)
         is_new, self._agent = caller is not None and caller is not self._agent, caller
@@ -189,9 +190,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             agent.wrap_method(caller, "_start_workers", self._signals.start_workers)
         spec, settings = caller.get_worker_group().spec, self._handler.settings
         if self._handler.options["hang_timeout"]:  # first: standbys get the same variables
-            self._standbys.enter_context(entering_workers(spec))
-        if self._handler.options["warm_workers"]:
-            self._standbys.enter_context(warm_workers(spec))
+            self._plugins.enter_context(entering_workers(spec))
+        enter_plugins(self._plugins, spec, self._handler.options)
         attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, self._handler)}
         if settings.min_nodes == settings.max_nodes and not spec.max_restarts:
             attributes[ONCE_ATTRIBUTE] = "1"
@@ -408,7 +408,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self, outcome: str | None, reason: str, *, kind: LeaveKind = "other", timeout: float | None = SHUTDOWN_SECONDS
     ) -> bool:
         self._has_ended.set()
-        self._standbys.close()
+        self._plugins.close()
         self._forget_round()
         self._signals.restore()
         # Do not leave the store to the garbage collector: a forked worker of a later job crashes in its destructor.

@@ -380,7 +380,7 @@ def test_calls_can_be_traced(caplog: pytest.LogCaptureFixture):
     hooks = hooks_of({"RDZV_TRACE_HOOKS": "1"}, gpu=plugin(rdzv_before_join=lambda: "no"))
     hooks.veto("job-7", "n1")
     assert said(caplog) == [
-        "Hook rdzv_before_join(run_id='job-7', node_id='n1') -> gpu",
+        "Hook rdzv_before_join(run_id='job-7', node_id='n1', options=OptionValues(default options)) -> gpu",
         "Hook rdzv_before_join = ['no']",
     ]
     caplog.clear()

@@ -54,6 +54,7 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
     assert job.statuses() == {"warm": 1, "cold": 1}
     assert "rank 1 exited with status 42" in warm.log()
     assert "cold:" not in warm.log()
+    assert "needs a launcher" not in warm.log()
     assert "Local rank 1 starts warm" in warm.log()
     job.wait(lambda: not list(job.processes()), "the end of the standbys")
     given = [sorted(node.progress("given")[2:], key=lambda line: line["arguments"]) for node in (warm, cold)]
@@ -143,7 +144,7 @@ def test_without_the_plugin_the_option_is_an_error(make: MakeJob):
     job = make("1")
     node = job.start("a", RDZV_HOOKS="", **WARM)
     assert job.statuses() == {"a": 1}
-    assert "Option 'warm_workers' needs a plugin" in node.log()
+    assert "Option 'warm_workers' needs a plugin, and rdzv-warm is not loaded" in node.log()
     assert "Traceback" not in node.log()
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rdzv_health.gpus import _is_foreign
 from rdzv_health.hooks import rdzv_before_join, rdzv_node_attributes
-from rdzv_health.options import size_of
+from rdzv_health.options import read_health_options, size_of
 
 from rdzv_core.command import main
 from rdzv_core.options import OptionError
@@ -27,7 +27,7 @@ def check(monkeypatch: pytest.MonkeyPatch):
     def run(**options: object) -> str | None:
         for name, value in {"timeout": 100, "retry_timeout": 0, **options}.items():
             monkeypatch.setenv(f"RDZV_HEALTH_{name.upper()}", str(value))
-        return rdzv_before_join()
+        return rdzv_before_join(read_health_options())
 
     return run
 
@@ -42,7 +42,8 @@ def install(monkeypatch: pytest.MonkeyPatch):
 def test_without_options_nothing_is_started(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     monkeypatch.delattr("rdzv_health.checks._Check")
     monkeypatch.setattr("rdzv_health.hooks.FABRIC_DEVICES", tmp_path / "none")
-    assert (rdzv_before_join(), rdzv_node_attributes()) == (None, {})
+    options = read_health_options()
+    assert (rdzv_before_join(options), rdzv_node_attributes(options)) == (None, {})
 
 
 def test_a_fit_node_may_join(check, tmp_path: Path):
@@ -156,7 +157,7 @@ def test_gpus_of_other_jobs_are_not_checked(check, install, monkeypatch: pytest.
 def test_the_fabric_is_the_domain(check, install, gpu: dict, domain: str | None):
     install([gpu])
     assert check(gpus=1) is None
-    assert rdzv_node_attributes().get("domain") == domain
+    assert rdzv_node_attributes(read_health_options()).get("domain") == domain
 
 
 def test_the_command_runs_the_same_checks(check, capsys: pytest.CaptureFixture[str]):

@@ -74,6 +74,7 @@ from rdzv_core.options import (
     read_options,
 )
 from rdzv_core.options.option import LONGEST
+from rdzv_core.options.reading import set_for_launcher
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -109,7 +110,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
 
     Attributes:
         endpoint: Where the store is; None if the backend has none.
-        options: The handler's options, as they were understood.
+        options: The options of the handler and of hook plugins, as they were understood.
         round: The number of the round that this node last returned from; 0 before the first.
         follows_loss: The round that this node was in before that one has lost a member.
     """
@@ -129,6 +130,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self.follows_loss = False
         self._own_notice: Deadline | None = None
         self._joined_well = False
+        self._unfollowed = set_for_launcher(options)
         self._finalizer = weakref.finalize(self, _withdraw_at_exit, runner)
         self._finalizer.atexit = False
         _runners.add(runner)
@@ -261,6 +263,9 @@ class DynamicRendezvousHandler(RendezvousHandler):
             RendezvousVetoError: A hook keeps this node out.
         """
         self._joined_well = False
+        while self._unfollowed:
+            said = "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone."
+            logger.warning(said, self.get_run_id(), self._unfollowed.pop(0))
         self._ask_before_joining()
         limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
         try:
@@ -326,6 +331,10 @@ class DynamicRendezvousHandler(RendezvousHandler):
             self._runner.ask_for_ranks(partial(_first_opinion, self._placements))
 
     # --- what a launcher can tell more ---------------------------------------------------------------------
+
+    def note_launcher(self) -> None:
+        """Say before the first join that a launcher follows the options that need one. Otherwise the join warns."""
+        self._unfollowed.clear()
 
     def end(
         self, outcome: str, reason: str, *, close: bool = True, timeout: float | None = None, kind: LeaveKind = "other"
@@ -606,7 +615,7 @@ def open_handler(
     where = f" at {endpoint}" if endpoint is not None else ""
     logger.info("run '%s': uses backend '%s'%s with %s", params.run_id, backend.name, where, describe(values))
     return kind.with_options(
-        values.only(HANDLER_OPTIONS),
+        values.only([option for option in values.options if option not in options]),
         backend,
         params.run_id,
         params.min_nodes,

@@ -1,14 +1,16 @@
-"""The hooks. They check nothing until a variable ``RDZV_HEALTH_*`` is set."""
+"""The hooks. They check nothing until an option ``health_*`` is set."""
 
 from __future__ import annotations
 
 import logging
 import os
 import threading
+from collections.abc import Sequence
 
 from rdzv_core.hooks import JoinedRound, hookimpl
+from rdzv_core.options import Option, OptionValues
 from rdzv_health.checks import check_node, describe_faults, fabric_id
-from rdzv_health.options import read_health_options
+from rdzv_health.options import OPTIONS
 
 logger = logging.getLogger("rdzv_core.health")
 
@@ -18,28 +20,27 @@ FABRIC_DEVICES = "/dev/nvidia-caps-imex-channels"
 _was_fit = threading.Event()
 
 
-def _is_on() -> bool:
-    return any(name.startswith("RDZV_HEALTH_") for name in os.environ)
+@hookimpl
+def rdzv_options() -> Sequence[Option]:
+    """Declare the options of the checks."""
+    return OPTIONS
 
 
 @hookimpl
-def rdzv_node_attributes() -> dict[str, str]:
+def rdzv_node_attributes(options: OptionValues) -> dict[str, str]:
     """Name the NVLink domain of this node."""
-    if not (os.environ.get("RDZV_HEALTH_GPUS") or os.path.exists(FABRIC_DEVICES)):
+    if not (options["health_gpus"] or os.path.exists(FABRIC_DEVICES)):
         return {}
-    domain = fabric_id(read_health_options())
+    domain = fabric_id(options)
     return {"domain": domain} if domain else {}
 
 
 @hookimpl
-def rdzv_before_join() -> str | None:
+def rdzv_before_join(options: OptionValues) -> str | None:
     """Check this node alone."""
-    if not _is_on():
+    if all(options.sources[option.name] == "default" for option in OPTIONS):
         return None
-    values = read_health_options()
-    for warning in values.warnings:
-        logger.warning("%s", warning)
-    findings = check_node(values, retry_for=values["health_retry_timeout"], was_fit=_was_fit.is_set())
+    findings = check_node(options, retry_for=options["health_retry_timeout"], was_fit=_was_fit.is_set())
     if faults := describe_faults(findings):
         return f"it is not fit ({faults})"
     _was_fit.set()
@@ -49,12 +50,12 @@ def rdzv_before_join() -> str | None:
 
 
 @hookimpl
-def rdzv_after_join(joined: JoinedRound) -> str | None:
+def rdzv_after_join(joined: JoinedRound, options: OptionValues) -> str | None:
     """Check a node that was a spare again, since it may have waited for days. Then check the members' network."""
-    if joined.was_spare and (reason := rdzv_before_join()):
+    if joined.was_spare and (reason := rdzv_before_join(options)):
         return reason
-    if not _is_on() or joined.world < 2 or (values := read_health_options())["health_pairs"] == "never":
+    if joined.world < 2 or options["health_pairs"] == "never":
         return None
     from rdzv_health.pairs import check_pairs  # imports torch
 
-    return check_pairs(joined, values)
+    return check_pairs(joined, options)

@@ -1,4 +1,4 @@
-"""The options of the checks. They come from the environment."""
+"""The options of the checks."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ OPTIONS: tuple[Option, ...] = (
 
 
 def read_health_options() -> OptionValues:
-    """Read the options from the environment.
+    """Read the options from the environment, for ``rdzv health``.
 
     Raises:
         OptionError: A value is wrong.

@@ -1,0 +1,15 @@
+"""The option of this plugin."""
+
+from __future__ import annotations
+
+from rdzv_core.options import Option
+
+OPTIONS: tuple[Option, ...] = (
+    Option(
+        name="warm_workers",
+        kind="flag",
+        default=False,
+        needs_launcher=True,
+        sentence="Whether torchrun's next workers run their imports ahead, to restart sooner.",
+    ),
+)

@@ -1,0 +1,33 @@
+"""Lets hook plugins accompany a launcher."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+from rdzv_core.discovery.extras import Installation
+from rdzv_core.options import OptionError, OptionValues
+from rdzv_core.options.plugins import WARM_WORKERS
+from rdzv_core.registry import rendezvous_handler_registry
+
+
+def enter_plugins(stack: ExitStack, spec: Any, options: OptionValues) -> None:
+    """Enter the contexts that plugins have for the launcher of torch's ``WorkerSpec``.
+
+    Raises:
+        OptionError: ``warm_workers`` is set, and no plugin can follow it.
+    """
+    hooks = rendezvous_handler_registry.hooks
+    if WARM_WORKERS in options.options and options[WARM_WORKERS.name]:
+        stack.enter_context(_ask_earlier_plugin(spec))
+    for context in hooks.manager.hook.rdzv_launcher(spec=spec, options=options) if hooks else ():
+        stack.enter_context(context)
+
+
+def _ask_earlier_plugin(spec: Any) -> AbstractContextManager[object]:
+    hooks = rendezvous_handler_registry.hooks
+    context: AbstractContextManager[object] | None = hooks.manager.hook.rdzv_warm_workers(spec=spec) if hooks else None
+    if context is None:
+        advice = Installation.read().hint("warm") or "Check that RDZV_HOOKS lists 'warm', or is not set."
+        raise OptionError([f"Option 'warm_workers' needs a plugin, and rdzv-warm is not loaded. {advice}"])
+    return context
