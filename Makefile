@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
-	simulate-meanwhile FORCE
+	programs simulate-meanwhile FORCE
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -66,7 +66,7 @@ test-all: venv servers ## The rest of what CI runs, after `make test`
 	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
 	$(MAKE) -j2 simulate-meanwhile test-slow
 
-test-slow: docs conda trainers test-hiredis
+test-slow: docs conda trainers programs test-hiredis
 	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
 
 test-hiredis: venv servers ## Tests of rdzv-redis with the parser hiredis, installed into build/: part of `make test-all`
@@ -104,6 +104,11 @@ trainers: venv ## Install Lightning, Transformers and Accelerate into build/, fo
 	@cmp -s requirements/trainers.txt build/trainers/trainers.txt || { rm -rf build/trainers && \
 		$(RUN) -m pip install -q --no-deps --target build/trainers -r requirements/trainers.txt && \
 		cp requirements/trainers.txt build/trainers/; }
+
+programs: trainers ## Also install datasets, TRL, Hydra and more into build/, to test and measure warm workers
+	@cmp -s requirements/programs.txt build/programs/programs.txt || { rm -rf build/programs && \
+		$(RUN) -m pip install -q --no-deps --target build/programs -r requirements/programs.txt && \
+		cp requirements/programs.txt build/programs/; }
 
 test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \

@@ -89,6 +89,10 @@ NEEDS = {
         Path(__file__).with_name("build").joinpath("trainers").is_dir,
         "Lightning, Transformers and Accelerate are not installed (make trainers)",
     ),
+    "needs_programs": (
+        Path(__file__).with_name("build").joinpath("programs").is_dir,
+        "datasets, TRL and other libraries of real programs are not installed (make programs)",
+    ),
     "needs_torchx": (
         Path(__file__).with_name("build").joinpath("torchx").is_dir,
         "TorchX is not installed (make test-trainers)",

@@ -9,9 +9,20 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["MORE_FILES", "available_memory", "count_open_files", "files_of_rank_0", "raise_file_limit", "read_sysctl"]
+__all__ = [
+    "MORE_FILES",
+    "available_in_cgroup",
+    "available_memory",
+    "count_open_files",
+    "files_of_rank_0",
+    "raise_file_limit",
+    "read_sysctl",
+]
 
 MORE_FILES = "Raise the hard limit: ulimit -Hn, LimitNOFILE in systemd, or --ulimit nofile in Docker."
+
+_NO_LIMIT = 1 << 62
+"""cgroup v1 shows a number above this for no limit."""
 
 _OWN_FILES = 64
 """What a launcher needs for itself: pipes, logs, listening sockets, and its connections to the store."""
@@ -60,14 +71,23 @@ def available_memory(root: str = "/") -> int:
         OSError: ``/proc/meminfo`` cannot be read.
     """
     available = 1024 * _read_counters(Path(root, "proc/meminfo"))["MemAvailable:"]
+    in_cgroup = available_in_cgroup(root)
+    return available if in_cgroup is None else min(available, in_cgroup)
+
+
+def available_in_cgroup(root: str = "/") -> int | None:
+    """Bytes that are left under the limits of this process's cgroup and of those above it; None if there is none."""
+    rooms = []
     for group in _memory_cgroups(root):
         for limit, use, prefix in (("max", "current", ""), ("limit_in_bytes", "usage_in_bytes", "total_")):  # v2, v1
             with suppress(OSError, ValueError):  # no limit here
                 most, used = (int((group / f"memory.{name}").read_text()) for name in (limit, use))
+                if most >= _NO_LIMIT:
+                    continue
                 stat = _read_counters(group / "memory.stat")
                 caches = sum(stat.get(prefix + key, 0) for key in ("active_file", "inactive_file", "slab_reclaimable"))
-                available = min(available, max(0, most - used + caches))
-    return available
+                rooms.append(max(0, most - used + caches))
+    return min(rooms, default=None)
 
 
 def _memory_cgroups(root: str) -> Iterator[Path]:

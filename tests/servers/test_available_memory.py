@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.kit.limits import available_memory
+from rdzv_core.kit.limits import available_in_cgroup, available_memory
 
 
 def v2(limit: int | str, used: int, cache: int = 0) -> dict[str, object]:
@@ -21,6 +21,7 @@ def v1(limit: int, used: int, cache: int = 0) -> dict[str, object]:
     ("cgroup", "groups", "available"),
     [
         pytest.param("0::/", {"": v2("max", 5)}, 1024, id="no limit"),
+        pytest.param("4:memory:/", {"memory": v1(9223372036854771712, 5)}, 1024, id="no limit on v1"),
         pytest.param("0::/", {"": v2(900, 800)}, 100, id="a container"),
         pytest.param("0::/", {"": v2(900, 900, cache=600)}, 600, id="full of cached files"),
         pytest.param("0::/job/step", {"job": v2(500, 300), "job/step": v2(900, 1)}, 200, id="nested"),
@@ -35,3 +36,4 @@ def test_available_memory(tmp_path: Path, cgroup: str, groups: dict, available: 
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert available_memory(str(tmp_path)) == available
+    assert available_in_cgroup(str(tmp_path)) == (None if available == 1024 else available)

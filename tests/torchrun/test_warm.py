@@ -168,3 +168,15 @@ def test_fifty_restarts_leave_no_process_file_or_memory_behind(make: MakeJob, tm
     assert counts[55] == counts[5]
     assert memory[55] - memory[5] < 2 << 20
     assert not list(job.processes())
+
+
+@pytest.mark.parametrize("choice", ["", "false"])
+def test_a_slow_cold_restart_suggests_warm_workers_unless_the_user_has_chosen(make: MakeJob, choice: str):
+    job = make("1", worker="slow_start", max_restarts=1)
+    node = job.start("a", RDZV_WARM_WORKERS=choice)
+    job.wait(lambda: "connects after 1 restart" in node.log(), "the second worker")
+    if not choice:
+        job.wait(lambda: "set RDZV_WARM_WORKERS=true" in node.log(), "the hint")
+    (node.folder / "end").touch()
+    assert job.statuses() == {"a": 0}
+    assert node.log().count("RDZV_WARM_WORKERS=true") == (not choice)

@@ -5,9 +5,13 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import py_compile
+import shutil
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -15,7 +19,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from rdzv_warm import pool, process
+from rdzv_warm import hint, pool, process
 from rdzv_warm.process import Command, StandbyProcess, Unusable, find_obstacle
 from rdzv_warm.standby.leading import lines_that_wait
 
@@ -47,6 +51,13 @@ def command(*arguments: str, **variables: str) -> Command:
     return Command((sys.executable, "-u", *(arguments or ["train.py"])), environment, (False, False))
 
 
+def command_that_hangs() -> list[str]:
+    """A standby may ask a program for its version."""
+    Path("tool").write_text("#!/bin/sh\nexec sleep 1000")
+    Path("tool").chmod(0o755)
+    return ["./tool", "--version"]
+
+
 def outcome(start: Callable[[int, int], subprocess.Popen]) -> tuple[int, str, str]:
     with open("out", "w") as out, open("err", "w") as err:
         status = start(out.fileno(), err.fileno()).wait(100)
@@ -67,6 +78,7 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogC
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(process, "ANSWER_SECONDS", 100)
     monkeypatch.setattr(process, "EXIT_SECONDS", 100)
+    monkeypatch.setattr(pool, "available_in_cgroup", lambda: None)
     monkeypatch.setattr(pool.logger, "handlers", [caplog.handler])
     caplog.set_level(logging.INFO, pool.logger.name)
 
@@ -133,10 +145,10 @@ def test_a_warm_worker_sees_and_prints_what_a_cold_one_does(start, program: list
                 (install, "os.environ.update(RANK='7')", "uses RANK"),
                 (install, "futures.ThreadPoolExecutor().submit(lambda: os.getenv('RANK')).result()", "uses RANK"),
                 (install, "open('log', 'w').close()", "calls open"),
-                (write, "pathlib.Path('checkpoint').read_text()", "calls open"),
+                (write, "pathlib.Path.read_text(pathlib.Path('checkpoint'))", "calls open"),
                 (write, "'checkpoint' in os.listdir()", "calls os.listdir"),
                 (write, "os.system('echo $RANK')", "calls os.system"),
-                (write, "socket.socket().close()", "calls socket.__new__"),
+                (write, "socket.socket() and None", "calls socket.socket"),
                 (write, "os.access('checkpoint', os.R_OK)", "calls os.access"),
                 (write, "signal.signal(signal.SIGUSR1, print)", "calls signal.signal"),
                 (install, "os.rename('train.py', 'train.py')", "calls os.rename"),
@@ -185,6 +197,8 @@ def traces() -> dict[str, tuple[int, int]]:
                 ("os.link(tempfile.mkstemp(dir='.')[1], 'shared/lock')", "os.link"),
                 ("os.rename(tempfile.mkdtemp(dir='.'), 'shared/lock')", "os.rename"),
                 ("os.mkfifo('shared/lock')", "os.mkfifo"),
+                ("import subprocess; subprocess.run(['mkdir', 'shared/lock'])", "subprocess.Popen"),
+                ("os.system('mkdir shared/lock')", "os.system"),
                 ("os.mknod('shared/lock')", "os.mknod"),
                 ("fcntl.lockf(os.open('shared/file', os.O_RDONLY), fcntl.LOCK_SH)", "fcntl.lockf"),
                 ("os.lockf(os.open('shared/file', os.O_RDONLY), os.F_ULOCK, 0)", "os.lockf"),
@@ -363,7 +377,7 @@ def test_it_declines_if_a_file_was_edited_or_added(start, file: str):
 )
 def test_it_says_why_it_cannot_be_the_worker(start, modules, later, why: str):
     write(**modules)
-    install(library="import subprocess; child = subprocess.Popen(['sleep', '100'])")
+    install(library=f"import subprocess; child = subprocess.Popen({command_that_hangs()})")
     standby = start(command())
     with pytest.raises(Unusable, match=why):
         until(standby.news)
@@ -373,7 +387,8 @@ def test_it_says_why_it_cannot_be_the_worker(start, modules, later, why: str):
 @slow
 @pytest.mark.parametrize("question", ["sys.stderr.isatty()", "os.isatty(1)"])
 def test_it_declines_if_an_import_was_told_of_a_terminal_that_the_worker_lacks(start, question: str):
-    write(train="import colours", colours=f"import os, sys; assert {question}")
+    write(train="import colours")
+    install(colours=f"import os, sys; assert {question}")
     standby = start(command()._replace(terminals=(True, True)))
     until(standby.news)
     with pytest.raises(Unusable, match="whether the output is a terminal"):
@@ -383,7 +398,8 @@ def test_it_declines_if_an_import_was_told_of_a_terminal_that_the_worker_lacks(s
 @slow
 def test_a_round_during_the_imports_takes_the_standby_as_it_is(start):
     imports = "while os.sched_getscheduler(0):\n  import empty; del sys.modules['empty']"
-    write(train="import endless, os\nprint(os.environ['RANK'])", endless=f"import os, sys\n{imports}", empty="")
+    write(train="import endless, os\nprint(os.environ['RANK'])")
+    install(endless=f"import os, sys\n{imports}", empty="")
     standby = start(command())
     assert warm(standby, command()) == (0, "3\n", "")
     assert not standby.is_ready
@@ -417,7 +433,7 @@ def standbys() -> list[psutil.Process]:
 
 def test_a_killed_launcher_takes_along_a_standby_that_hangs_and_its_children():
     write(train="import library")
-    install(library="import subprocess; subprocess.run(['sleep', '1000'])")
+    install(library=f"import subprocess; subprocess.run({command_that_hangs()})")
     program = f"from rdzv_warm.process import *; standby = StandbyProcess({command()!r}); input()"
     write(launcher=program)
     with psutil.Popen([sys.executable, "launcher.py"], stdin=subprocess.PIPE) as launcher:
@@ -492,3 +508,266 @@ def main(): ...  # waits
 """
     marked = {number for number, line in enumerate(source.split("\n"), 1) if line.endswith("waits")}
     assert lines_that_wait(source.encode()) == marked
+
+
+# --- the user's own modules ----------------------------------------------------------------------------------
+
+NATIVE = """
+import ctypes
+size = lambda: ctypes.CDLL(None).access(b"checkpoint", 0)
+class Reader:
+    def __init__(self): self.size = size()
+InRust = type("InRust", (), {"__module__": "builtins", "__init__": Reader.__init__})
+def decorate(_): return size()
+def __getattr__(name):
+    if name != "encode": raise AttributeError(name)
+    return size
+"""
+"""A library that looks at a file, and raises no audit event for it."""
+
+
+@pytest.mark.parametrize(
+    ("source", "callee"),
+    [
+        ("SAW = native.size()", "native.size"),
+        *(
+            pytest.param(*case, marks=slow)
+            for case in [
+                ("from native import size as len\nSAW = len()", "len"),
+                ("def load():\n  return native.size()\nSAW = load()", "native.size"),
+                ("load = lambda: native.size()\nSAW = load()", "native.size"),
+                ("class State:\n  step = native.size()\nSAW = State.step", "native.size"),
+                ("class Own(native.Reader): ...\nSAW = Own().size", "Own"),
+                ("SAW = native.InRust().size", "native.InRust"),
+                ("SAW = native.encode()", "native.encode"),
+                ("@native.decorate\ndef SAW(): ...", "native.decorate"),
+                ("SAW = [*map(native.decorate, [1])]", "map"),
+                ("SAW = [load() for load in [native.size]]", "load"),
+                ("import functools\nload = functools.partial(native.size)\nSAW = load()", "load"),
+            ]
+        ),
+    ],
+)
+def test_a_module_of_the_user_waits_before_it_calls_a_library(start, source: str, callee: str):
+    write(train="import state\nprint(state.SAW)", state=f"import native\n{source}")
+    install(native=NATIVE)
+    standby = start(command())
+    assert until(standby.news).endswith(f"which calls {callee}")
+    Path("checkpoint").touch()
+    assert warm(standby, command()) == cold(command())
+
+
+DEFINITIONS = """
+import abc, collections, dataclasses, enum, functools, logging, os, re, sys, typing, native
+from pathlib import Path
+logger, ROOT, T = logging.getLogger(__name__), Path(__file__).resolve().parent, typing.TypeVar("T")
+logger.setLevel(os.environ.get("LEVEL", "info").upper())
+sys.path.append(os.path.join(ROOT, "more"))
+MODELS, Pair, WORD = {}, collections.namedtuple("Pair", "a b"), re.compile("a+")
+def register(name):
+    def add(kind):
+        MODELS.setdefault(name.lower(), kind)
+        return kind
+    return add
+class Kind(enum.Enum):
+    SMALL = enum.auto()
+@dataclasses.dataclass(frozen=True)
+class Config:
+    size: int = dataclasses.field(default_factory=lambda: native.size())
+@register("Net")
+class Net(native.Reader, abc.ABC):
+    @property
+    def step(self):
+        return native.size()
+    @step.setter
+    def step(self, value): ...
+    @staticmethod
+    @functools.lru_cache(maxsize=None)
+    def load(): ...
+"""
+
+
+def test_a_module_of_the_user_runs_ahead_while_it_only_defines_things(start):
+    write(train="import model, sys\nprint(model.MODELS, model.Config(), sys.gettrace)", model=DEFINITIONS)
+    install(native=NATIVE)
+    standby = start(command())
+    assert until(standby.news).endswith("train.py:2")
+    assert warm(standby, command()) == cold(command())
+
+
+@slow
+@pytest.mark.parametrize("kind", ["bytecode", "native code"])
+def test_a_module_of_the_user_waits_if_its_source_cannot_be_read(start, kind: str):
+    write(train="import _speedups\nprint('trains')", _speedups="")
+    if kind == "bytecode":
+        py_compile.compile("_speedups.py", "_speedups.pyc")
+    else:
+        shutil.copy(pytest.importorskip("markupsafe._speedups").__file__, ".")
+    os.remove("_speedups.py")
+    standby = start(command())
+    assert "_speedups." in until(standby.news)
+    assert warm(standby, command()) == (0, "trains\n", "")
+
+
+# --- libraries -----------------------------------------------------------------------------------------------
+
+
+@slow
+def test_a_library_may_ask_about_the_machine(start):
+    write(train="import library\nprint(library.SAW)")
+    questions = "platform.architecture(), platform.processor(), *map(ctypes.util.find_library, ['c', 'missing'])"
+    install(library=f"import ctypes.util, platform\nSAW = {questions}")
+    standby = start(command())
+    assert until(standby.news).endswith("train.py:2")
+    assert warm(standby, command()) == cold(command())
+
+
+@slow
+def test_a_standby_does_not_wait_with_a_lock_of_native_code(caplog):
+    write(train="import library\nid(0)", lock="")
+    install(library="import ctypes, os; ctypes.CDLL(None).flock(os.open('lock.py', os.O_RDONLY), 2)")
+    with closing(pool.Pool([command()])), open("lock.py") as file:
+        until(lambda: "is ready" in caplog.text or "cold" in caplog.text)
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        assert "cold from now on: an import locks" in caplog.text
+
+
+@slow
+@pytest.mark.needs_programs
+@pytest.mark.parametrize(("value", "waits_at"), [("${PATH}", "train.py:3"), ("${RANK}", "variable of the round")])
+def test_load_dotenv_reads_the_file_beside_the_script_and_waits_if_that_needs_the_round(start, value, waits_at: str):
+    write(**{"program/train": "import dotenv, os\ndotenv.load_dotenv()\nprint(os.environ['NAME'])"})
+    Path("program/.env").write_text(f"NAME={value}")
+    Path(".env").write_text("NAME=wrong")
+    given = command("program/train.py", PYTHONPATH=str(Path(__file__).parents[3] / "build" / "programs"))
+    standby = start(given)
+    assert until(standby.news).endswith(waits_at)
+    assert warm(standby, given) == cold(given)
+
+
+@slow
+@pytest.mark.parametrize("is_linked", [True, False])
+def test_a_hard_link_is_no_change_but_an_edit_that_keeps_size_and_time_is(start, is_linked: bool):
+    write(train="import library\nid(0)")
+    install(library="a = 1")
+    file, standby = Path("site-packages/library.py"), start(command())
+    until(standby.news)
+    if is_linked:
+        os.link(file, "another-environment")
+        assert warm(standby, command()) == (0, "", "")
+    else:
+        before = file.stat()
+        file.write_text("a = 2")
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+        with pytest.raises(Unusable, match=r"library\.py has changed"):
+            warm(standby, command())
+
+
+# --- the pool and its log ------------------------------------------------------------------------------------
+
+SKIPS_IMPORTS = """
+import json, early
+try: import optional
+except ImportError: pass
+from typing import TYPE_CHECKING
+if TYPE_CHECKING: import types_only
+import needs_rank, later
+def main(): import in_main
+"""
+
+
+@pytest.mark.parametrize("first", ["", pytest.param("import torch", marks=slow)])
+def test_the_log_says_what_is_not_imported_and_warns_without_torch(caplog, first: str):
+    write(train=first + SKIPS_IMPORTS)
+    install(early="", later="", needs_rank="import os; os.getenv('RANK')", _dynamo="")
+    install(torch="__path__ = ['site-packages']")
+    missing = "needs_rank, later, in_main" if first else "torch, needs_rank, later, in_main"
+    with closing(pool.Pool([command()])) as kept:
+        (ready,) = until(lambda: [record for record in caplog.records if "is ready" in record.message])[:1]
+        assert f"needs_rank.py:1, which uses RANK. It has not imported {missing}." in ready.message
+        assert ready.levelname == ("INFO" if first else "WARNING")
+        assert kept.take(0, command(), (1, 2)).wait(100) == 0
+    assert f"starts warm, but has yet to import {missing}." in caplog.text
+
+
+def count(caplog, text: str) -> int:
+    """A record may arrive twice: also through the root logger."""
+    return len({id(record) for record in caplog.records if text in record.getMessage()})
+
+
+@slow
+@pytest.mark.parametrize("event", ["kill", "interrupt", "script", "module", "install"])
+def test_a_standby_that_has_died_or_has_old_code_is_replaced(caplog, event: str):
+    write(train="import module, library\nprint(module.A, library.A)", module="A = 1")
+    install(library="A = 1")
+    with closing(pool.Pool([command()])) as kept:
+        until(lambda: count(caplog, "is ready"))
+        if event in ("kill", "interrupt"):
+            standbys()[0].send_signal(signal.SIGKILL if event == "kill" else signal.SIGINT)
+        elif event == "install":
+            write(new="A = 22")
+            os.replace("new.py", "site-packages/library.py")
+        else:
+            write(new="A = 22" if event == "module" else "print('edited')")
+            os.replace("new.py", "module.py" if event == "module" else "train.py")
+        until(lambda: count(caplog, "is ready") == 2)
+        assert count(caplog, "Local rank 0 gets a new standby: ") == 1
+        assert outcome(lambda *outputs: kept.take(0, command(), outputs)) == cold(command())
+
+
+@slow
+def test_replacements_that_fail_come_ever_later_until_the_code_is_mended(caplog, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pool, "FIRST_PAUSE", 0.25)
+    write(train="import module", module="")
+    with closing(pool.Pool([command()])):
+        until(lambda: count(caplog, "is ready"))
+        write(new="import missing")
+        os.replace("new.py", "module.py")
+        until(lambda: count(caplog, "a new standby in 0.5 s: an import of its standby has failed"))
+        write(module="mended = True")
+        until(lambda: count(caplog, "is ready") == 2)
+
+
+@slow
+def test_a_standby_whose_import_fails_is_not_started_again_in_its_round(caplog):
+    write(train="import missing")
+    with closing(pool.Pool([command()])):
+        until(lambda: "starts cold: an import of its standby has failed" in caplog.text)
+    assert "new standby" not in caplog.text
+
+
+@slow
+def test_the_reserve_follows_the_size_of_a_standby(monkeypatch: pytest.MonkeyPatch, caplog):
+    write(train="import large", large="TABLE = b'1' * (400 << 20)")
+    monkeypatch.setattr(pool, "available_memory", lambda: 600 << 20)
+    with closing(pool.Pool([command()])):
+        until(lambda: "memory is short (600 MiB available" in caplog.text)
+        assert not standbys()
+
+
+@pytest.mark.parametrize("at_first", [3 << 30, pytest.param(100 << 30, marks=slow)])
+def test_standbys_go_long_before_the_limit_of_a_cgroup(monkeypatch: pytest.MonkeyPatch, caplog, at_first: int):
+    write(train="")
+    monkeypatch.setattr(pool, "available_memory", lambda: 3 << 30)
+    monkeypatch.setattr(pool, "available_in_cgroup", lambda: at_first)
+    with closing(pool.Pool([command(), command()])):
+        if at_first > 3 << 30:
+            until(lambda: count(caplog, "is ready") == 2)
+            monkeypatch.setattr(pool, "available_in_cgroup", lambda: 3 << 30)
+            until(lambda: "cold" in caplog.text)
+        assert "short under the limit of the cgroup (3072 MiB available, 5120 MiB wanted)" in caplog.text
+        assert not standbys()
+
+
+@slow
+@pytest.mark.parametrize("seconds", [0, hint.SLOW + 0.1])
+def test_a_slow_restart_is_followed_by_one_hint(caplog, seconds: float):
+    program = f"import socket, time\nwhile time.process_time() < {seconds}: pass\ns = socket.socket()\ninput()"
+    terminal, keyboard = socket.socketpair()
+    with terminal, keyboard, hint.suggest_warm_workers():
+        for restarts in range(3):
+            hint.note_round()
+            with subprocess.Popen([sys.executable, "-c", program], stdin=terminal) as worker:
+                until(lambda: "rdzv-warm-hint" not in [thread.name for thread in threading.enumerate()])
+                worker.kill()
+            assert count(caplog, "set RDZV_WARM_WORKERS=true") == bool(seconds and restarts)

@@ -2,7 +2,8 @@
 
 The standby says WAITS when it has imported what it can. The launcher says CHECK at any time, and the standby answers
 CHECKED if its files are unchanged. The launcher then sends the round's variables. The standby answers STARTS, and is
-the worker from then on. It can always say DECLINES or HAS_CUDA instead, and exit.
+the worker from then on. It can always exit instead, and say why: DECLINES, IS_OUTDATED if a new standby would do
+better, or NEVER if none can.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
-WAITS, CHECK, CHECKED, STARTS, DECLINES, HAS_CUDA = "waits", "check", "checked", "starts", "declines", "has CUDA"
+WAITS, CHECK, CHECKED, STARTS = "waits", "check", "checked", "starts"
+DECLINES, IS_OUTDATED, NEVER = "declines", "is outdated", "never"
 
 VARIABLE = "RDZV_WARM_STANDBY"
 """Has the arguments of a standby, as JSON. The program never sees it."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 from rdzv_core.hooks import hookimpl
 from rdzv_core.options import Option, OptionValues
+from rdzv_warm import hint
 from rdzv_warm.options import OPTIONS
 
 
@@ -19,9 +21,16 @@ def rdzv_options() -> Sequence[Option]:
 
 @hookimpl
 def rdzv_launcher(spec: Any, options: OptionValues) -> AbstractContextManager[object] | None:
-    """Keep a standby for each worker of this launcher."""
-    if not options.get("warm_workers"):
-        return None
-    from rdzv_warm.agent import warm_workers
+    """Keep a standby for each worker of this launcher. If the user has not chosen, be ready to suggest that."""
+    if options.get("warm_workers"):
+        from rdzv_warm.agent import warm_workers
 
-    return warm_workers(spec)
+        return warm_workers(spec)
+    is_open = options.sources.get("warm_workers") == "default" and spec.entrypoint == sys.executable
+    return hint.suggest_warm_workers() if is_open else None
+
+
+@hookimpl(trylast=True)
+def rdzv_after_join() -> None:
+    """Measure how long the workers of this round need to start."""
+    hint.note_round()

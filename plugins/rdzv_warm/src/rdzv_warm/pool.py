@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from subprocess import Popen
 from time import monotonic
 
-from rdzv_core.kit.limits import available_memory
+from rdzv_core.kit.limits import available_in_cgroup, available_memory
 from rdzv_warm.process import Command, StandbyProcess, Unusable
 
 logger = logging.getLogger("rdzv_core.warm")
@@ -19,15 +19,26 @@ DELAY = 1.0
 CHECK_INTERVAL = 0.5
 """Seconds between two checks of the standbys and of the memory."""
 
-RESERVE = 512 << 20
-"""Bytes of memory that must be available for each worker: about twice a standby with torch."""
+SMALLEST_SIZE = 256 << 20
+"""Bytes that a standby counts as, until a larger one is measured. Twice the size must be available for each worker."""
+
+CGROUP_INTERVAL, CGROUP_RESERVE = 0.1, 2 << 30
+"""Under a cgroup's limit: seconds between two checks, and more bytes than a worker can fill in that time.
+
+At that limit, Kubernetes, systemd and Slurm may end all processes, and not only a standby. So it must go in time.
+"""
+
+STEADY, FIRST_PAUSE, LONGEST_PAUSE = 60.0, 2.0, 600.0
+"""Seconds. If a replacement ends before it was ready for ``STEADY``, the pause before the next one doubles."""
 
 
 class Pool:
     """Keeps a standby for each of ``commands``, which are in the order of the local ranks."""
 
     def __init__(self, commands: Sequence[Command]) -> None:
-        self._reserve = RESERVE * len(commands)
+        self._workers, self._size, self._interval = len(commands), SMALLEST_SIZE, CHECK_INTERVAL
+        self._pauses: dict[int, float] = {}
+        """Seconds before the latest replacement in this round, by rank."""
         self._planned = {rank: (monotonic(), command) for rank, command in enumerate(commands)}
         self._standbys: dict[int, StandbyProcess] = {}
         self._lock = threading.RLock()
@@ -43,19 +54,19 @@ class Pool:
             if rank == 0:  # torch starts the workers one by one, but their checks may be slow, or hang
                 for standby in self._standbys.values():
                     standby.begin_check()
-            was_planned = rank in self._planned
+            was_planned, was_replaced = rank in self._planned, self._pauses.pop(rank, None) is not None
             self._planned[rank] = monotonic() + DELAY, command
             if rank not in self._standbys:
                 if was_planned:  # otherwise the log has the reason already
-                    logger.info("Local rank %d starts cold: the last round was too short for a standby.", rank)
+                    why = "its standby has ended" if was_replaced else "the last round was too short for a standby"
+                    logger.info("Local rank %d starts cold: %s.", rank, why)
                 return None
             try:
                 worker = self._standbys[rank].become(command, outputs)
             except Unusable as error:
                 self._drop(rank, error)
                 return None
-            is_ready = self._standbys.pop(rank).is_ready
-            logger.info("Local rank %d starts %s.", rank, "warm" if is_ready else "before its standby was ready")
+            logger.info("Local rank %d starts %s.", rank, _describe_start(self._standbys.pop(rank)))
             return worker
 
     def close(self) -> None:
@@ -67,14 +78,14 @@ class Pool:
                 self._standbys.popitem()[1].kill()
 
     def _keep_checking(self) -> None:
-        while not self._is_closed.wait(CHECK_INTERVAL):
+        while not self._is_closed.wait(self._interval):
             with self._lock:
                 self._check()
 
     def _check(self) -> None:
         try:
-            if (available := available_memory()) < self._reserve:
-                self._give_up(f"memory is short ({available >> 20} MiB available, {self._reserve >> 20} MiB wanted)")
+            if shortage := self._find_shortage():
+                self._give_up(shortage)
             for rank in [rank for rank, (due, _) in self._planned.items() if due <= monotonic()]:
                 self._standbys[rank] = StandbyProcess(self._planned.pop(rank)[1])
         except OSError as error:
@@ -82,9 +93,33 @@ class Pool:
         for rank in list(self._standbys):
             try:
                 if rank in self._standbys and (where := self._standbys[rank].news()):
-                    logger.info("The standby of local rank %d is ready. It waits at %s.", rank, where)
+                    _log_ready(rank, where, self._standbys[rank].missing)
             except Unusable as error:
-                self._drop(rank, error)
+                # A replacement may have met an edit or an install that was half done.
+                if not error.is_permanent and (error.is_passing or rank in self._pauses):
+                    self._replace(rank, error)
+                else:
+                    self._drop(rank, error)
+
+    def _find_shortage(self) -> str:
+        self._size = max([self._size, *(standby.measure_size() for standby in self._standbys.values())])
+        rooms = [("", available_memory(), 2 * self._size)]
+        if (in_cgroup := available_in_cgroup()) is not None:
+            self._interval = CGROUP_INTERVAL
+            rooms.insert(0, (" under the limit of the cgroup", in_cgroup, 2 * self._size + CGROUP_RESERVE))
+        for where, available, reserve in rooms:
+            if available < (wanted := reserve * self._workers):
+                return f"memory is short{where} ({available >> 20} MiB available, {wanted >> 20} MiB wanted)"
+        return ""
+
+    def _replace(self, rank: int, error: Unusable) -> None:
+        standby = self._standbys.pop(rank)
+        standby.kill()
+        was_steady = standby.ready_at is not None and monotonic() >= standby.ready_at + STEADY
+        is_again = rank in self._pauses and not was_steady
+        pause = self._pauses[rank] = min(max(FIRST_PAUSE, 2 * self._pauses[rank]), LONGEST_PAUSE) if is_again else 0
+        self._planned[rank] = monotonic() + pause, standby.command
+        logger.info("Local rank %d gets a new standby%s: %s.", rank, f" in {pause:g} s" if pause else "", error)
 
     def _drop(self, rank: int, error: Unusable) -> None:
         self._standbys.pop(rank).kill()
@@ -96,3 +131,19 @@ class Pool:
     def _give_up(self, reason: str) -> None:
         self.close()
         logger.warning("The workers of this node start cold from now on: %s.", reason)
+
+
+def _log_ready(rank: int, where: str, missing: Sequence[str]) -> None:
+    text = f"The standby of local rank {rank} is ready. It waits at {where}."
+    if missing:
+        text += f" It has not imported {', '.join(missing)}."
+    if "torch" in missing:
+        logger.warning("%s Without torch, it saves little: import the large libraries before that line.", text)
+    else:
+        logger.info("%s", text)
+
+
+def _describe_start(standby: StandbyProcess) -> str:
+    if not standby.is_ready:
+        return "before its standby was ready"
+    return f"warm, but has yet to import {', '.join(standby.missing)}" if standby.missing else "warm"

@@ -38,11 +38,14 @@ class Command(NamedTuple):
 
 
 class Unusable(Exception):
-    """A standby cannot become the worker. With ``is_permanent``, the next ones could not either."""
+    """A standby cannot become the worker.
 
-    def __init__(self, reason: str, *, is_permanent: bool = False) -> None:
+    With ``is_permanent``, the next ones could not either. With ``is_passing``, a new one probably could.
+    """
+
+    def __init__(self, reason: str, *, is_permanent: bool = False, is_passing: bool = False) -> None:
         super().__init__(reason)
-        self.is_permanent = is_permanent
+        self.is_permanent, self.is_passing = is_permanent, is_passing
 
 
 def find_obstacle(arguments: Sequence[object]) -> str:
@@ -63,9 +66,11 @@ class StandbyProcess:
     """
 
     def __init__(self, command: Command) -> None:
-        self.is_ready = False
+        self.ready_at: float | None = None
+        self.missing: list[str] = []
+        """Once it is ready: the packages that it has not imported."""
         self._checked_by: float | None = None
-        self._command, self._inherited = command, _inherited()
+        self.command, self._inherited = command, _inherited()
         with ExitStack() as ours, ExitStack() as theirs:
             self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             ours.enter_context(self._channel)
@@ -88,6 +93,19 @@ class StandbyProcess:
             _kill_at_end_of(lifeline, group=self._process.pid)
             self._files = ours.pop_all()
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether it has imported what it can."""
+        return self.ready_at is not None
+
+    def measure_size(self) -> int:
+        """Return the bytes of memory that it shares with no other process; 0 if it has ended."""
+        try:
+            _, resident, shared, *_ = map(int, Path(f"/proc/{self._process.pid}/statm").read_text().split())
+        except (OSError, ValueError):
+            return 0
+        return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
     def news(self) -> str:
         """Return where the standby waits, if it has become ready since the last call.
 
@@ -108,9 +126,9 @@ class StandbyProcess:
         Raises:
             Unusable: It would differ from a new process, has ended, or does not answer.
         """
-        if command.arguments != self._command.arguments:
+        if command.arguments != self.command.arguments:
             raise Unusable("torch changes their command, as with --numa-binding", is_permanent=True)
-        if changed := _lasting(command.environment).items() ^ _lasting(self._command.environment).items():
+        if changed := _lasting(command.environment).items() ^ _lasting(self.command.environment).items():
             raise Unusable(f"the variable {min(changed)[0]} has changed")
         if changed := _inherited().items() ^ self._inherited.items():
             raise Unusable(f"the launcher has changed its {min(changed)[0]}")
@@ -141,10 +159,16 @@ class StandbyProcess:
         raise Unusable(f"its standby has not answered for {ANSWER_SECONDS:g} s")
 
     def _receive(self) -> tuple[str, str]:
-        kind, text = channel.receive(self._channel)[0] or (channel.DECLINES, self._describe_exit())
-        if kind in (channel.DECLINES, channel.HAS_CUDA):
-            raise Unusable(mask_secrets(text), is_permanent=kind == channel.HAS_CUDA)
-        self.is_ready |= kind == channel.WAITS
+        message = channel.receive(self._channel)[0]
+        if message is None:
+            text = self._describe_exit()
+            raise Unusable(mask_secrets(text), is_passing=self.is_ready or (self._process.returncode or 0) < 0)
+        kind, text, missing = message
+        if kind in (channel.DECLINES, channel.IS_OUTDATED, channel.NEVER):
+            is_passing = kind == channel.IS_OUTDATED or self.is_ready
+            raise Unusable(mask_secrets(text), is_permanent=kind == channel.NEVER, is_passing=is_passing)
+        if kind == channel.WAITS:
+            self.ready_at, self.missing = monotonic(), missing
         return kind, text
 
     def _await_exit(self) -> None:

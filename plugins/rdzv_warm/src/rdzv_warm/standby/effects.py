@@ -1,6 +1,6 @@
 """Which calls of an import may happen before the round.
 
-Installed libraries may read files and run commands. They may create, lock or change only their own temporary files: a
+Installed libraries may read files, and run commands that only report. They may change only their own temporary files: a
 standby can wait or be killed at any later line, and would never release a lock. The user's own modules may not even
 read: they could read a checkpoint. The names are those of Python's audit events, or of :data:`FUNCTIONS`.
 """
@@ -11,8 +11,10 @@ import fcntl
 import os
 import re
 import signal
+from collections.abc import Sequence
 from importlib import import_module
 from importlib.util import find_spec
+from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
@@ -28,8 +30,11 @@ FUNCTIONS = (
 _NEVER = frozenset(
     {"builtins.input", "os.exec", "os.fork", "os.forkpty", "socket.connect", "socket.sendto", "sys.settrace"}
     | {"signal.signal"}  # a scheduler may signal all processes, and the handler may save a checkpoint
-    | {"os.mkfifo", "os.mknod", "_posixshmem.shm_open"}
+    | {"os.mkfifo", "os.mknod", "os.system", "_posixshmem.shm_open"}
 )
+_COMMANDS = frozenset({"os.posix_spawn", "subprocess.Popen"})
+_ONLY_REPORT = frozenset({"file", "getconf", "ldd", "lscpu", "nproc", "nvidia-smi", "uname", "which"})
+_ASK_FOR_VERSION = (["--version"], ["-V"], ["version"], ["-dumpversion"])
 _FOLLOWS_LINKS = frozenset({"os.lstat", "os.readlink"})
 _LISTS = frozenset({"os.listdir", "os.scandir"})
 _CHANGES: dict[str, dict[int, int | None]] = {
@@ -48,11 +53,11 @@ _CHANGES: dict[str, dict[int, int | None]] = {
 """For each file that an event may create, lock or change: the index of that argument, and the index of its dir_fd."""
 
 _OTHERS = frozenset(
-    {"os.stat", "os.access", "os.kill", "os.killpg", "os.system", "os.posix_spawn", "subprocess.Popen", "ctypes.dlopen"}
+    {"os.stat", "os.access", "os.kill", "os.killpg", "ctypes.dlopen"}
     | {"socket.__new__", "socket.bind", "socket.getaddrinfo", "socket.gethostbyname"}
     | {"_thread.start_new_thread", "_thread.start_joinable_thread"}
 )
-EVENTS = _NEVER | _FOLLOWS_LINKS | _LISTS | _OTHERS | _CHANGES.keys()
+EVENTS = _NEVER | _COMMANDS | _FOLLOWS_LINKS | _LISTS | _OTHERS | _CHANGES.keys()
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _LOCKS = {getattr(fcntl, name, None) for name in ("F_SETLK", "F_SETLKW", "F_OFD_SETLK", "F_OFD_SETLKW", "F_SETLEASE")}
@@ -87,11 +92,21 @@ def may_run_ahead(
         return False
     if is_change(event, arguments):
         return _may_change(event, arguments, sources, actor=actor, caller=caller)
+    if event in _COMMANDS:
+        return _only_reports(arguments[1], caller)
     if event == "socket.bind":
         return isinstance(address := arguments[1], tuple) and address[1] == 0
     if event in _LISTS and path:
         sources.note_listing(path)
     return True
+
+
+def _only_reports(command: Sequence[Any], caller: FrameType) -> bool:
+    """Whether a command is known to change nothing. No guard sees what it does."""
+    if any(frame.f_globals.get("__name__") == "ctypes.util" for frame, _ in walk_stack(caller)):  # find_library()
+        return True
+    program, *rest = map(os.fsdecode, command or [""])
+    return os.path.basename(program) in _ONLY_REPORT or rest in _ASK_FOR_VERSION
 
 
 def _may_change(

@@ -1,12 +1,14 @@
 """Stops a standby before the first thing that must happen in a round.
 
 That is a line of the script after its leading imports, a use of the round's variables, or a call that ``effects``
-does not allow.
+or ``calls`` does not allow.
 """
 
 from __future__ import annotations
 
+import ast
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -20,12 +22,24 @@ from typing import Any
 
 from rdzv_warm.channel import is_of_the_round
 from rdzv_warm.standby import compiler, effects
-from rdzv_warm.standby.leading import lines_that_wait
-from rdzv_warm.standby.sources import find_hidden_module, own_files
+from rdzv_warm.standby.calls import Calls
+from rdzv_warm.standby.leading import imported_packages, lines_that_wait
+from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
 from rdzv_warm.standby.waiting import WORKER_API, Standby
 
-_LIST_THEIR_OWN_VARIABLES = frozenset({"tqdm.utils", "fsspec.config"})
+_LIST_THEIR_OWN_VARIABLES = frozenset(
+    {"tqdm.utils", "fsspec.config", "networkx.utils.backends", "numba.core.config", "diffusers.utils.import_utils"}
+)
 """Modules that go through the environment, but keep only names with their prefix. Many libraries import them."""
+
+_COPY_FOR_A_COMMAND = frozenset({"ctypes.util", "platform"})
+"""They copy the environment only to ask a program about this machine."""
+
+_DOTENV = "dotenv.main"
+"""Copies the environment, to expand the variables that its file names."""
+
+_READ_FOR_THE_USER = ("importlib.metadata", _DOTENV)
+"""The user's code may call these modules. Their reads count as those of a library."""
 
 _WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external")
 """Two names of one module. It replaces a file in ``__pycache__`` at once, without a lock."""
@@ -40,6 +54,9 @@ class Guards:
         self._is_judging = False
         """What the guards do themselves is not watched."""
         self._lines_that_wait: set[int] | None = None
+        self._own_calls: dict[str, Calls] = {}
+        """By file."""
+        self._not_traced: set[str] = set()
         self._last_error = ""
         self._variables_read: set[str] = set()
 
@@ -51,7 +68,9 @@ class Guards:
         self._watch_searches()
         for module, name in effects.FUNCTIONS:
             self._watch_function(module, name)
-        sys.settrace(self._find_script)
+        self._standby.undo.callback(setattr, sys, "gettrace", sys.gettrace)
+        sys.gettrace = self._hide_trace  # libraries would take it for a debugger: dotenv then reads another file
+        sys.settrace(self._trace_call)
         self._standby.undo.callback(sys.settrace, None)
         # An audit hook cannot be removed. This one turns into a built-in function that does nothing.
         hook: Any = partial(self._audit)
@@ -77,7 +96,7 @@ class Guards:
             self._is_judging = True
             try:
                 return work(*arguments)
-            except Exception as error:  # the program must not get it
+            except BaseException as error:  # the program must not get it, even after SIGINT: it might go on
                 self._standby.decline(f"its standby has failed ({error!r})")
             finally:
                 self._is_judging = False
@@ -91,18 +110,56 @@ class Guards:
         else:
             compiler.warn_of_changes(self._variables_read)
 
-    # --- the lines of the script -------------------------------------------------------------------------
+    # --- the lines of the script, and of the user's own modules ------------------------------------------
 
-    def _find_script(self, frame: FrameType, _event: str, _argument: object) -> Any:
-        if frame.f_globals.get("__name__") != "__main__" or self._lines_that_wait is not None:
+    def _hide_trace(self, gettrace: Callable[[], Any] = sys.gettrace) -> Any:
+        return None if gettrace() == self._trace_call else gettrace()
+
+    def _trace_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        file = frame.f_code.co_filename
+        if file in self._not_traced:
             return None
-        self._guard(self._read_script, frame.f_code.co_filename)
-        return self._trace_script
+        if _module(frame) == "__main__" and self._lines_that_wait is None:
+            self._guard(self._read_script, file)
+            return self._trace_script
+        if file not in self._own_calls:
+            self._guard(self._read_module, frame)
+        return self._trace_module if file in self._own_calls else None
+
+    def _read_module(self, frame: FrameType) -> str | None:
+        file, origin = frame.f_code.co_filename, frame.f_globals.get("__file__")
+        if file.startswith("<") or not isinstance(origin, str) or not is_own(_module(frame), origin):
+            self._not_traced.add(file)
+            return None
+        try:
+            self._sources.note_own(file)
+            tree = ast.parse(Path(file).read_bytes())
+        except (OSError, SyntaxError, ValueError):
+            return f"{origin}, whose source cannot be read"
+        self._sources.note_own(file, imported_packages(tree, in_functions=False))
+        self._own_calls[file] = Calls(tree)
+        return None
+
+    def _trace_module(self, frame: FrameType, event: str, _argument: object) -> Any:
+        if event == "line":
+            self._guard(self._judge_line, frame)
+        return self._trace_module if not self._standby.is_worker else self._stop_tracing(frame)
+
+    def _judge_line(self, frame: FrameType) -> str | None:
+        callee = self._own_calls[frame.f_code.co_filename].find_doubt(frame)
+        return callee and f"{_place(frame)}, which calls {callee}"
+
+    def _stop_tracing(self, frame: FrameType) -> Any:
+        if sys.gettrace() == self._trace_call:  # another thread has waited
+            sys.settrace(None)
+        frame.f_trace = None
 
     def _read_script(self, file: str) -> None:
         if hidden := find_hidden_module():
             self._standby.decline(f"{hidden} has the name of a module of Python")
-        self._lines_that_wait = lines_that_wait(Path(file).read_bytes())
+        source = Path(file).read_bytes()
+        self._lines_that_wait = lines_that_wait(source)
+        self._sources.note_own(file, imported_packages(ast.parse(source), in_functions=True))
 
     def _trace_script(self, frame: FrameType, event: str, argument: Any) -> Any:
         if event == "exception":
@@ -111,12 +168,7 @@ class Guards:
             self._guard(self._standby.decline, f"an import of its standby has failed: {self._last_error}")
         elif event == "return" or frame.f_lineno in (self._lines_that_wait or ()):
             self._guard(_place, frame)
-        if not self._standby.is_worker:
-            return self._trace_script
-        if sys.gettrace() == self._find_script:  # another thread has waited
-            sys.settrace(None)
-        frame.f_trace = None
-        return None
+        return self._trace_script if not self._standby.is_worker else self._stop_tracing(frame)
 
     # --- the environment ---------------------------------------------------------------------------------
 
@@ -143,7 +195,7 @@ class Guards:
             if not is_of_the_round(variable) or _module(_actor()) == WORKER_API:
                 return None
             return f"{_place(_caller())}, which uses {variable}"
-        if _module(_caller()) in _LIST_THEIR_OWN_VARIABLES:
+        if _module(_caller()) in (*_LIST_THEIR_OWN_VARIABLES, *_COPY_FOR_A_COMMAND, _DOTENV):
             return None
         return f"{_place(_caller())}, which reads the whole environment"
 
@@ -186,16 +238,25 @@ class Guards:
         elif event in ("exec", "import"):
             self._guard(self._note_code, event, arguments)
 
-    def _note_code(self, event: str, arguments: tuple[Any, ...]) -> None:
+    def _note_code(self, event: str, arguments: tuple[Any, ...]) -> str | None:
         file = getattr(arguments[0], "co_filename", None) if event == "exec" else arguments[1]
         if file and not file.startswith("<"):
             self._sources.note_file(file)
-        if event == "import":
-            self._standby.pause()
+        if event != "import":
+            return None
+        if file and is_own(arguments[0], file):  # the event has a file only for an extension module
+            return f"{file}, which is native code of the program"
+        self._sources.note_import(arguments[0])
+        self._standby.pause()
+        return None
 
     def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
         caller = next(outer for outer in _frames() if _module(outer) != __name__)
-        actor = _version_lookup(frame) or frame
+        actor = _reader_for_the_user(frame) or frame
+        if event == "open" and _module(caller) == _DOTENV:
+            self._sources.note_own(arguments[0])
+            if _may_need_round(arguments[0]):
+                return f"{_place(frame)}, which loads {arguments[0]}: it may use a variable of the round"
         if effects.may_run_ahead(event, arguments, self._sources, actor=actor, caller=caller):
             return None
         return f"{_place(frame)}, which calls {event}"
@@ -230,10 +291,17 @@ def _actor() -> FrameType | None:
     return None if threading.current_thread() is threading.main_thread() else outermost
 
 
-def _version_lookup(actor: FrameType) -> FrameType | None:
-    """Return a frame of ``importlib.metadata`` that ``actor`` has called. Its reads count as those of a library."""
+def _may_need_round(dotenv: str) -> bool:
+    """A pipe can be read only once."""
+    if not os.path.isfile(dotenv) or not os.access(dotenv, os.R_OK):
+        return True
+    return any(map(is_of_the_round, re.findall(r"\w+", os.fsdecode(Path(dotenv).read_bytes()))))
+
+
+def _reader_for_the_user(actor: FrameType) -> FrameType | None:
+    """Return a frame of :data:`_READ_FOR_THE_USER` that ``actor`` has called."""
     called = takewhile(lambda frame: frame is not actor, _frames())
-    return next((frame for frame in called if _module(frame) == "importlib.metadata"), None)
+    return next((frame for frame in called if _module(frame) in _READ_FOR_THE_USER), None)
 
 
 def _is_importing_torch() -> bool:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 from collections.abc import Iterator
 
 _HARMLESS_CALL = re.compile(
     r"(os\.environ|os\.path|sys\.path|warnings)\.\w+|os\.getenv|logging\.getLogger|matplotlib\.use|int|str"
+    r"|(dotenv\.)?(load|find)_dotenv"
     r"|(pathlib\.)?Path(\(__file__\)[\w.]*\.(resolve|absolute))?"
 )
 
@@ -19,6 +21,19 @@ def lines_that_wait(source: bytes) -> set[int]:
         SyntaxError, ValueError: This is no Python source.
     """
     return set(_lines(ast.parse(source)))
+
+
+def imported_packages(node: ast.AST, *, in_functions: bool) -> Iterator[str]:
+    """Yield the packages that a file imports, without those of Python, and those only for type checkers."""
+    names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
+    if isinstance(node, ast.ImportFrom) and node.module and not node.level:
+        names = [node.module]
+    yield from (package for name in names if (package := name.partition(".")[0]) not in sys.stdlib_module_names)
+    is_for_types = isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
+    if not is_for_types and (in_functions or not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)):
+        for child in ast.iter_child_nodes(node):
+            if not isinstance(child, ast.expr):
+                yield from imported_packages(child, in_functions=in_functions)
 
 
 def _lines(node: ast.AST) -> Iterator[int]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from glob import iglob
 from importlib.machinery import all_suffixes
+from inspect import getattr_static
 from stat import S_ISDIR
 from types import ModuleType
 from typing import NamedTuple
@@ -17,13 +18,37 @@ class Sources:
     """The files, folders and modules that imports have asked for, whether or not they exist."""
 
     def __init__(self) -> None:
-        self._versions: dict[str, tuple[int, ...] | None] = {}
+        self._versions: dict[str, _Version | None] = {}
         self._listings: dict[str, set[str]] = {}
         self._distributions: dict[str, set[str]] = {}
         """What is installed, by folder of ``sys.path``."""
         self._searches: dict[str, _Search] = {}
         """By folder."""
         self._temporary: set[str] = set()
+        self._own: set[str] = set()
+        self._libraries_changed_at: list[int | None] = []
+        self._wanted: dict[str, None] = {}
+        self._tried: set[str] = set()
+
+    def note_own(self, path: str, packages: Iterable[str] = ()) -> None:
+        """Remember a file of the user's program that is about to be used, and the packages that it imports."""
+        self.note_file(path)
+        self._own.add(os.path.abspath(path))
+        self._wanted |= dict.fromkeys(packages)
+
+    def note_import(self, module: str) -> None:
+        """Remember that an import has begun. If it fails, the module is optional."""
+        self._tried.add(module)
+
+    def missing_packages(self) -> list[str]:
+        """Return the packages that the program names and has not imported to their end; first torch."""
+
+        def is_missing(name: str) -> bool:
+            if (module := sys.modules.get(name)) is None:
+                return name == "torch" or name not in self._tried
+            return bool(getattr(getattr_static(module, "__spec__", None), "_initializing", False))
+
+        return list(filter(is_missing, {"torch": None, **self._wanted}))
 
     def note_file(self, path: str) -> None:
         """Remember the version of a file that is about to be used."""
@@ -58,11 +83,18 @@ class Sources:
         path = os.path.abspath(path) + os.sep
         return any(path.startswith(own + os.sep) for own in self._temporary)
 
+    def find_edit(self) -> str | None:
+        """Like :meth:`find_change`, but cheap: it looks at the files of libraries only after an install."""
+        changed_at = [_changed_at(folder) for folder in map(str, sys.path) if _has_libraries(folder)]
+        if changed_at != self._libraries_changed_at:
+            self._libraries_changed_at = changed_at
+            return self.find_change()
+        return next((path for path in self._own & self._versions.keys() if self._has_changed(path)), None)
+
     def find_change(self) -> str | None:
         """Return a file that a new process would see differently."""
-        for path, version in self._versions.items():
-            if _version(path) != version:
-                return path
+        for path in filter(self._has_changed, self._versions):
+            return path
         for folder, names in self._listings.items():
             if _names(folder) != names:
                 return folder
@@ -75,6 +107,19 @@ class Sources:
                     return path
         missing = (folder for folder, finder in list(sys.path_importer_cache.items()) if finder is None)
         return next(filter(os.path.isdir, missing), None)
+
+    def _has_changed(self, path: str) -> bool:
+        """A hard link changes the ctime of a file, and uv makes one for each install into another environment."""
+        old, new = self._versions[path], _version(path)
+        if old is None or new is None:
+            return old != new
+        return old.identity != new.identity or (old.changed_at != new.changed_at and old.links == new.links == 1)
+
+
+class _Version(NamedTuple):
+    identity: tuple[int, ...]
+    changed_at: int = 0
+    links: int = 1
 
 
 class _Search(NamedTuple):
@@ -139,12 +184,13 @@ def _changed_at(folder: str) -> int | None:
         return None
 
 
-def _version(path: str) -> tuple[int, ...] | None:
+def _version(path: str) -> _Version | None:
     """A folder stays the same when its files come and go."""
     try:
         status = os.stat(path)
     except (OSError, ValueError):
         return None
     if S_ISDIR(status.st_mode):
-        return (status.st_ino,)
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+        return _Version((status.st_ino,))
+    identity = status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns
+    return _Version(identity, status.st_ctime_ns, status.st_nlink)

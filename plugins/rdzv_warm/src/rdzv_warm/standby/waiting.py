@@ -8,7 +8,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -22,8 +22,14 @@ from rdzv_warm.standby.sources import Sources
 WORKER_API = "rdzv_core.worker"
 """Looks for its launcher when it is imported. A standby does not wait for that, but loads the module again."""
 
+MOST_NAMED = 8
+"""How many of the packages that are not imported the log names."""
+
 SLICE = 0.05
 """Seconds of imports between two pauses."""
+
+EDIT_INTERVAL, EDIT_FACTOR = 1.0, 200
+"""A standby looks for edits every so many seconds, or after so many times as long as a look takes."""
 
 
 class Standby:
@@ -61,20 +67,30 @@ class Standby:
         if channel.has_message(self._launcher, self._priority.next_pause()):
             self._become_worker()
         else:
-            self._refuse_cuda()
+            self._refuse_to_hold()
         self._paused_at = monotonic()
 
     def wait(self, where: str) -> None:
         """Wait for the round, and become the worker."""
         if not channel.has_message(self._launcher, 0):
-            self._refuse_cuda()
-            self._say(channel.WAITS, where)
+            self._refuse_to_hold()
+            self._say(channel.WAITS, where, self.sources.missing_packages()[:MOST_NAMED])
+            self._watch_for_edits()
         self._become_worker()
 
     def decline(self, reason: str, kind: str = channel.DECLINES) -> NoReturn:
         """Exit without the program's exit handlers. The launcher starts a new process."""
         self._say(kind, reason)
         os._exit(0)
+
+    def _watch_for_edits(self) -> None:
+        """Return when the launcher has a message."""
+        took = [0.0, 0.0]  # the last two looks: one alone may have checked all libraries
+        while not channel.has_message(self._launcher, max(EDIT_INTERVAL, EDIT_FACTOR * min(took))):
+            began = monotonic()
+            if changed := self.sources.find_edit():
+                self.decline(f"{changed} has changed", channel.IS_OUTDATED)
+            took = [took[1], monotonic() - began]
 
     def _become_worker(self) -> None:
         self._receive()
@@ -107,9 +123,9 @@ class Standby:
             os._exit(0)
         return message, files
 
-    def _say(self, kind: str, text: str = "") -> None:
+    def _say(self, kind: str, text: str = "", missing: Sequence[str] = ()) -> None:
         try:
-            channel.send(self._launcher, (kind, text))
+            channel.send(self._launcher, (kind, text, missing))
         except OSError:  # the launcher has ended
             os._exit(0)
 
@@ -119,11 +135,14 @@ class Standby:
         self._guessed.add(descriptor - 1)
         return self._terminals[descriptor - 1]
 
-    def _refuse_cuda(self) -> None:
-        """A CUDA context takes GPU memory from the running worker. Other libraries than torch show in the mappings."""
+    def _refuse_to_hold(self) -> None:
+        """Exit if native code has taken what the running worker may need: a lock, or GPU memory for a CUDA context."""
+        for file in _locked_files():
+            if not self.sources.is_temporary(file):
+                self.decline(f"an import locks {file}", channel.NEVER)
         is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)
         if is_initialized() or b"/dev/nvidia-uvm" in Path("/proc/self/maps").read_bytes():
-            self.decline("an import initialises CUDA", channel.HAS_CUDA)
+            self.decline("an import initialises CUDA", channel.NEVER)
 
 
 def _stop_ignoring_signals() -> None:
@@ -132,6 +151,13 @@ def _stop_ignoring_signals() -> None:
         number = signal.Signals.__members__.get(name.strip())
         if number and signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+
+
+def _locked_files() -> Iterator[str]:
+    for descriptor in set(os.listdir("/proc/self/fd")) - {"0", "1", "2"}:
+        with suppress(OSError):  # that of the listing is closed
+            if b"\nlock:" in Path("/proc/self/fdinfo", descriptor).read_bytes():
+                yield os.readlink(f"/proc/self/fd/{descriptor}").removesuffix(" (deleted)")
 
 
 def _has_children() -> bool:

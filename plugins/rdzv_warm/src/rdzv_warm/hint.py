@@ -1,0 +1,85 @@
+"""Suggests warm workers once, after a restart whose imports took long.
+
+A cold worker is not instrumented. So the launcher measures the CPU time that it uses before it opens a connection.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from time import monotonic
+
+logger = logging.getLogger("rdzv_core.warm")
+
+SLOW = 2.0
+"""CPU seconds from which a start is worth the hint."""
+
+INTERVAL, PATIENCE = 0.1, 300.0
+"""Seconds between two looks at the new workers, and until the last look."""
+
+_launchers: dict[int, _Hint] = {}
+"""By the thread of the agent."""
+
+
+@contextmanager
+def suggest_warm_workers() -> Iterator[None]:
+    """Watch the restarts of the agent that runs in this thread."""
+    thread = threading.get_native_id()
+    hint = _launchers[thread] = _Hint(thread)
+    try:
+        yield
+    finally:
+        _launchers.pop(thread, None)
+        hint.is_over.set()
+
+
+def note_round() -> None:
+    """The agent of this thread is about to start its workers."""
+    if hint := _launchers.get(threading.get_native_id()):
+        hint.note_round()
+
+
+class _Hint:
+    def __init__(self, thread: int) -> None:
+        self.is_over = threading.Event()
+        self._children = Path(f"/proc/self/task/{thread}/children")
+        self._rounds = 0
+
+    def note_round(self) -> None:
+        self._rounds += 1
+        if self._rounds > 1 and not self.is_over.is_set():
+            with suppress(OSError, RuntimeError):  # an error would keep the node out of its round
+                arguments = self._rounds, set(self._children.read_text().split())
+                threading.Thread(target=self._watch, args=arguments, name="rdzv-warm-hint", daemon=True).start()
+
+    def _watch(self, number: int, others: set[str]) -> None:
+        began = monotonic()
+        while not self.is_over.wait(INTERVAL) and number == self._rounds and monotonic() < began + PATIENCE:
+            with suppress(OSError, StopIteration):  # no worker yet, or it has just ended or closed a file
+                worker = Path("/proc", next(pid for pid in self._children.read_text().split() if pid not in others))
+                if _has_socket(worker):
+                    if _cpu_seconds(worker) >= SLOW:
+                        self._say(monotonic() - began)
+                    return
+
+    def _say(self, seconds: float) -> None:
+        self.is_over.set()
+        logger.info(
+            "After this restart, a worker needed %.0f s until its first connection. Most programs spend that time on "
+            "imports. To run them ahead, set RDZV_WARM_WORKERS=true.",
+            seconds,
+        )
+
+
+def _has_socket(process: Path) -> bool:
+    """Under systemd, stdout is one too."""
+    return any(int(file.name) > 2 and os.readlink(file).startswith("socket:") for file in (process / "fd").iterdir())
+
+
+def _cpu_seconds(process: Path) -> float:
+    user, system = (process / "stat").read_bytes().rpartition(b")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
