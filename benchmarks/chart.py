@@ -7,13 +7,15 @@ from collections.abc import Mapping, Sequence
 from html import escape
 
 COLOURS = ("#0072b2", "#e69f00", "#009e73", "#cc79a7")
-WIDTH, MARGIN, LEFT, LONGEST, LINE = 780, 16, 160, 540, 34
+WIDTH, MARGIN, LEFT, LONGEST, LINE = 780, 16, 230, 540, 34
 
 
-def stacked_bars(title: str, bars: Mapping[str, Mapping[str, float]], parts: Sequence[str], missing: str) -> str:
+def stacked_bars(
+    title: str, bars: Mapping[str, Mapping[str, float]], parts: Sequence[str], missing: str, note: str
+) -> str:
     """Draw a bar for each name, made of its seconds for ``parts``. One without them gets the text ``missing``."""
     totals = {name: sum(bar.get(part, 0) for part in parts) for name, bar in bars.items()}
-    scale, height = LONGEST / (max(totals.values()) or 1), LINE * (len(bars) + 2) + MARGIN
+    scale, height = (WIDTH - LEFT - 80) / (max(totals.values()) or 1), LINE * (len(bars) + 3) + MARGIN
     shapes = [_box(0, 0, WIDTH, height, "white"), _text(MARGIN, 28, title, "bold")]
     for line, (name, bar) in enumerate(bars.items(), 1):
         x, y = float(LEFT), 28 + LINE * line
@@ -25,8 +27,9 @@ def stacked_bars(title: str, bars: Mapping[str, Mapping[str, float]], parts: Seq
             _text(x + 6, y, f"{totals[name]:.1f} s" if totals[name] else missing, "bold"),
         ]
     for column, (part, colour) in enumerate(zip(parts, COLOURS, strict=True)):
-        x, y = MARGIN + column * WIDTH / len(parts), height - MARGIN
+        x, y = MARGIN + column * WIDTH / len(parts), height - MARGIN - LINE
         shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, part)]
+    shapes.append(_text(MARGIN, height - MARGIN, note))
     return _picture(height, shapes)
 
 

@@ -1,6 +1,8 @@
 """From SIGKILL of one node of three to the next optimizer step, with plain torchrun and an ordinary script.
 
-    python -m benchmarks.recovery [--script gpt2] [--spare] [--before CHECKOUT] [--chart docs/recovery.svg] [--json]
+    python -m benchmarks.recovery [--script trainer] [--like-nccl] [--spare] [--before CHECKOUT] [--json]
+
+The chart shows all jobs in the file of --keep: run it once for each, with --chart docs/recovery.svg.
 
 The variants take turns: torch's own c10d, and Redis with cold and with warm workers. All options have their defaults.
 A phase ends when the last node has ended it. Each column is the run with the median total.
@@ -42,6 +44,11 @@ PHASES = {
 }
 TOTAL, RATE = "total", "steps per second before"
 
+SCRIPTS = {"mlp": "DDP", "gpt2": "GPT-2", "trainer": "Trainer", "with_lightning": "Lightning"}
+"""The files in training/, with their names in the chart."""
+
+NOTE = "The models are small. Warm workers do not save torch.compile: 8.6 CPU seconds for a small GPT."
+
 STEPS = 25
 """So many steps give the rate."""
 
@@ -66,13 +73,14 @@ class Job:
         ]
         path = source_folders(given.before) if variant == "before" else []
         path += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-        if given.script == "gpt2":
-            path.append(str(TRAINERS))
+        if given.script != "mlp":
+            path += [str(TRAINERS), str(TRAINERS.with_name("programs"))]
         self._environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(map(os.path.abspath, path)),
             "RDZV_WARM_WORKERS": str(variant == "warm"),
             "GPU_SECONDS": str(given.gpu_seconds),
+            "LIKE_NCCL": str(given.like_nccl),
             "OMP_NUM_THREADS": "1",
             "GLOO_SOCKET_IFNAME": "lo",
             "LOGLEVEL": "INFO",
@@ -176,7 +184,8 @@ def measure(variant: str, given: argparse.Namespace) -> Iterator[tuple[str, Row]
         port = free_port() if variant == "c10d" else server.get_port()
         with closing(Job(folder, variant, f"127.0.0.1:{port}", given)) as job:
             begin(job, port, spare=given.spare)
-            for scene in [f"{given.script} with a spare"] * given.spare + [given.script]:
+            name = given.script + " like NCCL" * given.like_nccl
+            for scene in [f"{name} with a spare"] * given.spare + [name]:
                 row = {RATE: settle(job, variant), **lose_a_node(job)}
                 yield scene, row
                 if row[TOTAL] == math.inf:
@@ -187,6 +196,18 @@ def medians(runs: dict[str, list[Row]]) -> dict[str, Row]:
     """Return the run with the median total of each variant, by its title."""
     ordered = {title: sorted(runs.get(name, []), key=lambda row: row[TOTAL]) for name, title in VARIANTS.items()}
     return {title: rows[len(rows) // 2] for title, rows in ordered.items() if rows}
+
+
+def bars_of(scenes: dict[str, dict[str, list[Row]]]) -> dict[str, Row]:
+    """Return the median runs of the jobs without a spare, by their names in the chart."""
+    endings = {"c10d": ", torch's c10d", "cold": "", "warm": ", warm"}
+    return {
+        f"{title}{waits}{ending}": row
+        for script, title in SCRIPTS.items()
+        for waits in ("", " like NCCL")
+        for variant, ending in endings.items()
+        for row in medians({variant: scenes.get(script + waits, {}).get(variant, [])}).values()
+    }
 
 
 def table(scene: str, columns: dict[str, Row]) -> str:
@@ -201,7 +222,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--variants", nargs="+", choices=["c10d", "cold", "warm"], default=["c10d", "cold", "warm"])
     parser.add_argument("--before", type=read_checkout, metavar="CHECKOUT", help="also measure another version, cold")
-    parser.add_argument("--script", choices=["mlp", "gpt2"], default="mlp", help="gpt2 needs `make trainers`")
+    parser.add_argument("--script", choices=SCRIPTS, default="mlp", help="all but mlp need `make programs`")
+    parser.add_argument("--like-nccl", action="store_true", help="workers that lose a peer wait, and do not fail")
     parser.add_argument("--spare", action="store_true", help="first lose a node whose place a spare takes")
     parser.add_argument("--gpu-seconds", type=float, default=0.1, help="a pause in each step, in place of a GPU")
     parser.add_argument("--patience", type=float, default=120, help="seconds after which a job is given up")
@@ -223,9 +245,8 @@ def main() -> None:
                     given.keep.write_text(json.dumps(scenes))
     if given.chart:
         title = "From SIGKILL of one node of three to the next optimizer step"
-        bars = medians({**scenes.get(given.script, {}), "before": []})
         missing = f"no step within {given.patience:g} s"
-        given.chart.write_text(stacked_bars(title, bars, list(PHASES.values()), missing))
+        given.chart.write_text(stacked_bars(title, bars_of(scenes), list(PHASES.values()), missing, NOTE))
     if given.json:
         print(json.dumps(scenes).replace("Infinity", "null"))
     else:

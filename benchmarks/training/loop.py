@@ -1,6 +1,7 @@
 """The training loop that benchmarks/recovery.py runs: DDP, AdamW and checkpoints. It knows nothing of rdzv-core."""
 
 import os
+import signal
 import time
 from collections.abc import Callable
 
@@ -12,6 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 def mark(what: str) -> None:
     print(f"mark {what} {time.time()}\n", end="")
+
+
+def wait_if_like_nccl() -> None:
+    """Call it when gloo has lost a peer. NCCL would wait on in native code, where no signal handler of Python runs."""
+    if os.environ["LIKE_NCCL"] == "True":
+        if callable(signal.getsignal(signal.SIGTERM)):
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        time.sleep(3600)
 
 
 def train(build: Callable[[], nn.Module], loss_of: Callable[[nn.Module], torch.Tensor]) -> None:
@@ -27,7 +36,11 @@ def train(build: Callable[[], nn.Module], loss_of: Callable[[nn.Module], torch.T
         optimizer.load_state_dict(moments)
     while True:
         optimizer.zero_grad()
-        loss_of(model).backward()
+        try:
+            loss_of(model).backward()
+        except RuntimeError:
+            wait_if_like_nccl()
+            raise
         optimizer.step()
         step += 1
         mark("step")
