@@ -151,6 +151,8 @@ def compare(imports: str) -> tuple[float, str]:
     variables |= {"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
     variables |= {"HOME": os.getcwd(), "TMPDIR": os.path.abspath("tmp"), "TORCHELASTIC_SIGNALS_TO_HANDLE": ""}
     given = Command((sys.executable, "-u", "program/train.py"), variables, (False, False))
+    if "matplotlib" in imports:  # its first import fills a cache, and says so if that is slow
+        subprocess.run([sys.executable, "-c", "import matplotlib.font_manager"], env=variables, check=True)
     with open("out", "w") as out, open("err", "w") as err:
         cold_seconds, cold = finish(subprocess.Popen(given.arguments, env=variables, stdout=out, stderr=err))
     standby = StandbyProcess(given)
