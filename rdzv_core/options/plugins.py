@@ -12,8 +12,8 @@ from contextvars import ContextVar
 
 from rdzv_core.options.option import Option
 
-WARM_WORKERS = Option(name="warm_workers", kind="flag", default=False, needs_launcher=True, sentence="See rdzv-warm.")
-"""Earlier releases had it in the core. It stands in if rdzv-warm is missing, or is too old to declare it."""
+WARM_WORKERS = Option(name="warm_workers", kind="flag", default=False, needs_launcher=True, sentence="See its plugin.")
+"""Earlier releases had it in the core. It stands in if its plugin is missing, or is too old to declare it."""
 
 _declared: ContextVar[Sequence[Option]] = ContextVar("options of plugins", default=())
 

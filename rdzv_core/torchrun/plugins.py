@@ -29,5 +29,5 @@ def _ask_earlier_plugin(spec: Any) -> AbstractContextManager[object]:
     context: AbstractContextManager[object] | None = hooks.manager.hook.rdzv_warm_workers(spec=spec) if hooks else None
     if context is None:
         advice = Installation.read().hint("warm") or "Check that RDZV_HOOKS lists 'warm', or is not set."
-        raise OptionError([f"Option 'warm_workers' needs a plugin, and rdzv-warm is not loaded. {advice}"])
+        raise OptionError([f"Option 'warm_workers' needs a plugin, and none is loaded. {advice}"])
     return context

@@ -144,7 +144,7 @@ def test_without_the_plugin_the_option_is_an_error(make: MakeJob):
     job = make("1")
     node = job.start("a", RDZV_HOOKS="", **WARM)
     assert job.statuses() == {"a": 1}
-    assert "Option 'warm_workers' needs a plugin, and rdzv-warm is not loaded" in node.log()
+    assert "Option 'warm_workers' needs a plugin, and none is loaded" in node.log()
     assert "Traceback" not in node.log()
 
 
