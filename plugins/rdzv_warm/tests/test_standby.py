@@ -584,6 +584,8 @@ class Net(native.Reader, abc.ABC):
     @staticmethod
     @functools.lru_cache(maxsize=None)
     def load(): ...
+    def forward(self, x): return self.layer(x)
+def size(): return native.size()
 """
 
 

@@ -66,14 +66,15 @@ class Attempt:
                 return self._unusable(f"is too large ({failure})")
             case NotRedis():
                 return self._unusable(f"cannot be read ({failure})")
+        advice = " If it is only slow, raise read_timeout." if isinstance(failure, TimeoutError) else ""
         if not self.unsure:
             return (
                 f"Could not {self.what}: {server} was not reached ({failure}). Check that a server runs there, and "
-                "that no firewall blocks this node."
+                f"that no firewall blocks this node.{advice}"
             )
         text = f"{server} did not answer when asked to {self.what} ({failure}). "
         text += "The write may have been applied: read again before you retry." if self.writes else "Nothing changed."
-        return text + (" If it is only slow, raise read_timeout." if isinstance(failure, TimeoutError) else "")
+        return text + advice
 
     def _unusable(self, why: str) -> str:
         return (

@@ -39,10 +39,17 @@ class Calls:
         self._callees: dict[tuple[int, bool], list[ast.expr]] = defaultdict(list)
         """By line, and by whether they are in a lambda."""
         self._collect(tree, is_lambda=False)
+        functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+        self._in_functions = {part for node in functions for line in node.body for part in ast.walk(line)}
+        classes = (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node not in self._in_functions)
+        self._top_classes = {(node.decorator_list or [node])[0].lineno for node in classes}
+        """The first lines of the classes that are in no function."""
 
     def find_doubt(self, frame: FrameType) -> str | None:
         """Return what the line that ``frame`` is about to run calls, if it must wait."""
         callees = self._callees.get((frame.f_lineno, frame.f_code.co_name == "<lambda>"), ())
+        if frame.f_code.co_name == "<module>" or frame.f_code.co_firstlineno in self._top_classes:
+            callees = [callee for callee in callees if callee not in self._in_functions]  # as in "def f(): g()"
         return next((ast.unparse(callee)[-80:] for callee in callees if not _may_call(callee, frame)), None)
 
     def _collect(self, node: ast.AST, *, is_lambda: bool) -> None:
