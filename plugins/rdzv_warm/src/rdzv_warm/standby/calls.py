@@ -42,7 +42,7 @@ class Calls:
         functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
         self._in_functions = {part for node in functions for line in node.body for part in ast.walk(line)}
         classes = (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node not in self._in_functions)
-        self._top_classes = {(node.decorator_list or [node])[0].lineno for node in classes}
+        self._top_classes = {min([node.lineno, *(one.lineno for one in node.decorator_list)]) for node in classes}
         """The first lines of the classes that are in no function."""
 
     def find_doubt(self, frame: FrameType) -> str | None:
