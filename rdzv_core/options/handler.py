@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rdzv_core.options.option import Derived, Option
+from rdzv_core.options.plugins import WARM_WORKERS
 from rdzv_core.options.reading import OptionValues
 
 PLACEMENTS = ("sorted", "natural", "stable", "hint", "domain")
@@ -262,6 +263,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         sentence="A command that the launcher runs again and again. When it exits with 0, this node gives notice and "
         "leaves.",
     ),
+    WARM_WORKERS,
     Option(
         name="ready_file",
         needs_launcher=True,

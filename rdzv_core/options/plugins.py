@@ -12,7 +12,13 @@ from contextvars import ContextVar
 
 from rdzv_core.options.option import Option
 
-WARM_WORKERS = Option(name="warm_workers", kind="flag", default=False, needs_launcher=True, sentence="See its plugin.")
+WARM_WORKERS = Option(
+    name="warm_workers",
+    kind="flag",
+    default=False,
+    needs_launcher=True,
+    sentence="An option of the plugin `warm`. Without that plugin, a launcher refuses it.",
+)
 """Earlier releases had it in the core. It stands in if its plugin is missing, or is too old to declare it."""
 
 _declared: ContextVar[Sequence[Option]] = ContextVar("options of plugins", default=())
@@ -32,13 +38,13 @@ def add_to(options: Sequence[Option]) -> list[Option]:
     """Return ``options``; if the handler's are among them, also those of plugins whose names are free."""
     found = list(options)
     if any(option.name == "join_timeout" for option in options):
-        for option in (*_declared.get(), WARM_WORKERS):
+        for option in _declared.get():
             if not shares_name(option, found):
-                found.append(option)
+                found = [*(other for other in found if other.name != option.name), option]
     return found
 
 
 def shares_name(option: Option, others: Sequence[Option]) -> bool:
-    """Whether one of ``others`` has a name or an alias of ``option``."""
+    """Whether one of ``others`` has a name or an alias of ``option``. A plugin may replace the stand-in."""
     names = {option.name, *option.aliases}
-    return any(names.intersection((other.name, *other.aliases)) for other in others)
+    return any(names.intersection((other.name, *other.aliases)) for other in others if other != WARM_WORKERS)

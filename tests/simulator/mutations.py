@@ -396,7 +396,7 @@ MUTATIONS = {
     "stalls are left to the collective": Mutation(
         rule="17",
         says="a round restarts when all its workers have stalled",
-        changes=lambda: (constant(verdicts, "stall_cause", lambda *_: None),),
+        changes=lambda: (constant(verdicts, "stall_cause", lambda *_, **__: None),),
         kinds=("HangWorkers",),
         laws=frozenset({"fair"}),
     ),
