@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Sequence
+from functools import partial
 from subprocess import Popen
 from time import monotonic
 
@@ -62,11 +63,11 @@ class Pool:
                     logger.info("Local rank %d starts cold: %s.", rank, why)
                 return None
             try:
-                worker = self._standbys[rank].become(command, outputs)
+                worker = self._standbys[rank].become(command, outputs, partial(self._log_start, rank))
             except Unusable as error:
                 self._drop(rank, error)
                 return None
-            logger.info("Local rank %d starts %s.", rank, _describe_start(self._standbys.pop(rank)))
+            del self._standbys[rank]
             return worker
 
     def close(self) -> None:
@@ -76,6 +77,9 @@ class Pool:
             self._planned.clear()
             while self._standbys:
                 self._standbys.popitem()[1].kill()
+
+    def _log_start(self, rank: int) -> None:
+        logger.info("Local rank %d starts %s.", rank, _describe_start(self._standbys[rank]))
 
     def _keep_checking(self) -> None:
         while not self._is_closed.wait(self._interval):

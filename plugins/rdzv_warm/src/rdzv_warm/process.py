@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic
@@ -120,8 +120,12 @@ class StandbyProcess:
             self._checked_by = monotonic() + ANSWER_SECONDS
             self._send(channel.CHECK)
 
-    def become(self, command: Command, outputs: Sequence[int]) -> subprocess.Popen[bytes]:
+    def become(
+        self, command: Command, outputs: Sequence[int], announce: Callable[[], object] = lambda: None
+    ) -> subprocess.Popen[bytes]:
         """Turn the standby into the worker of ``command``, with these stdout and stderr.
+
+        ``announce`` is called just before the worker goes on.
 
         Raises:
             Unusable: It would differ from a new process, has ended, or does not answer.
@@ -138,6 +142,7 @@ class StandbyProcess:
         self._await(channel.CHECKED, self._checked_by)
         self._send(variables, [*self._printed, *outputs])
         self._await(channel.STARTS, monotonic() + ANSWER_SECONDS)
+        announce()
         self._files.close()
         return self._process
 

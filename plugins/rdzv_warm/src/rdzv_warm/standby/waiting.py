@@ -25,6 +25,9 @@ WORKER_API = "rdzv_core.worker"
 MOST_NAMED = 8
 """How many of the packages that are not imported the log names."""
 
+LOG_SECONDS = 1.0
+"""So long a new worker waits for the launcher's line about it, which must not land inside the worker's own output."""
+
 SLICE = 0.05
 """Seconds of imports between two pauses."""
 
@@ -112,6 +115,7 @@ class Standby:
             importlib.reload(api)
         fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)
         self._say(channel.STARTS)
+        channel.has_message(self._launcher, LOG_SECONDS)  # until the launcher closes its end
         self._launcher.close()
         for descriptor in (*files, self._lifeline):
             os.close(descriptor)
