@@ -93,7 +93,4 @@ def _is_of_autograd(pid: int, thread: int) -> bool:
 
 
 def _bytes(process: int | str) -> int:
-    with suppress(OSError, KeyError, ValueError):
-        counters = dict(line.split(b":") for line in Path(f"/proc/{process}/io").read_bytes().splitlines())
-        return int(counters[b"rchar"]) + int(counters[b"wchar"])
-    return 0
+    return sum(processes.read_io(process, b"rchar", b"wchar"))

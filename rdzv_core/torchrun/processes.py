@@ -37,6 +37,14 @@ def count_waits(pid: int) -> int | None:
     return None
 
 
+def read_io(pid: int | str, *names: bytes) -> tuple[int, ...]:
+    """Return these counters of ``/proc/PID/io``; zeros if the system does not tell."""
+    with suppress(OSError, KeyError, ValueError):
+        counters = dict(line.split(b":") for line in Path(f"/proc/{pid}/io").read_bytes().splitlines())
+        return tuple(int(counters[name]) for name in names)
+    return (0,) * len(names)
+
+
 def waits_for(pid: int) -> Literal["child", "lock"] | None:
     """Say what the main thread waits for; None for anything else. A shell and ``timeout`` wait for a child."""
     with suppress(OSError):

@@ -41,7 +41,7 @@ class Writes:
         self._old_paths: set[str] | None = None
         """Those that were open at the first look. A log that is not appended to is among them."""
         self._positions: dict[tuple[int, str], int] = {}
-        self._counters: dict[int, tuple[int, int]] = {}
+        self._counters: dict[int, tuple[int, ...]] = {}
         """By process, at the start of the window."""
 
     def look(self, pids: Iterable[int], now: float) -> None:
@@ -96,9 +96,6 @@ def _position_if_written(pid: int, descriptor: str) -> int | None:
     return None
 
 
-def _written(pid: int) -> tuple[int, int]:
+def _written(pid: int) -> tuple[int, ...]:
     """Return the bytes that a process has written to disks, and to anything."""
-    with suppress(OSError, KeyError, ValueError):
-        counters = dict(line.split(b":") for line in Path(f"/proc/{pid}/io").read_bytes().splitlines())
-        return int(counters[b"write_bytes"]), int(counters[b"wchar"])
-    return 0, 0
+    return processes.read_io(pid, b"write_bytes", b"wchar")

@@ -119,7 +119,7 @@ def _slot() -> memoryview[float] | None:
     if board is None or not rank.isdecimal():
         return None
     slot, samples = board.slot(int(rank)), find_samples()
-    # Behind a wrapper, the launcher also enters Pythons that only help. The program is the one that joins a group.
+    # A shell wrapper may start other Pythons too. The one that trains is the one that joins a process group.
     may_only_help = samples is not None and samples.request.enters_workers and samples.request.launcher != os.getppid()
     if not may_only_help and not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
         _claim(slot)

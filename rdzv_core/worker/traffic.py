@@ -13,7 +13,7 @@ _BYTES = struct.Struct("=120xQQ")
 
 
 class Traffic:
-    """It asks by the number of each open file: a socket object could close one of the program's."""
+    """Adds up the bytes. It uses file descriptors, because a socket object could close the program's connection."""
 
     def __init__(self) -> None:
         self._getsockopt = ctypes.PyDLL(None).getsockopt

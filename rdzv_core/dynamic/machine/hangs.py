@@ -26,7 +26,7 @@ class Counts:
 
     @property
     def is_hang(self) -> bool:
-        """Any rank that works may be the one that the others wait for: not every wait is counted."""
+        """Whether some ranks wait and none works. Not every wait is counted, so any rank that works may be awaited."""
         return self.is_complete and self.waiting > 0 and not any(position.works for _, position in self.positions)
 
     @property
