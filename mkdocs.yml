@@ -69,6 +69,7 @@ nav:
           - docs/kubernetes.md
           - docs/slurm.md
           - docs/launchers.md
+          - docs/resumable.md
           - docs/restarts.md
           - docs/bad-nodes.md
           - docs/gpus.md

@@ -1,4 +1,4 @@
-"""Real trainers resume after a kill: the examples in ``docs/bad-nodes.md`` as they are printed, and a whole job."""
+"""Real trainers resume after a kill: the examples in ``docs/resumable.md`` as they are printed, and a whole job."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.xdist_group("trainers"),
 ]
 
-PAGE = Path(__file__).parents[2] / "docs" / "bad-nodes.md"
+PAGE = Path(__file__).parents[2] / "docs" / "resumable.md"
 SAVES_AT, STOPS_AT = 100, 103
 
 COMMON = f"""
