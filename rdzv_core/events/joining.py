@@ -41,7 +41,7 @@ class RunBeginsAnew(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundAwaited(Event):
-    """This node has waited for a round for a second, or for another minute."""
+    """This node has waited for a round for a second, or for another minute; or the last call has begun."""
 
     min_nodes: int
     here: int
@@ -54,6 +54,11 @@ class RoundAwaited(Event):
     """Seconds until this node gives up."""
     after_loss: bool = False
     """Its last round has lost a member."""
+    last_call: float | None = None
+    """Seconds for which the run still waits for more nodes, though it has enough; None if that is not known.
+
+    Only the leader knows when the last call began. The other nodes give its whole length.
+    """
 
     def _text(self) -> str:
         missing = self.min_nodes - self.here
@@ -65,9 +70,16 @@ class RoundAwaited(Event):
                 f"Run '{self.run_id}' waits for {missing} more {'node' if missing == 1 else 'nodes'}: "
                 f"{self.here} of at least {self.min_nodes} are here{names}"
             )
+        elif self.last_call is not None:
+            nodes = named_nodes(self.here, self.present) if self.present else count_nodes(self.here)
+            return (
+                f"Run '{self.run_id}' has {nodes}, enough to start. "
+                f"Last call: it waits up to {_duration(max(self.last_call, 1))} for more nodes"
+            )
         elif self.present:
             return (
-                f"Run '{self.run_id}' has {named_nodes(self.here, self.present)}, and starts when the last call is over"
+                f"Run '{self.run_id}' has {named_nodes(self.here, self.present)}, but its next round cannot start yet. "
+                f"For the reason, run `rdzv show {self.run_id}`"
             )
         else:
             return f"Run '{self.run_id}' has {count_nodes(self.here)}. The leader's log says what it waits for"

@@ -51,6 +51,7 @@ VALUES: dict[str, Any] = {
     "at_work": True,
     "patience": 299.6,
     "revision": 17,
+    "last_call": None,
     "after_loss": False,
     "outlook": "ready",
     "kind": "other",
@@ -88,6 +89,7 @@ class TestEveryEvent:
             "hosts",
             "left",
             "after_loss",
+            "last_call",
             "outlook",
             "kind",
         }
@@ -142,7 +144,18 @@ class TestEveryEvent:
         (
             events.RoundAwaited,
             {"min_nodes": 1, "here": 1, "present": ("gpu-a",), "patience": 90.0},
-            "Run 'job-7' has 1 node (gpu-a), and starts when the last call is over.",
+            "Run 'job-7' has 1 node (gpu-a), but its next round cannot start yet. For the reason, run "
+            "`rdzv show job-7`.",
+        ),
+        (
+            events.RoundAwaited,
+            {"min_nodes": 2, "present": ("gpu-a", "gpu-b"), "last_call": 28.9},
+            "Run 'job-7' has 2 nodes (gpu-a, gpu-b), enough to start. Last call: it waits up to 29 s for more nodes.",
+        ),
+        (
+            events.RoundAwaited,
+            {"here": 3, "present": (), "last_call": 30.0},
+            "Run 'job-7' has 3 nodes, enough to start. Last call: it waits up to 30 s for more nodes.",
         ),
         (
             events.RoundAwaited,

@@ -222,6 +222,33 @@ def test_a_node_that_waits_says_for_whom_after_a_second_and_then_each_minute(hal
     assert [(event.here, event.present) for event in told[1]] == [(2, ()), (2, ())], "only the leader has their names"
 
 
+def last_calls(node) -> list[tuple[int, int | None]]:
+    told = [event for event in node.events if isinstance(event, RoundAwaited)]
+    return [(event.here, event.last_call and round(event.last_call)) for event in told]
+
+
+def test_each_node_says_once_that_the_last_call_has_begun_and_how_long_it_takes(hall: Hall):
+    nodes = [hall.node(name, 3, 4, policy=Policy(last_call=30.0)) for name in "abc"]
+    for node, seconds in zip(nodes, (2.0, 15.0, 29.0), strict=True):
+        joining = node.join()
+        hall.advance(seconds)
+    assert not joining.done()
+    assert [last_calls(node) for node in nodes] == [[(1, None), (3, 29)], [(2, None), (3, 30)], [(3, 30)]]
+    hall.advance(2.0)
+    assert joining.done()
+
+
+def test_a_wait_for_a_member_of_the_last_round_is_no_last_call(hall: Hall):
+    nodes = [hall.node(name, 2, 4, policy=Policy(last_call=0.5)) for name in "abc"]
+    for node in nodes:
+        node.join()
+    hall.advance(2.0)
+    for node in nodes[:2]:
+        node.join()
+    hall.advance(30.0)
+    assert [last_calls(node) for node in nodes] == [[(3, None)], [(3, None)], []]
+
+
 def test_a_leader_says_who_was_started_with_another_number_of_nodes(hall: Hall):
     for name, low in (("a", 3), ("b", 3), ("c", 2)):
         hall.node(name, low, 3).join()

@@ -103,6 +103,8 @@ class Decision:
     """The members of a new round in order of rank. Publish their pages before you write the register."""
     wake_at: float | None = None
     """When to decide again, even if nothing changes."""
+    last_call_until: float | None = None
+    """When the round forms, if it only waits for more nodes."""
     outvoted: bool = False
     """Most nodes have other rules than this leader, and there is no register yet: another node should lead."""
     timers: Timers
@@ -268,7 +270,7 @@ def _complete(
     due = timers.min_since + patience
     if not full and now < due:
         why = f"{count} of at most {rules.max_nodes} nodes are at the barrier; last call ends in {due - now:.1f} s"
-        return Decision(wake_at=due, timers=timers, why=why)
+        return Decision(wake_at=due, last_call_until=due, timers=timers, why=why)
     retry_at = timers.min_since + retry_pause(standing.returned)
     if now < retry_at and not standing.lost:
         return Decision(wake_at=retry_at, timers=timers, why=unreachable(standing.returned))
