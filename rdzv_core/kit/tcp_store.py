@@ -5,7 +5,9 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import re
 import socket
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -149,10 +151,10 @@ def serve_tcp_store(
         host: The address for the store's own client.
         listener: The socket.
         timeout: The timeout of the store's own client.
-        use_libuv: As in torch; None for torch's default. If torch cannot use libuv here, as in 2.6, it does without.
+        use_libuv: As in torch; None for torch's default. If torch cannot use libuv here, it does without.
         tls: The ``tls_*`` arguments of the store.
     """
-    if use_libuv is None and _libuv_refused.is_set():
+    if use_libuv is None and (_libuv_refused.is_set() or not _libuv_takes_sockets()):
         use_libuv = False
     options: dict[str, Any] = {"is_master": True, "wait_for_workers": False, "timeout": timeout, **(tls or {})}
     if use_libuv is not None:
@@ -172,6 +174,12 @@ def serve_tcp_store(
             options["use_libuv"] = False
             store = tcp_store(host, port, master_listen_fd=spare.detach(), **options)
     return keep_in_forks(store)
+
+
+def _libuv_takes_sockets() -> bool:
+    """Before 2.8, torch prints an error when libuv gets a socket that already listens."""
+    torch_distributed()
+    return tuple(map(int, re.findall(r"\d+", sys.modules["torch"].__version__)[:2])) >= (2, 8)
 
 
 def keep_in_forks(store: Any) -> Any:

@@ -260,6 +260,7 @@ def test_a_socket_that_libuv_does_not_take_is_not_left_open(free_ports: range, m
     real, asked = dist.TCPStore, []
     monkeypatch.setattr(dist, "TCPStore", as_in_torch_26)
     monkeypatch.setattr(tcp_store, "_libuv_refused", threading.Event())
+    monkeypatch.setattr("torch.__version__", "2.8.0a0")  # an early build, which still refuses
     for port in free_ports[:2]:
         server = serve_tcp_store(HERE, listen_everywhere(port), timeout=timedelta(seconds=SOON))
         server.set("key", "value")
@@ -268,6 +269,14 @@ def test_a_socket_that_libuv_does_not_take_is_not_left_open(free_ports: range, m
     for port in free_ports[:2]:
         listen_everywhere(port).close()
     assert asked == [None, False, False], "it is not asked again what it has refused"
+
+
+@pytest.mark.needs_torch
+@pytest.mark.parametrize(("version", "has_libuv"), [("2.6.0+cu124", False), ("2.7.1", False), ("2.13.0", True)])
+def test_libuv_gets_no_socket_where_torch_would_print_an_error(monkeypatch, version: str, has_libuv: bool):
+    monkeypatch.setattr("torch.__version__", version)
+    monkeypatch.setattr(tcp_store, "_libuv_refused", threading.Event())
+    assert serve_tcp_store(HERE, listen_everywhere(0), timeout=timedelta(seconds=SOON)).libuvBackend == has_libuv
 
 
 @pytest.mark.needs_torch
