@@ -106,6 +106,9 @@ class RendezvousParameters:
         ValueError: The backend's name is empty, the run id is too long, or the numbers of nodes are impossible.
     """
 
+    joins: bool = True
+    """False if the handler only looks at a run or changes it from outside, as the command ``rdzv`` does."""
+
     def __init__(
         self,
         backend: str,

@@ -34,7 +34,9 @@ def open_run(
     if backend not in registry.names():
         backend = backend.removeprefix("rdzv-")  # its name in torchrun, where torch has taken the short one
     config: dict[str, Any] = {} if hosts else {"is_host": False}  # torch's option, which every backend accepts
-    handler = registry.create_handler(RendezvousParameters(backend, endpoint, run, 1, nodes, **config))
+    params = RendezvousParameters(backend, endpoint, run, 1, nodes, **config)
+    params.joins = False
+    handler = registry.create_handler(params)
     if not isinstance(handler, DynamicRendezvousHandler):
         raise PluginError(f"The backend '{backend}' does not show its runs.")
     try:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+import trustme
 import yaml
 from rdzv_k8s.api import Api
 from rdzv_k8s.backend import K8sRendezvousBackend
 from rdzv_k8s.pod import Identity
 from rdzv_k8s.target import find_target
 
-from rdzv_core import RendezvousConnectionError
+from rdzv_core import RendezvousConnectionError, RendezvousParameters, get_rendezvous_handler
+from rdzv_core.runs import open_run
 
 VERSION = "client.authentication.k8s.io/v1"
 
@@ -87,6 +90,9 @@ def test_the_first_current_context_counts_unless_another_is_chosen(write, text, 
         ({"user": {"token": "sesame", "as": "guest"}}, {}, "'as' is not supported"),
         ({"user": {"token": None, "client-key-data": "sesame"}}, {}, "Expected key token"),
         ({"user": plugin("echo log in first >&2; exit 3")}, {}, "the login failed.*log in first"),
+        ({"user": plugin("echo sesame")}, {}, "is no ExecCredential"),
+        ({"user": plugin(f"echo '{credential()}'")}, {}, "neither a token nor a certificate"),
+        ({"user": {"exec": {"apiVersion": VERSION, "command": "./gone"}}}, {}, "the login failed.*gone"),
     ],
 )
 def test_a_mistake_is_named_without_the_secrets(write, written, asked, said):
@@ -142,3 +148,55 @@ def test_the_command_finds_a_run_with_a_client_certificate(write, tmp_path, serv
     write(".kube/config", address_of(server), user, namespace=namespace.name)
     command = [Path(sys.executable).with_name("rdzv"), "list", "--backend=k8s"]
     assert b"my job" in subprocess.check_output(command, env={"HOME": str(tmp_path)})
+
+
+def test_a_prompt_of_the_login_is_shown_at_once_and_stays_out_of_json(write, tmp_path, server, namespace):
+    (tmp_path / "answer").write_text(credential(token=server.token, expirationTimestamp=None))
+    os.mkfifo(tmp_path / "browser")
+    login = plugin("printf 'Enter QX7: ' >&2; cat browser; cat answer")
+    path = write("it", address_of(server), login, namespace=namespace.name)
+    command = [Path(sys.executable).with_name("rdzv"), "list", "--json", "--backend=k8s"]
+    with subprocess.Popen(command, env={"KUBECONFIG": path}, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as rdzv:
+        try:
+            assert rdzv.stderr.read(11) == b"Enter QX7: "
+        finally:
+            (tmp_path / "browser").write_text("")
+        assert json.loads(rdzv.stdout.read()) == []
+
+
+def test_a_login_gets_its_variables_and_may_give_a_certificate(write, tmp_path, server):
+    issued = server.authority.issue_cert("user.invalid", common_name="me", organization_name="system:masters")
+    pems = {"clientCertificateData": issued.cert_chain_pems[0], "clientKeyData": issued.private_key_pem}
+    answer = credential(**{name: pem.bytes().decode() for name, pem in pems.items()})
+    login = plugin('printf %s "$KUBERNETES_EXEC_INFO" >asked; printf %s "$ANSWER"')
+    login["exec"] |= {"env": [{"name": "ANSWER", "value": answer}], "provideClusterInfo": True}
+    assert read_register(write("it", address_of(server), login)) is None
+    assert json.loads((tmp_path / "asked").read_text())["spec"] == {"interactive": False, "cluster": address_of(server)}
+
+
+def test_in_a_pod_the_command_follows_an_explicit_kubeconfig_and_a_node_does_not(write, tmp_path, monkeypatch):
+    (account := tmp_path / "account").mkdir()
+    trustme.CA().cert_pem.write_to_path(account / "ca.crt")
+    (account / "token").write_text("of-the-pod")
+    (account / "namespace").write_text("pod")
+    monkeypatch.setenv("RDZV_SERVICE_ACCOUNT", str(account))
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "2")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("KUBECONFIG", raising=False)
+    (tmp_path / ".kube").mkdir()
+    write(".kube/config", namespace="home")
+
+    def of_command(endpoint=""):
+        with open_run(endpoint, "run", "k8s") as handler:
+            return handler.endpoint.path
+
+    assert of_command() == "/pod"
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "missing"))
+    assert of_command() == "/pod"
+    monkeypatch.setenv("KUBECONFIG", write("it", namespace="chosen"))
+    assert of_command() == "/chosen"
+    assert of_command("k8s://127.0.0.1:2") == "/pod", "the endpoint names the pod's server"
+    node = get_rendezvous_handler(RendezvousParameters("k8s", "", "run", 1, 1))
+    with closing(node.backend):
+        assert node.endpoint.path == "/pod"

@@ -23,7 +23,8 @@ from .target import find_target
 def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     """Create the handler. See :func:`rdzv_k8s.create_handler`."""
     values = read_options(HANDLER_OPTIONS, K8S_OPTIONS, config=params.config, environ=os.environ).only(K8S_OPTIONS)
-    target = find_target(params.endpoint, values["service_account"], os.environ, values["kube_context"])
+    folder, context = values["service_account"], values["kube_context"]
+    target = find_target(params.endpoint, folder, os.environ, context, as_kubectl=not params.joins)
     api, identity = Api(target, values["read_timeout"]), identify(target, os.environ)
     handler = open_handler(
         params,

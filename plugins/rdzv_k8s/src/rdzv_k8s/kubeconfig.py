@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import binascii
-import logging
 import os
 import re
 import ssl
@@ -12,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
-from logging.handlers import BufferingHandler
 from math import inf
 from time import time
 from typing import Any
@@ -21,6 +19,7 @@ from rdzv_core.kit.tls import client_context
 from rdzv_core.text import clean, show
 
 from .credentials import Credentials, check_token
+from .login_program import run_login
 
 _BY_PROXY = "run `kubectl proxy`, and use the endpoint http://127.0.0.1:8001/NAMESPACE"
 _UNSUPPORTED = ("proxy-url", "as", "username")
@@ -113,12 +112,13 @@ class Kubeconfig(Credentials):
             if time() >= self._expiry:
                 with self._loading() as library:
                     files, login = library.KubeConfigMerger(self._paths), _Login()
+                    expires = _replace_exec_by_credentials(files, self._context)
                     loader = library.KubeConfigLoader(
                         files.config, self._context, config_base_path=None, config_persister=files.save_changes
                     )
-                    with _raising_logged_errors():
-                        loader.load_and_set(login)
-                self._login, self._expiry = login, loader.expiry.timestamp() if hasattr(loader, "expiry") else inf
+                    loader.load_and_set(login)
+                    expiry = library.parse_rfc3339(expires) if expires else getattr(loader, "expiry", None)
+                self._login, self._expiry = login, expiry.timestamp() if expiry else inf
             return self._login
 
     @contextmanager
@@ -159,15 +159,14 @@ def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
     return {**(entries[name].get(kind) or {})}
 
 
-@contextmanager
-def _raising_logged_errors() -> Iterator[None]:
-    """If an exec plugin fails, the loader only tells the root logger, and goes on without credentials."""
-    errors = BufferingHandler(capacity=100)
-    errors.addFilter(lambda record: record.module == "kube_config" and record.levelno >= logging.ERROR)
-    logging.root.addHandler(errors)
-    try:
-        yield
-    finally:
-        logging.root.removeHandler(errors)
-    if errors.buffer:
-        raise ValueError(f"the login failed: {errors.buffer[0].getMessage()}")
+def _replace_exec_by_credentials(files: Any, context: str) -> str:
+    """Run the user's exec plugin, if it is the way to log in, in place of the loader. Return the expiry."""
+    chosen = _entry(files, "context", context)
+    nodes = {each["name"]: each for each in files.config.value["users"]}
+    user = (nodes[chosen["user"]].value.get("user") or {}) if chosen.get("user") else {}
+    if not user.get("exec") or any(map(user.get, ("token", "tokenFile", "auth-provider"))):
+        return ""
+    folder = os.path.dirname(os.path.abspath(nodes[chosen["user"]].path))
+    fields, expires = run_login(user.pop("exec"), _entry(files, "cluster", chosen["cluster"]), folder)
+    user.update(fields)  # only in memory: the loader saves a file only for an auth-provider
+    return expires

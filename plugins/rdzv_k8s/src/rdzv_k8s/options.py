@@ -16,7 +16,8 @@ K8S_OPTIONS: tuple[Option, ...] = (
     Option(
         name="kube_context",
         kind="text",
-        sentence="The context of the kubeconfig. If it is not set: a pod's service account, else the current context.",
+        sentence="The context of the kubeconfig. If it is not set: a pod's service account, else the current context. "
+        "For the command `rdzv`, a file in `KUBECONFIG` comes before the service account.",
     ),
     Option(
         name="read_timeout",

@@ -31,8 +31,12 @@ class Target:
     """The start of each request's path, if the server is behind a gateway."""
 
 
-def find_target(text: str | None, folder: str, environ: Mapping[str, str], context: str | None = None) -> Target:
+def find_target(
+    text: str | None, folder: str, environ: Mapping[str, str], context: str | None = None, *, as_kubectl: bool = False
+) -> Target:
     """Complete what the user typed with what a pod knows, or else with the kubeconfig.
+
+    With ``as_kubectl``, a file that ``KUBECONFIG`` names comes before the pod.
 
     Raises:
         ValueError: Something is missing or wrong.
@@ -42,7 +46,7 @@ def find_target(text: str | None, folder: str, environ: Mapping[str, str], conte
         logger.info("PET_RDZV_ENDPOINT is not used: %s is a pod of a PyTorchJob, and no API server.", text)
         text = ""
     given = None if text in ("", "k8s://") or text.startswith("k8s:///") else _parse(text)
-    server, credentials = _find_server(given and replace(given, path=""), Path(folder), context, environ)
+    server, credentials = _find_server(given and replace(given, path=""), Path(folder), context, environ, as_kubectl)
     namespace = (given.path if given else text.removeprefix("k8s://")).strip("/") or credentials.namespace()
     if namespace is None:
         raise ValueError(f"The namespace is unknown. Add it to the endpoint: {str(server).rstrip('/')}/NAMESPACE.")
@@ -55,12 +59,12 @@ def find_target(text: str | None, folder: str, environ: Mapping[str, str], conte
 
 
 def _find_server(
-    given: Endpoint | None, folder: Path, context: str | None, environ: Mapping[str, str]
+    given: Endpoint | None, folder: Path, context: str | None, environ: Mapping[str, str], as_kubectl: bool
 ) -> tuple[Endpoint, Credentials]:
     if given and given.scheme == "http":
         return given, Credentials()
     server = given or _server_of_pod(environ)
-    if server and folder.is_dir() and not context:
+    if server and folder.is_dir() and not context and not (as_kubectl and _has_explicit_kubeconfig(given, environ)):
         return server, ServiceAccount(folder)
     if config := find_kubeconfig(context, environ):
         server = _parse(config.server)
@@ -79,6 +83,12 @@ def _find_server(
         f"There is no service account in {show(str(folder))}, and {missing}. In a pod, set "
         "automountServiceAccountToken to true, or name the folder with the option 'service_account'."
     )
+
+
+def _has_explicit_kubeconfig(given: Endpoint | None, environ: Mapping[str, str]) -> bool:
+    """``KUBECONFIG`` names a file, and the endpoint names no other server than that file does."""
+    config = find_kubeconfig(None, environ) if clean(environ.get("KUBECONFIG", "")) else None
+    return config is not None and (given is None or given.addresses == _parse(config.server).addresses)
 
 
 def _server_of_pod(environ: Mapping[str, str]) -> Endpoint | None:
