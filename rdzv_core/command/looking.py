@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 import sys
 from argparse import ArgumentParser, Namespace
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.command.parser import Action, add_store_arguments
@@ -61,11 +61,22 @@ def show_command(parser: ArgumentParser) -> Action:
 def _show(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         seen = look(handler.backend)
+        if seen.state == "unknown":
+            seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
     if given.json:
         print_json({"run": given.run, **asdict(seen)})
     else:
         sys.stdout.write("\n".join(screen(given.run, seen)) + "\n")
     return int(seen.state in ("unknown", "unreadable"))
+
+
+def _doubt_on_store(store: CoordinationBackend) -> str:
+    """A mistyped endpoint may look like an empty store until its runs are listed."""
+    try:
+        store.runs()
+    except RendezvousError as error:
+        return f" The store's runs cannot be listed either: {visible(str(error))}"
+    return ""
 
 
 def watch_command(parser: ArgumentParser) -> Action:

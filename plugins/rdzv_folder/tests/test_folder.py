@@ -611,6 +611,15 @@ def test_a_node_that_waits_alone_names_the_local_disk(folder, mount, caplog):
         handler.shutdown()
 
 
+def test_the_command_explains_a_mistyped_folder(tmp_path, capsys):
+    assert main(["show", "job", f"--endpoint={tmp_path}"]) == 1
+    assert "does not exist" not in capsys.readouterr().out
+    assert main(["show", "job", f"--endpoint={tmp_path}/typo"]) == 1
+    assert "does not exist" in capsys.readouterr().out
+    assert main(["show", "job", "--endpoint=folder://shared/rdzv"]) == 1
+    assert "third slash" in capsys.readouterr().err
+
+
 def test_the_doctor_names_the_cause_and_leaves_nothing(folder, mount, capsys):
     mount("xfs")
     doctor = ["doctor", "--local-addr=127.0.0.1", "--endpoint"]

@@ -35,6 +35,8 @@ def read_endpoint(endpoint: str) -> str:
     path = os.path.expanduser(re.sub(r"(?i)^(folder|file)://", "", clean(endpoint)))
     if variable := unexpanded(path):
         raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which no shell has replaced.")
+    if re.match(r"(?i)(folder|file)://\w", clean(endpoint)):
+        raise ValueError(f"The endpoint {show(endpoint)} needs a third slash, as in folder:///shared/rdzv.")
     if not re.match(r"/|\.\.?(/|$)", path) or not path.isprintable():
         raise ValueError(
             f"The endpoint {show(endpoint)} must be the path of a folder that all nodes share, such as /shared/rdzv, "
