@@ -83,7 +83,7 @@ def test_nodes_can_meet(redis: RedisServer, examine, capsys: pytest.CaptureFixtu
         ONLY_HERE,
     ]
     assert found[4] == ("ok", "access", "The store answers, and lets this node in (backend 'redis').")
-    assert found[-3:] == [
+    assert [finding for finding in found if finding[1] != "torchrun"][-3:] == [
         ("ok", "run key", "Nodes ignore what others write, because a run key is set."),
         ("ok", "latency", "A call to the store takes N ms, the median of 9."),
         ("ok", "round trip", "A node joined a trial run, and left it."),
@@ -205,6 +205,7 @@ def test_each_limit_of_a_large_job_is_named(redis: RedisServer, examine, monkeyp
 
     def limits(*options: str) -> list[str]:
         found = examine(f"redis://{redis.endpoint}", "--bootstrap-ports=29500-29502", *options)[1]
+        found = [finding for finding in found if finding[1] != "torchrun"]
         assert [check for _, check, _ in found[-5:]] == ["files", "backlog", "neighbours", "ports", "ports"]
         return [level for level, _, _ in found[-5:]]
 

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from time import monotonic, sleep
 
 from rdzv_core.backend import CoordinationBackend, Finding
-from rdzv_core.command.doctor import diagnose
+from rdzv_core.command.doctor import diagnose, torchrun
 from rdzv_core.command.doctor.capacity import check_capacity
 from rdzv_core.command.doctor.network import address_of
 from rdzv_core.command.doctor.paths import check_paths
@@ -59,14 +59,16 @@ def _doctor(given: Namespace) -> int:
             sys.stdout.write(f"{finding.level:<8} {finding.check:<11} {visible(finding.text)}\n")
             sys.stdout.write(f"{'':<20} {visible(finding.advice)}\n" if finding.advice else "")
             sys.stdout.flush()
-    has_failed = any(finding.level == "failure" for finding in found)
+    failed = {finding.check for finding in found if finding.level == "failure"}
+    can_meet = failed <= {torchrun.CHECK}
     if given.json:
         print_json([asdict(finding) for finding in found])
     else:
-        if given.peer is None and not has_failed:
+        if given.peer is None and can_meet:
             sys.stdout.write("\nThe paths to other nodes were not tested: run this command with --peer on two nodes.")
-        sys.stdout.write(f"\nNodes {'cannot' if has_failed else 'can'} meet here.\n")
-    return int(has_failed)
+        but = ", but not with this torchrun" if failed else ""
+        sys.stdout.write(f"\nNodes can meet here{but}.\n" if can_meet else "\nNodes cannot meet here.\n")
+    return int(bool(failed))
 
 
 def _examine(given: Namespace) -> Iterator[Finding]:
@@ -83,7 +85,11 @@ def _examine(given: Namespace) -> Iterator[Finding]:
             yield finding
         yield from check_capacity(given.nodes, given.nproc_per_node, ports)
         if given.peer is not None and not has_failed:
-            yield from _check_peer(given, address_of(handler, given.nodes, given.local_addr), ports)
+            for finding in _check_peer(given, address_of(handler, given.nodes, given.local_addr), ports):
+                has_failed |= finding.level == "failure"
+                yield finding
+    if not has_failed:  # last: it may take long, and a peer must not wait for it
+        yield from torchrun.check_torchrun(handler.get_backend())
 
 
 def _await_store(backend: CoordinationBackend, seconds: float) -> None:

@@ -1,0 +1,150 @@
+"""Checks that the ``torchrun`` on PATH knows the backend. It may belong to another Python than this command."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any
+
+from rdzv_core.backend import Finding
+from rdzv_core.discovery import TORCHRUN, Discovery
+
+CHECK = "torchrun"
+
+TIMEOUT = 30.0
+"""Seconds for torchrun to import torch and answer."""
+
+OVERLONG_ID = 5077
+"""The length of the run id of the trial. rdzv-core refuses it, and names this number, before it opens any store."""
+
+FIRST_WITH_PLUGINS = "2.6"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """What a torchrun says of a backend."""
+
+    knows: bool | None
+    """None if it gave no clear answer."""
+    trouble: str = ""
+    """Why it gave none, as the end of a sentence."""
+
+
+def check_torchrun(backend: str) -> Iterator[Finding]:
+    """Fail if torchrun would refuse the backend, and warn if that is unknown."""
+    offered = Discovery().names(TORCHRUN)
+    name = next((name for name in (f"rdzv-{backend}", backend) if name in offered), None)
+    if name is None:
+        text = f"The backend '{backend}' has no entry point in {TORCHRUN}, so torchrun cannot load it."
+        yield Finding(level="warning", check=CHECK, text=text, advice="Use it from Python, or choose another backend.")
+        return
+    here, path = _is_registered_here(name), shutil.which("torchrun")
+    is_foreign = path is not None and (here is None or not _runs_in_this_python(path))
+    answer = _ask(path, name) if path and is_foreign else Answer(knows=here if path else None)
+    if here is False:
+        yield _fault_of_this_torch(name, is_fatal=not answer.knows)
+    if path is None and here:
+        yield Finding(level="warning", check=CHECK, text="There is no torchrun on PATH.", advice=_use_this_python())
+    elif path and (here or is_foreign):
+        yield _judge(path, name, answer, works_here=bool(here))
+
+
+def _judge(path: str, name: str, answer: Answer, *, works_here: bool) -> Finding:
+    if answer.knows:
+        return Finding(level="ok", check=CHECK, text=f"{path} knows --rdzv-backend={name}.")
+    install = f"Install rdzv-core, its plugin and torch {FIRST_WITH_PLUGINS} or later into the Python of that torchrun."
+    advice = _use_this_python() if works_here else install
+    if answer.knows is None:
+        text = f"It is unknown whether {path} knows --rdzv-backend={name}: {answer.trouble}"
+        return Finding(level="warning", check=CHECK, text=text, advice=advice)
+    text = (
+        f"{path} does not know --rdzv-backend={name}. It runs in another Python, which lacks the plugin or has a torch "
+        f"before {FIRST_WITH_PLUGINS}."
+    )
+    return Finding(level="failure", check=CHECK, text=text, advice=advice)
+
+
+def _use_this_python() -> str:
+    return f"In place of torchrun, run: {shlex.quote(sys.executable)} -m torch.distributed.run"
+
+
+def _fault_of_this_torch(name: str, *, is_fatal: bool) -> Finding:
+    version = import_module("torch").__version__
+    if hasattr(_rendezvous_of_torch().registry, "_register_out_of_tree_handlers"):
+        text = f"torch {version} could not load the plugin for --rdzv-backend={name}."
+        advice = "torch has printed the reason on stderr. Install the plugin again."
+    else:
+        text = f"The torchrun of torch {version} reads no plugins, so it does not know --rdzv-backend={name}."
+        advice = (
+            f"Upgrade to torch {FIRST_WITH_PLUGINS} or later. A program that calls "
+            "rdzv_core.get_rendezvous_handler() itself also works with this torch."
+        )
+    return Finding(level="failure" if is_fatal else "warning", check=CHECK, text=text, advice=advice)
+
+
+def _rendezvous_of_torch() -> Any:
+    return import_module("torch.distributed.elastic.rendezvous")
+
+
+def _is_registered_here(name: str) -> bool | None:
+    """Look into the registry of this Python's torch; None if there is none, or it has changed."""
+    try:
+        return name in _rendezvous_of_torch().rendezvous_handler_registry._registry
+    except (ImportError, OSError, AttributeError):
+        return None
+
+
+def _runs_in_this_python(path: str) -> bool:
+    """Whether it is torch's own script for this Python. Links are not followed: a venv's Python is one."""
+    try:
+        with open(path, "rb") as script:
+            first, _, rest = os.fsdecode(script.read(1000)).partition("\n")
+    except OSError:
+        return False
+    return first == f"#!{sys.executable}" and "from torch.distributed.run import main" in rest
+
+
+def _ask(path: str, name: str) -> Answer:
+    """Start torchrun with a job that cannot begin, and see who refuses it. That also works through a wrapper."""
+    environment = {key: value for key, value in os.environ.items() if not key.startswith(("PET_", "RDZV_"))}
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, tempfile.TemporaryFile() as output:
+        job = ["--nnodes=1", f"--rdzv-backend={name}", f"--rdzv-id={'x' * OVERLONG_ID}", f"--log-dir={folder}"]
+        try:
+            process = subprocess.Popen(
+                [path, *job, "--no-python", "true"],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=environment,
+                start_new_session=True,
+            )
+        except OSError as error:
+            return Answer(knows=None, trouble=f"it cannot be started ({error.strerror}).")
+        try:
+            status = process.wait(TIMEOUT)
+        except subprocess.TimeoutExpired:
+            return Answer(knows=None, trouble=f"it did not answer within {TIMEOUT:g} s.")
+        finally:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)  # a wrapper's children too
+            process.wait()
+        output.seek(0)
+        return _read_answer(output.read().decode(errors="replace"), name, status)
+
+
+def _read_answer(output: str, name: str, status: int) -> Answer:
+    if f"{OVERLONG_ID} characters" in output:
+        return Answer(knows=True)
+    if f"backend '{name}' is not registered" in output:
+        return Answer(knows=False)
+    last_line = output.strip().rpartition("\n")[2][:200]
+    return Answer(knows=None, trouble=f"it exited with {status}" + (f", and said: {last_line}" if last_line else "."))
