@@ -1,4 +1,5 @@
-# Everything is a verb; `make` alone lists them. Only test-hosts and test-cluster need root.
+# Everything is a verb. `make` alone lists the usual ones, and `make help` all.
+# Only test-hosts and test-cluster need root.
 #
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
 # TORCH=yes|no        fetch torch whatever its size, or do without (default: auto, see CONTRIBUTING.md)
@@ -16,6 +17,7 @@ RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
 QUICK := -m "not slow and not alone and not exhaustive and not chaos"
+PURE := tests/repo tests/machine tests/engine tests/wire
 VERSION ?= 2.6.0
 RUNS ?= 10
 EXAMPLES ?= 1000000
@@ -23,13 +25,19 @@ EXAMPLES ?= 1000000
 # The tests start hundreds of processes. Without cached bytecode, each would compile the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.DEFAULT_GOAL := help
-.PHONY: help venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
+.DEFAULT_GOAL := usual
+.PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
 	programs simulate-meanwhile FORCE
 
-help: ## List the verbs
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+list_verbs = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+usual:
+	@$(call list_verbs,demo|check|accept|test|test-all|docs)
+	@echo 'For all other verbs: make help'
+
+help: ## List all verbs
+	@$(call list_verbs,[a-z-]+)
 
 # The stamp is written last and names the choices that .venv was made with. Asking for another PYTHON or TORCH
 # makes it anew; asking for none keeps them.
@@ -56,8 +64,12 @@ lint: venv
 	$(VENV)/bin/ruff format --check
 	$(VENV)/bin/mypy
 
-check: lint ## Lint, format, types, layers, texts: in seconds
-	$(PYTEST) -q tests/repo $(ARGS)
+check: lint ## Lint, format, types, layers, texts, and the tests that need no server: before each commit
+	$(PYTEST) -q $(SPREAD) $(QUICK) $(PURE) $(ARGS)
+
+accept: venv ## Write all generated files anew: tables, stories, the list of public names. Then read the diff
+	RDZV_ACCEPT=1 $(PYTEST) -q $(QUICK) $$(grep -rlw is_accepting --include='test_*.py' tests plugins)
+	@git status --short
 
 test: lint servers ## The checks and the tests that find most faults: in minutes
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)

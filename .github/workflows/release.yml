@@ -13,6 +13,24 @@ jobs:
     permissions:
       contents: read
 
+  # Most torchrun jobs are among the slow tests, which no push runs.
+  slow-tests:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the earlier releases
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # As root, for the jobs in network namespaces. The image has the conda that installs further servers.
+      - run: sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: sudo env "PATH=$PATH:$CONDA/bin" make test-all PYTHON=python TORCH=yes ARGS=--require-needs
+
   build:
     runs-on: ubuntu-latest
     permissions:
@@ -43,7 +61,7 @@ jobs:
 
   # Only this job can publish, and it runs no code of the project.
   publish:
-    needs: [tests, build]
+    needs: [tests, slow-tests, build]
     runs-on: ubuntu-latest
     strategy:
       fail-fast: false

@@ -1,4 +1,4 @@
-"""Scenes of several nodes, in ``stories/``. ``RDZV_REWRITE_TABLES=1`` writes their messages anew: read the diff.
+"""Scenes of several nodes, in ``stories/``. ``make accept`` writes their messages anew: read the diff.
 
 A story is a title and indented lines:
 
@@ -11,7 +11,6 @@ A story is a title and indented lines:
 from __future__ import annotations
 
 import logging
-import os
 import shlex
 from ast import literal_eval
 from collections.abc import Iterator
@@ -40,6 +39,7 @@ from rdzv_core.dynamic.wire import read_failure
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinGivenUp, NodeJoining, RoundAwaited, RoundCompleted, RoundDecided
 from tests.engine.hall import Hall, Puppet
+from tests.generated import is_accepting
 from tests.machine.script import Stanza, stanzas
 
 
@@ -195,7 +195,7 @@ def played(story: Stanza) -> list[str]:
 
 
 FILES = sorted(Path(__file__).with_name("stories").glob("*.txt"))
-if os.environ.get("RDZV_REWRITE_TABLES"):
+if is_accepting():
     for path in FILES:
         path.write_text("\n".join("\n  ".join([story.title, *played(story)]) + "\n" for story in stanzas(path)))
 

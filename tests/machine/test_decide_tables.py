@@ -1,16 +1,16 @@
-"""What a leader writes, told as stories. ``RDZV_REWRITE_TABLES=1`` writes the answers anew: commit what you grasp."""
+"""What a leader writes, told as stories. ``make accept`` writes the answers anew: commit what you grasp."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
 
+from tests.generated import is_accepting
 from tests.machine.script import Stanza, play, rewritten, stanzas
 
 TABLES = sorted((Path(__file__).parent / "tables").glob("decide-*.txt"))
-if os.environ.get("RDZV_REWRITE_TABLES"):
+if is_accepting():
     for path in TABLES:
         path.write_text(rewritten(path))
 CASES = [

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
@@ -13,6 +12,7 @@ from rdzv_core import errors
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
+from tests.generated import is_accepting
 
 OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
 
@@ -53,14 +53,14 @@ def test_the_part_after_a_join(error, outcome, is_replaced, part):
 
 
 def test_the_page_shows_these_statuses():
-    """``RDZV_ACCEPT_TABLES=1`` writes the table anew."""
+    """``make accept`` writes the table anew."""
     rows = [(status, f"the job {words}") for status, words in BY_OUTCOME.values()]
     rows += [(status, f"this node {part.value}") for part, status in BY_PART.items()]
     table = "\n".join(f"| {status} | {words} |" for status, words in rows)
     page = Path(__file__).parents[2] / "docs" / "torchrun.md"
     before, head, rest = page.read_text().partition("| status | meaning |\n|---|---|\n")
     now = before + head + table + rest[rest.index("\n\n") :]
-    if os.environ.get("RDZV_ACCEPT_TABLES") == "1":
+    if is_accepting():
         page.write_text(now)
     assert page.read_text() == now
 

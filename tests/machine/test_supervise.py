@@ -1,4 +1,4 @@
-"""How a launcher goes on, told in ``tables/supervise.txt``. ``RDZV_REWRITE_TABLES=1`` writes the answers anew.
+"""How a launcher goes on, told in ``tables/supervise.txt``. ``make accept`` writes the answers anew.
 
 A stanza is one round. Each of its lines gives the time and the facts that have changed, and the line after ``->`` has
 the orders that follow, up to the first that waits or ends the round:
@@ -12,7 +12,6 @@ the orders that follow, up to the first that waits or ends the round:
 from __future__ import annotations
 
 import math
-import os
 from ast import literal_eval
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +27,7 @@ from rdzv_core.dynamic.machine.news import News
 from rdzv_core.dynamic.machine.register import Outlook, Restart
 from rdzv_core.dynamic.machine.supervise import Facts, Limits, State, Work, costs_restart, supervise
 from rdzv_core.errors import RendezvousConnectionError
+from tests.generated import is_accepting
 from tests.machine.script import Stanza, stanzas
 
 TABLE = Path(__file__).parent / "tables" / "supervise.txt"
@@ -84,7 +84,7 @@ def play(stanza: Stanza) -> Iterator[str]:
             yield "-> " + "; ".join(map(describe, given))
 
 
-if os.environ.get("RDZV_REWRITE_TABLES"):
+if is_accepting():
     TABLE.write_text("\n".join("\n  ".join([stanza.title, *play(stanza)]) + "\n" for stanza in stanzas(TABLE)))
 
 

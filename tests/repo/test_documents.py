@@ -1,12 +1,11 @@
 """The pages on options and errors say what the code says, or the build is red.
 
-``RDZV_ACCEPT_TABLES=1 python -m pytest tests/repo/test_documents.py`` writes anew the tables of options,
+``make accept`` writes anew the tables of options,
 and the backend that the guide shows.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from functools import reduce
@@ -17,6 +16,7 @@ import pytest
 
 from rdzv_core import discovery
 from rdzv_core.options import HANDLER_OPTIONS, Option, option_table
+from tests.generated import is_accepting
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "options.md"
@@ -47,18 +47,18 @@ def test_the_tables_of_options_are_those_of_the_declarations():
     assert TABLES
     for page in PAGES:
         now = TABLE.sub(table, page.read_text())
-        if os.environ.get("RDZV_ACCEPT_TABLES") == "1":
+        if is_accepting():
             page.write_text(now)
-        assert page.read_text() == now, f"a table of {page} is not that of its declaration; see above to accept"
+        assert page.read_text() == now, f"a table of {page} is not that of its declaration; run `make accept`"
 
 
 def test_the_guide_shows_the_backend_that_new_backend_writes():
     guide, template = ROOT / "docs" / "write-a-backend.md", ROOT / "plugins/rdzv_testing/src/rdzv_testing/template"
     before, start, rest = guide.read_text().partition("```python file=rdzv_mystore.py\n")
     now = before + start + (template / "level1" / "rdzv_mystore.py").read_text() + "```\n" + rest.partition("```\n")[2]
-    if os.environ.get("RDZV_ACCEPT_TABLES") == "1":
+    if is_accepting():
         guide.write_text(now)
-    assert guide.read_text() == now, "docs/write-a-backend.md shows another backend; see above to accept"
+    assert guide.read_text() == now, "docs/write-a-backend.md shows another backend; run `make accept`"
 
 
 def test_all_declarations_have_a_table():

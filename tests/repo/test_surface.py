@@ -1,6 +1,6 @@
 """What users can import, on record: a change of it shows in the diff of ``surface.txt``.
 
-``RDZV_ACCEPT_SURFACE=1 python -m pytest tests/repo/test_surface.py`` writes the record anew. It may grow, but not
+``make accept`` writes the record anew. It may grow, but not
 shrink: see docs/compatibility.md.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import difflib
 import inspect
-import os
 import re
 from collections.abc import Iterator
 from importlib import import_module
@@ -19,6 +18,7 @@ from typing import Any, get_origin
 import pytest
 
 import rdzv_core
+from tests.generated import is_accepting
 from tests.repo.public import NAMES
 
 ROOT = Path(__file__).parents[2]
@@ -95,11 +95,11 @@ def test_the_surface_is_as_recorded():
     now = surface()
     lost = dotted_names(RECORD.read_text()) - dotted_names(now)
     assert not lost, "programs may use these names: keep them, if only as forwards"
-    if os.environ.get("RDZV_ACCEPT_SURFACE") == "1":
+    if is_accepting():
         RECORD.write_text(now)
     then = RECORD.read_text()
     diff = "\n".join(difflib.unified_diff(then.splitlines(), now.splitlines(), "recorded", "now", lineterm="", n=1))
-    assert now == then, f"the public surface has changed; see the top of this file to accept it:\n{diff}"
+    assert now == then, f"the public surface has changed; if that is intended, run `make accept`:\n{diff}"
 
 
 def typed() -> dict[str, str]:

@@ -1,0 +1,27 @@
+"""What ``make`` offers, and what a release waits for."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+import yaml
+
+ROOT = Path(__file__).parents[2]
+
+
+def listed(*verb: str) -> list[str]:
+    said = subprocess.run(["make", *verb], cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
+    return re.findall(r"^  make ([a-z-]+) ", said, flags=re.MULTILINE)
+
+
+def test_make_alone_lists_a_few_verbs_and_help_lists_all():
+    assert listed() == ["demo", "check", "accept", "test", "test-all", "docs"]
+    assert listed("help") == re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), flags=re.MULTILINE)
+
+
+def test_a_release_is_published_only_after_the_slow_tests():
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
+    before = [step.get("run", "") for name in jobs["publish"]["needs"] for step in jobs[name].get("steps", ())]
+    assert any("make test-all " in command for command in before)
