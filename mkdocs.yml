@@ -58,34 +58,38 @@ not_in_nav: |
 nav:
   - Start:
       - Overview: README.md
-      - docs/install.md
+      - docs/first-job.md
+      - docs/resumable.md
       - docs/concepts.md
-      - examples/two_nodes.md
+      - docs/install.md
       - docs/from-torch.md
   - Guides:
-      - Run jobs:
+      - Launch jobs:
           - docs/torchrun.md
-          - docs/python.md
-          - docs/kubernetes.md
           - docs/slurm.md
+          - docs/kubernetes.md
           - docs/launchers.md
-          - docs/resumable.md
+          - docs/python.md
+          - examples/two_nodes.md
+      - Survive faults:
           - docs/restarts.md
-          - docs/bad-nodes.md
-          - docs/gpus.md
-          - docs/network.md
+          - docs/preemption.md
+          - docs/hangs.md
+          - docs/bad-hosts.md
+          - docs/faster-restarts.md
+      - Run a cluster:
           - docs/scale.md
+          - docs/network.md
           - docs/slow-stores.md
+          - docs/gpus.md
           - SECURITY.md
-      - Extend:
-          - docs/write-a-backend.md
-          - docs/hooks.md
+          - docs/compatibility.md
+  - docs/troubleshooting.md
   - Reference:
       - docs/options.md
-      - docs/errors.md
       - docs/command.md
+      - docs/errors.md
       - docs/performance.md
-      - docs/compatibility.md
       - CHANGELOG.md
       - Plugins:
           - plugins/rdzv_folder/README.md
@@ -106,7 +110,10 @@ nav:
       - docs/reference/hooks.md
       - docs/reference/worker.md
       - docs/reference/tools.md
-  - How it works:
+  - Extend:
+      - docs/write-a-backend.md
+      - docs/hooks.md
+  - Internals:
       - docs/protocol.md
       - docs/wire.md
       - docs/simulator.md

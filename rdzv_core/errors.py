@@ -18,6 +18,11 @@ __all__ = [
 ]
 
 
+def see(symptom: str) -> str:
+    """Return the sentence that ends an error or a warning, and names its entry on the troubleshooting page."""
+    return f'See "{symptom}" in docs/troubleshooting.md.'
+
+
 def visible(text: str) -> str:
     """Replace characters that a terminal would obey or hide: what others have written ends up in logs and errors."""
     return "".join(c if c.isprintable() else "?" for c in text)

@@ -12,7 +12,7 @@ from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.dynamic.machine.status import Part, exit_status, part_after
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError, see
 from rdzv_core.options import OptionError
 from rdzv_core.torchrun.agent import under_the_launcher
 
@@ -50,7 +50,8 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
     """
     closed = handler.news.closed
     reason = closed.reason if closed and handler.outcome in ("failed", "no progress") else own_reason
-    return reason and f"Failed: {reason.rstrip('.')}. Run '{handler.get_run_id()}' has ended."
+    entry = f" {see('It restarts again and again')}" if handler.outcome == "no progress" else ""
+    return reason and f"Failed: {reason.rstrip('.')}. Run '{handler.get_run_id()}' has ended.{entry}"
 
 
 def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseException:
@@ -64,7 +65,8 @@ def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseExce
     if status != 1 and under_the_launcher():
         ending = SystemExit(status)
         if not line:
-            logger.log(logging.ERROR if status else logging.INFO, "Exiting with status %d. %s", status, error)
+            entry = f" {see('It exited with N')}" if status else ""
+            logger.log(logging.ERROR if status else logging.INFO, "Exiting with status %d. %s%s", status, error, entry)
     return with_last_line(ending, line)
 
 

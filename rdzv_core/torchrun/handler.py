@@ -26,7 +26,7 @@ from rdzv_core.dynamic.machine.report import WorkerFailure
 from rdzv_core.dynamic.machine.status import Part, exit_status
 from rdzv_core.dynamic.machine.supervise import Ending, Exit, Rejoin, State, Work, costs_restart
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError, RendezvousVetoError
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError, RendezvousVetoError, see
 from rdzv_core.events import Event, LeaveKind, NodeSpare
 from rdzv_core.text import some
 from rdzv_core.torchrun import agent, assumptions
@@ -243,8 +243,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def _say_it_is_free(self, level: int, cause: str, job: str) -> None:
         if not self._handler.options["max_rounds_without_progress"]:
-            text = "%s costs none of --max-restarts. To end a job that %s, set max_rounds_without_progress."
-            logger.log(level, text, cause, job)
+            text = "%s costs none of --max-restarts. To end a job that %s, set max_rounds_without_progress.%s"
+            entry = f" {see('It restarts again and again')}" if level >= logging.WARNING else ""
+            logger.log(level, text, cause, job, entry)
 
     def _join_until_all_arrive(self) -> RendezvousInfo:
         # A member that cannot reach the store gives up within one bootstrap_timeout.
@@ -274,7 +275,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 break
         raise RendezvousTimeoutError(
             f"In {limit:.0f} s, run '{self.get_run_id()}' had no round in which all members reached the store of "
-            f"rank 0: {cause.text.rstrip('.')}.",
+            f"rank 0: {cause.text.removesuffix(see('It waits')).rstrip('. ')}. {see('It waits')}",
             story=self._handler.story,
         )
 

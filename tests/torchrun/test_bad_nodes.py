@@ -1,4 +1,4 @@
-"""Jobs with nodes that hang, fail, are slow or must leave: ``docs/bad-nodes.md``."""
+"""Jobs with nodes that hang, fail, are slow or must leave."""
 
 from __future__ import annotations
 

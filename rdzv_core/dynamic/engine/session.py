@@ -76,6 +76,7 @@ from rdzv_core.errors import (
     RendezvousError,
     RendezvousStateError,
     RendezvousTimeoutError,
+    see,
 )
 from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreLost
 
@@ -487,7 +488,7 @@ class Session:
             yield from self._withdraw()
         if not (yield from self._find_seat()):
             text = yield from self._waiting.explain_timeout(view)
-            self.follower.fail(RendezvousTimeoutError(text + self.contact.slowness))
+            self.follower.fail(RendezvousTimeoutError(f"{text}{self.contact.slowness} {see('It waits')}"))
 
     def _find_seat(self) -> Steps[bool]:
         """Look whether a round lists this node by now; if so, give it the time to go into it."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from rdzv_core.dynamic.machine.register import Closed, Outlook, Restart
-from rdzv_core.errors import RendezvousClosedError, RendezvousNoProgressError
+from rdzv_core.errors import RendezvousClosedError, RendezvousNoProgressError, see
 
 
 class News(Struct, frozen=True, kw_only=True):
@@ -39,7 +39,7 @@ class Trouble(NamedTuple):
 def closed_error(run_id: str, closed: Closed, outcome: str | None, closed_ttl: float) -> RendezvousClosedError:
     """Return the error for a node that finds its run closed."""
     if outcome == "no progress":
-        return RendezvousNoProgressError(f"Run '{run_id}' was {closed}.")
+        return RendezvousNoProgressError(f"Run '{run_id}' was {closed}. {see('It restarts again and again')}")
     remedy = "To run the job again, start torchrun again on all nodes."
     if closed.by_hand:
         remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."
