@@ -49,6 +49,8 @@ def parse_alone(*args: Any, **kwargs: Any) -> Any:
 
 ast.parse = parse_alone
 
+pytest.register_assert_rewrite("tests.server_stores")  # the tests of plugins import it
+
 
 def can_make_namespaces() -> bool:
     """Try it: in a container, root may not be allowed to."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import pickle
 import time
 import uuid
 from contextlib import closing
@@ -20,6 +18,7 @@ from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core import DynamicRendezvousHandler, RendezvousParameters
+from tests.server_stores import ServerStoreLaws
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -52,6 +51,19 @@ def store(request, etcd35):
     store = request.param(etcd35)
     yield store
     store.close()
+
+
+class TestLaws(ServerStoreLaws):
+    @pytest.fixture(params=[Gateway, clients_of], ids=["v3", "v2"])
+    def make_store(self, request, etcd35, run_id):
+        def make():
+            made.append(EtcdStore(request.param(target_of(etcd35.endpoint, {}, {}).cluster), run_id, LONG))
+            return made[-1]
+
+        made = []
+        yield make
+        for store in made:
+            store.close()
 
 
 @pytest.mark.parametrize("wrap", [lambda s: s, lambda s: dist.PrefixStore("p", s)], ids=["bare", "prefixed"])
@@ -92,30 +104,6 @@ def test_it_lists_and_counts_its_own_keys(store):
     assert dist.PrefixStore("p", store).num_keys() == 4
 
 
-@pytest.mark.parametrize("call", [lambda s: s.get("never"), lambda s: s.wait(["there", "never"], SHORT)])
-def test_a_wait_ends_at_its_timeout_and_names_what_is_missing(store, call):
-    store.set("there", "x")
-    store.set_timeout(SHORT)
-    began = time.monotonic()
-    with pytest.raises(dist.DistStoreError) as caught:
-        call(store)
-    assert time.monotonic() - began > 0.25
-    assert "'never'" in str(caught.value)
-    assert "'there'" not in str(caught.value)
-
-
-def test_a_set_wakes_a_get_and_a_wait_of_several_keys(store):
-    store.set_timeout(LONG)
-    getting = Waiting(lambda: store.get("k2"))
-    waiting = Waiting(lambda: store.wait(["k1", "k2"]))
-    assert getting.blocks()
-    assert waiting.blocks()
-    store.set("k2", "value")
-    assert getting.result() == b"value"
-    store.set("k1", "value")
-    waiting.result()
-
-
 def test_keys_may_be_bytes_and_timeouts_numbers(etcd35, run_id):
     with closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=60, ttl=600)) as store:
         with pytest.raises(dist.DistStoreError, match="Timed out"):
@@ -125,44 +113,6 @@ def test_keys_may_be_bytes_and_timeouts_numbers(etcd35, run_id):
         assert getting.result() == store.get("ü") == b"value"
         with pytest.raises(TypeError, match="Expected a list of keys"):
             store.multi_set("ab", ["1", "2"])
-
-
-def test_each_start_gets_an_empty_store(store):
-    for _ in range(2):
-        assert sorted(together([lambda rank=rank: store.fresh(rank, 2).add("ranks", 1) for rank in (0, 1)])) == [1, 2]
-
-
-def test_a_waiting_thread_holds_up_no_other(store):
-    store.set_timeout(LONG)
-    waiting = Waiting(lambda: store.get("later"))
-    assert waiting.blocks()
-    store.set("x", "1")
-    assert store.get("x") == b"1"
-    assert waiting.blocks(0)
-    store.set("later", "2")
-    assert waiting.result() == b"2"
-
-
-def test_adds_of_many_threads_all_count(store):
-    totals = together([lambda: [store.add("n", 1) for _ in range(5)]] * 4)
-    assert sorted(n for total in totals for n in total) == list(range(1, 21))
-
-
-def test_compare_set_has_one_winner(store):
-    answers = together([lambda n=n: store.compare_set("k", "", f"rank {n}") for n in range(8)])
-    assert len(set(answers)) == 1
-
-
-def test_clones_share_keys_and_live_without_a_reference(store):
-    prefixed = dist.PrefixStore("p", store.clone())
-    gc.collect()
-    prefixed.set("k", "v")
-    assert store.get("p/k") == b"v"
-
-
-def test_it_refuses_to_be_pickled(store):
-    with pytest.raises(TypeError, match="EtcdStore holds connections"):
-        pickle.dumps(store)
 
 
 def test_keys_end_with_a_lease_and_a_new_one_is_made(etcd35, raw):
@@ -194,12 +144,6 @@ def test_without_etcd_it_is_a_network_error_of_torch(one_try):
     for call in (lambda: store.set("k", "v"), lambda: store.get("k"), lambda: store.add("n", 1)):
         with pytest.raises(dist.DistNetworkError, match=r"127\.0\.0\.1:1"):
             call()
-
-
-def test_adding_to_a_text_is_torchs_error(store):
-    store.set("k", "text")
-    with pytest.raises(dist.DistStoreError, match="holds b'text', which is not a number"):
-        store.add("k", 1)
 
 
 def test_a_wait_by_v2_goes_on_at_another_member(etcd35):
@@ -256,15 +200,6 @@ def test_writes_outlast_passing_trouble(own_server, run_id, fault):
         assert [write.result(within=50) for write in writes] == [2, None]
 
 
-def test_close_wakes_waiting_threads(store):
-    store.set_timeout(LONG)
-    waiting = Waiting(lambda: store.get("never"))
-    assert waiting.blocks()
-    store.close()
-    with pytest.raises(dist.DistNetworkError, match="closed"):
-        waiting.result()
-
-
 # --- queues, and large values
 
 
@@ -285,23 +220,6 @@ def test_queues_do_what_those_of_a_hash_store_do(store, wrap):
             s.queue_pop("q", block=False)
 
     assert list(play(wrap(store))) == list(play(dist.HashStore()))
-
-
-def test_a_queue_hands_each_value_to_one_client(store):
-    store.set_timeout(LONG)
-    takers = [Waiting(lambda: store.queue_pop("q")) for _ in range(4)]
-    assert takers[0].blocks()
-    for n in range(4):
-        store.queue_push("q", str(n))
-    assert sorted(taker.result() for taker in takers) == [b"0", b"1", b"2", b"3"]
-
-
-def test_a_queue_is_no_value_and_timeouts_say_so(store):
-    store.set_timeout(SHORT)
-    store.queue_push("q", "value")
-    for call in (lambda: store.get("q"), lambda: store.queue_pop("empty")):
-        with pytest.raises(dist.DistStoreError, match=r"1 of 1 .*timeout"):
-            call()
 
 
 def test_values_that_are_too_large_together_are_split(etcd35):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import math
 import os
-import pickle
 import random
 import subprocess
 import sys
@@ -19,6 +18,8 @@ from rdzv_redis import RedisStore, link
 from rdzv_redis.subscription import Subscription
 from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy
+
+from tests.server_stores import ServerStoreLaws
 
 SHORT = timedelta(milliseconds=200)
 
@@ -47,6 +48,10 @@ def tcp_store(monkeypatch):
     monkeypatch.setenv("RES_OPTIONS", "timeout:1 attempts:1")
     usual = timedelta(seconds=60)
     return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=usual)
+
+
+class TestLaws(ServerStoreLaws):
+    pass
 
 
 # --- the same as torch's
@@ -146,20 +151,7 @@ def test_waiting_in_vain_is_torchs_error(make_store, tcp_store, call):
         assert time.monotonic() - began > 0.15
 
 
-def test_a_queue_is_not_a_value(make_store):
-    store = make_store(timeout=SHORT)
-    store.queue_push("q", "v")
-    store.wait(["q"], SHORT)
-    began = time.monotonic()
-    with pytest.raises(dist.DistStoreError, match="waiting for keys that nobody has set"):
-        store.get("q")
-    assert time.monotonic() - began > 0.15
-
-
 def test_what_the_server_refuses_is_torchs_error(store, raw):
-    store.set("k", "text")
-    with pytest.raises(dist.DistStoreError, match="is not a number"):
-        store.add("k", 1)
     store.set("n", str(2**63 - 1))
     with pytest.raises(dist.DistStoreError, match="more than 64 bits"):
         store.add("n", 1)
@@ -226,17 +218,6 @@ def test_a_barrier_holds_until_all_are_there(store):
 # --- waiting
 
 
-def test_a_key_wakes_waiting_threads(store, make_store):
-    other = make_store()
-    waiting = [Waiting(lambda: store.get("k")), Waiting(lambda: store.wait(["k", "l"]))]
-    assert all(each.blocks() for each in waiting)
-    other.set("k", "v")
-    assert waiting[0].result() == b"v"
-    assert waiting[1].blocks()
-    other.add("l", 1)
-    waiting[1].result()
-
-
 @pytest.mark.parametrize(
     "write",
     [
@@ -252,16 +233,6 @@ def test_each_way_to_write_wakes(store, make_store, write):
     assert waiting.blocks()
     write(make_store())
     assert waiting.result() == b"v"
-
-
-def test_one_waiting_thread_holds_up_no_other(store):
-    waiting = Waiting(lambda: store.get("late"))
-    assert waiting.blocks()
-    store.set("k", "v")
-    assert store.get("k") == b"v"
-    assert waiting.blocks(0)
-    store.set("late", "v")
-    waiting.result()
 
 
 def test_many_threads_wait_on_one_store(store):
@@ -334,15 +305,6 @@ def test_any_number_of_threads_may_wait(make_store):
     assert len(store._link._connections.get().dialler._streams) <= 2
 
 
-def test_queues_hand_each_value_to_one(store, make_store):
-    takers = [Waiting(lambda: make_store().queue_pop("q")) for _ in range(4)]
-    assert takers[0].blocks()
-    for n in range(4):
-        store.queue_push("q", str(n))
-    assert sorted(taker.result() for taker in takers) == [b"0", b"1", b"2", b"3"]
-    assert store.queue_len("q") == 0
-
-
 def test_a_wait_survives_a_lost_connection(make_store, valkey):
     with FaultProxy(valkey.host, valkey.port) as proxy:
         store, other = make_store(proxy.endpoint), make_store()
@@ -351,14 +313,6 @@ def test_a_wait_survives_a_lost_connection(make_store, valkey):
         proxy.cut()
         other.set("k", "v")
         assert waiting.result() == b"v"
-
-
-def test_closing_wakes_waiting_threads(store):
-    waiting = Waiting(lambda: store.get("never"))
-    assert waiting.blocks()
-    store.close()
-    with pytest.raises(dist.DistNetworkError, match="closed"):
-        waiting.result()
 
 
 # --- trouble
@@ -434,17 +388,6 @@ def test_keys_may_be_bytes_and_timeouts_numbers(make_store, raw, run_id, monkeyp
         store.wait([b"never"], 0.01)
 
 
-def test_each_start_gets_an_empty_store_also_after_one_that_failed(make_store):
-    def start(rank):
-        group = make_store().fresh(rank, 3)
-        return group.add("ranks", 1)
-
-    for rank in (0, 1, 2):
-        with pytest.raises(dist.DistStoreError):
-            make_store(timeout=0.01).fresh(rank, 3)
-        assert sorted(together([lambda rank=rank: start(rank) for rank in range(3)])) == [1, 2, 3]
-
-
 @pytest.mark.slow
 def test_the_process_group_of_the_readme_starts_twice(own_server):
     example = (Path(__file__).parents[1] / "README.md").read_text().split("```python\n")[2].partition("```")[0]
@@ -474,11 +417,6 @@ def test_a_missing_server_raises_torchs_error(make_store, own_server, monkeypatc
     store = make_store(own_server.endpoint, timeout=SHORT)
     with pytest.raises(dist.DistNetworkError, match="was not reached"):
         store.get("k")
-
-
-def test_it_refuses_pickling_with_a_sentence(store):
-    with pytest.raises(TypeError, match="RedisStore holds connections and cannot be pickled"):
-        pickle.dumps(store)
 
 
 # --- keys and times
@@ -513,11 +451,3 @@ def test_the_timeout_is_torchs_and_can_be_set(store):
     assert store.timeout == store.clone().timeout == SHORT
     with pytest.raises(dist.DistStoreError, match=r"1 of 1 \('never'\)"):
         store.get("never")
-
-
-def test_threads_add_up(store):
-    def add():
-        return [store.add("n", 1) for _ in range(25)]
-
-    answers = [n for part in together([add] * 8) for n in part]
-    assert sorted(answers) == list(range(1, 201))
