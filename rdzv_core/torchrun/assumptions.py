@@ -205,11 +205,6 @@ def _check_exit_barrier() -> bool:
     return TERMINAL in vars(torch_module("elastic.agent.server.api")).values()
 
 
-def _check_subprocess() -> bool:
-    kind = torch_module("elastic.multiprocessing.subprocess_handler").SubprocessHandler
-    return _calls(kind, "_popen", 2) and all(_sets(kind, name) for name in ("_stdout", "_stderr", "local_rank_id"))
-
-
 def _check_loader_signals() -> bool:
     """A process of a DataLoader looks up the function that sets its handlers when it starts."""
     utils, name = import_module("torch.utils.data._utils"), "_set_worker_signal_handlers"
@@ -296,7 +291,6 @@ AT_START = (
     Assumption(_check_made_up_id, "how the launcher makes up a run id", "an empty --rdzv-id is not refused"),
     Assumption(_check_error_files, "where workers record their errors", "reports of failures lack the exception"),
     Assumption(_check_stderr_files, "where the stderr of workers goes", "an abort may never count against a host"),
-    Assumption(_check_subprocess, "how the agent starts a worker", "warm_workers has no effect"),
     Assumption(_check_loader_signals, "the signal handlers of DataLoader", "SIGTERM to all processes prevents a save"),
     Assumption(_check_loader_classes, "how DataLoader makes a batch", "slow loading is not noticed"),
     Assumption(_check_tls, "the TLS of TCPStore", "the stores of rounds have no TLS"),

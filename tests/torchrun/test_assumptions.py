@@ -31,7 +31,6 @@ NOTICED = {
     "subprocess_handlers>children": "the processes of the workers",
     "_pcontext>_processes": "where workers record their errors",
     "stderrs>error_logs": "where the stderr of workers goes",
-    "_popen>_spawn": "how the agent starts a worker",
 }
 HARMLESS = r"\b_rendezvous\b>_meet _invoke_run>_loop run_result>seen _terminate_process_handler>_on_signal"
 
@@ -136,10 +135,10 @@ def test_without_such_options_a_job_runs_with_warnings(endpoint):
 @pytest.mark.slow
 def test_the_doctor_names_what_has_changed(endpoint):
     doctor = Path(sys.executable).with_name("rdzv"), "doctor", f"--endpoint={endpoint}"
-    ended = python("_monitor_workers>_look _popen>_spawn", *doctor, RDZV_LEAVE_NOTICE="30")
+    ended = python("_monitor_workers>_look stderrs>error_logs", *doctor, RDZV_LEAVE_NOTICE="30")
     assert ended.returncode == 1
     assert "failure  torch       Option 'leave_notice' cannot work" in ended.stdout
-    assert "warning  torch       rdzv-core does not recognize how the agent starts a worker" in ended.stdout
+    assert "warning  torch       rdzv-core does not recognize where the stderr of workers goes" in ended.stdout
 
 
 @pytest.mark.exhaustive
