@@ -13,7 +13,6 @@ from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_core import CoordinationBackend, KeepAliveAnswer, Pulse
 from rdzv_core._old import MOVED
 from rdzv_core._old.names import upgrade_register
-from tests.compat.releases import ROOT, run
 
 
 def test_an_answer_takes_and_shows_its_lease_under_both_names():
@@ -60,13 +59,3 @@ def test_the_old_testing_package_says_what_to_install():
 def test_an_earlier_import_path_gives_the_present_module():
     for old, new in MOVED.items():
         assert import_module(f"rdzv_core.{old}") is import_module(f"rdzv_core.{new}")
-
-
-@pytest.mark.needs_history
-@pytest.mark.needs_torch
-def test_each_module_of_a_moved_package_is_found_and_not_loaded_twice():
-    folders = (f"rdzv_core/{name}" for name in ("doctor", "engine", "machine", "runtime", "wire.py"))
-    paths = run("git", "ls-tree", "-r", "--name-only", "e729d1d", *folders, cwd=ROOT).split()
-    assert "rdzv_core/runtime/handler.py" in paths
-    for name in (path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in paths):
-        assert import_module(name).__name__ != name

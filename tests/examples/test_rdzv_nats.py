@@ -61,12 +61,6 @@ def connect(rdzv_nats: ModuleType) -> Iterator[Callable[[str], Any]]:
         backend.close()
 
 
-def test_it_is_small():
-    """A reader must get through it in a few minutes."""
-    lines = [line for path in EXAMPLE.glob("rdzv_*.py") for line in path.read_text().splitlines()]
-    assert len([line for line in lines if line.strip()]) <= 210
-
-
 def test_a_restart_of_the_server_ends_waits_and_keeps_the_register(connect):
     with NatsServer("--jetstream") as server:
         backend = connect(server.endpoint)

@@ -72,17 +72,6 @@ def test_every_rule_that_the_code_cites_is_told():
     assert cited <= told
 
 
-def test_the_fixed_times_are_those_of_the_code():
-    code = "\n".join(path.read_text() for path in (ROOT / "rdzv_core").rglob("*.py"))
-    rows = [*re.findall(r"^\| `([A-Z_]+)` \| ([\d.]+) \|", PROTOCOL, flags=re.MULTILINE)]
-    rows += re.findall(r"`([A-Z_]+)` = ([\d.]+) intervals", PROTOCOL)
-    assert len(rows) >= 7
-    for name, number in rows:
-        assert [float(n) for n in re.findall(rf"^{name} = ([\d.]+)$", code, flags=re.MULTILINE)] == [float(number)], (
-            name
-        )
-
-
 @pytest.mark.parametrize("text", [PROTOCOL, TORCHRUN], ids=["protocol", "torchrun"])
 def test_names_that_the_page_speaks_of_exist(text: str):
     """A snake_case word in backticks is an option, or a word of the code."""

@@ -63,7 +63,7 @@ class History:
         self._ttl = ttl
         self._has_led = False
         """This node led the run when it last said what it waits for."""
-        self._events: Queue[Event | None] = Queue()
+        self._events: Queue[Event | None] = Queue()  # CPython's SimpleQueue.get() can miss its timeout for good
         self._first_entry = threading.Lock()
         self._writer = threading.Thread(target=self._write, name="rdzv-history", daemon=True)
 
