@@ -53,8 +53,10 @@ __all__ = [
     "RoundStalled",
     "RunBeginsAnew",
     "RunClosed",
+    "StartedOver",
     "StoreBack",
     "StoreLost",
+    "TrainingChanged",
     "fan_out",
     "log_events",
 ]

@@ -44,6 +44,39 @@ class ProgressResumed(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StartedOver(Event):
+    """The workers of this node begin at step 0 or 1, although an earlier round has got far."""
+
+    level = logging.WARNING
+    template = (
+        "Round {round} of run '{run_id}' begins at step {step}, although round {last_round} reached step {reached:,}. "
+        "Unless the program counts anew in each epoch or phase, that work is lost. The likely cause: no checkpoint "
+        "is loaded, or none was saved yet. See docs/resumable.md"
+    )
+
+    round: int
+    rank: int
+    step: int
+    last_round: int
+    """The round that got furthest."""
+    reached: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingChanged(Event):
+    """A trainer's callback has found that the global batch or the place in the data is not that of the checkpoint."""
+
+    level = logging.DEBUG  # the callback has warned on each node
+    template = "In round {round} of run '{run_id}', the trainer's callback warns: {reason}"
+
+    round: int
+    rank: int
+    reason: str
+    left_out: int = 0
+    """About how many samples all resumes of this training have left out."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NoticeReceived(Event):
     """A node leaves soon, so the workers of this one should save their work."""
 

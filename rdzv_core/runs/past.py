@@ -26,6 +26,8 @@ from rdzv_core.events import (
     RoundDecided,
     RoundStalled,
     RunClosed,
+    StartedOver,
+    TrainingChanged,
 )
 from rdzv_core.text import count_nodes, some
 
@@ -39,14 +41,14 @@ def read_history(backend: CoordinationBackend) -> Iterator[Event]:
 
 def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
     """Read events from JSON; leave out other things, and events that are not in a history."""
-    resumed = None
+    seen: set[tuple[str, int]] = set()
     for event in _decode(entries):
         if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
-            resumed = None
-        elif isinstance(event, ProgressResumed):  # two nodes write it
-            if event.round == resumed:
+            seen.clear()
+        elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged):  # several nodes write it
+            if (event.name, event.round) in seen:
                 continue
-            resumed = event.round
+            seen.add((event.name, event.round))
         yield event
 
 
@@ -97,6 +99,7 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             return Past(
                 members=(*stayed.elements(), *_named(event.joined, hosts)),
                 failure=past.failure if event.round > 1 else "",
+                warnings=past.warnings if event.round > 1 else {},
                 unfit=tuple(node for node in past.unfit if node.host not in event.joined),
             )
         case MembersLost():
@@ -104,6 +107,8 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             return replace(past, failure=f"lost {lost} ({_time(event)})")
         case NodeFailed() | RoundStalled():
             return replace(past, failure=f"{visible(event.reason)} ({_time(event)})")
+        case StartedOver() | TrainingChanged():
+            return replace(past, warnings={**past.warnings, event.name: visible(event.sentence)})
         case JoinVetoed():
             host, node_id, reason = map(visible, (event.addr, event.node_id, f"{event.reason} ({_time(event)})"))
             node = NodeOverview(state="unfit", rank=None, host=host, node_id=node_id, pid=None, reason=reason)

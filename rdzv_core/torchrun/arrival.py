@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 from typing import Any
 
@@ -17,6 +18,7 @@ import torch.distributed as dist
 
 from rdzv_core.kit.store_call import call_store
 from rdzv_core.kit.tcp_store import await_keys
+from rdzv_core.torchrun.reached import Reached
 
 COUNT, VERDICT = "rdzv/arrived", "rdzv/verdict"
 ALL_CAME, GIVEN_UP = b"all came", b"given up"
@@ -25,7 +27,9 @@ VERDICT_SECONDS = 10.0
 """Timeout for the final answer of the store, after a member has given up."""
 
 
-def all_arrive(store: Any, world: int, is_current: Callable[[], bool], timeout: float) -> bool:
+def all_arrive(
+    store: Any, world: int, is_current: Callable[[], bool], timeout: float, reached: Reached | None = None
+) -> bool:
     """Wait until all members have reached the store.
 
     Args:
@@ -33,6 +37,7 @@ def all_arrive(store: Any, world: int, is_current: Callable[[], bool], timeout: 
         world: The number of members.
         is_current: Returns whether the round still exists.
         timeout: In seconds.
+        reached: What this member knows of earlier rounds. The members share it meanwhile.
 
     Returns:
         Whether all have arrived. If not, all members give the round up and join the next one.
@@ -45,11 +50,22 @@ def all_arrive(store: Any, world: int, is_current: Callable[[], bool], timeout: 
             return bytes(store.get(VERDICT)) == ALL_CAME
         return _verdict(store, GIVEN_UP)
 
+    def share_and_arrive(stop: threading.Event) -> bool:
+        if reached is None:
+            return arrive(stop)
+        reached.offer(store)
+        if not arrive(stop):
+            return False
+        with suppress(dist.DistError):  # the verdict holds for all members
+            reached.learn(store)
+        return True
+
     deadline = monotonic() + timeout
     try:
-        return bool(call_store(arrive, lambda: is_current() and monotonic() < deadline, grace=VERDICT_SECONDS))
+        came = call_store(share_and_arrive, lambda: is_current() and monotonic() < deadline, grace=VERDICT_SECONDS)
     except dist.DistError:
         return False  # rank 0 has ended, and its store with it
+    return bool(came)
 
 
 def _verdict(store: Any, mine: bytes) -> bool:

@@ -260,7 +260,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 deadline = self._clock() + limit
             seconds = min(patience, max(LAST_ARRIVAL_SECONDS, deadline - self._clock()))
             world = info.world_size
-            if world == 1 or all_arrive(info.store, world, lambda: self._handler.round_is_current, seconds):
+            reached = self._earlier.reached if self._handler.round > 1 else None
+            if world == 1 or all_arrive(info.store, world, lambda: self._handler.round_is_current, seconds, reached):
                 return info
             # A member that cannot connect ends up as lost, which says less.
             if cause.kind is not Restart.UNREACHABLE and self._handler.trouble.text:
@@ -421,6 +422,15 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         except Exception:
             logger.exception("Could not leave the rendezvous: the others notice after the keep-alive TTL.")
             return False
+        finally:
+            self._say_what_was_left_out()
+
+    def _say_what_was_left_out(self) -> None:
+        """The status does not show it, so the end of the log must."""
+        samples, self._earlier.left_out = self._earlier.left_out, 0
+        if samples:
+            text = "The training of run '%s' has left out about %s samples after a restart. See docs/resumable.md."
+            logger.warning(text, self.get_run_id(), f"{samples:,}")
 
     def _state_of_workers(self) -> str | None:
         return None if self._agent is None else str(self._agent.get_worker_group().state.name)

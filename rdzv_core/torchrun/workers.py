@@ -13,11 +13,14 @@ from rdzv_core.dynamic.engine.orders import WorkersEnded
 from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.dynamic.machine.report import WorkerFailure
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.events import StartedOver, TrainingChanged
 from rdzv_core.torchrun import processes, stacks
 from rdzv_core.torchrun.counting import Counting
 from rdzv_core.torchrun.downtime import Downtime
+from rdzv_core.torchrun.reached import Reached
 from rdzv_core.torchrun.steps import StepTimes, furthest_step
 from rdzv_core.worker.board import RAISED, RECOUNTED, LauncherBoard, Notice, Sigterm, Slot
+from rdzv_core.worker.remarks import LauncherRemarks, Remark
 from rdzv_core.worker.samples import LauncherSamples, Request
 
 logger = logging.getLogger(__name__)
@@ -45,6 +48,9 @@ class EarlierRounds:
     first_steps_timeout: float = 0.0
     """See :attr:`StepTimes.first_steps_timeout`."""
     downtime: Downtime = field(default_factory=Downtime)
+    reached: Reached = field(default_factory=Reached)
+    left_out: int = 0
+    """Samples that the training has left out, as the last workers that trained have said."""
     has_counted: bool = False
     settled: set[str] = field(default_factory=set)
     """The timeouts that have had an effect, or of which the log has said that they have none."""
@@ -63,6 +69,8 @@ class WorkerMonitor:
         self._group = agent.get_worker_group()
         self._board = LauncherBoard(handler.get_run_id(), self._group.spec.local_world_size)
         self._board.sigterm = Sigterm.MAY_BE_NOTICE if handler.options["leave_notice"] else Sigterm.ENDS
+        self._remarks = LauncherRemarks(handler.get_run_id())
+        self._remark: Remark | None = None
         self._steps = StepTimes(
             handler.options["stall_timeout"], self._group.spec.monitor_interval, earlier.first_steps_timeout
         )
@@ -98,6 +106,7 @@ class WorkerMonitor:
             self._handler.report_pace(pace)
         if (seconds := self._earlier.downtime.end(self.slots())) is not None:
             self._handler.report_resumed(self._group.group_rank, seconds)
+        self._check_training()
 
     def report_stacks(self) -> None:
         """If the workers have stalled, report where they are. Call it before any launcher stops its workers."""
@@ -132,6 +141,7 @@ class WorkerMonitor:
     def note_finish(self) -> None:
         """The workers have finished. Say so if ``stall_timeout`` never had an effect."""
         self._check_stall_timeout(is_due=True)
+        self._check_training()
 
     def note_sigterm(self, *, is_notice: bool) -> None:
         """The launcher got SIGTERM. Tell the workers that got it too whether they may go on."""
@@ -155,6 +165,9 @@ class WorkerMonitor:
         """Stop watching."""
         self._earlier.first_steps_timeout = self._steps.first_steps_timeout
         self._check_stall_timeout(is_due=any(slot.at for slot in self.slots()))  # a later round may start slowly
+        self._check_training()
+        self._earlier.reached.end(self._handler.round, self.slots())
+        self._remarks.close()
         self._board.close()
         if self._samples is not None:
             self._samples.close()
@@ -164,6 +177,18 @@ class WorkerMonitor:
             logger.info("From now on, SIGTERM gives the workers %g s to save their work.", seconds)
         # Other agents than torch's have other ids.
         self._pids = {worker.global_rank: worker.id for worker in self._group.workers if isinstance(worker.id, int)}
+
+    def _check_training(self) -> None:
+        """Say if the restart has spoilt it."""
+        reached, rank, slots = self._earlier.reached, self._group.group_rank or 0, self.slots()
+        if (step := reached.first_step_again(self._handler.round, slots)) is not None:
+            far = reached.furthest
+            self._handler.report_event(StartedOver, rank=rank, step=step, last_round=far.round, reached=far.step)
+        if (remark := self._remarks.read()) is not None and remark != self._remark:
+            self._remark, self._earlier.left_out = remark, remark.left_out
+            self._handler.report_event(TrainingChanged, rank=rank, reason=remark.text, left_out=remark.left_out)
+        elif self._remark is None and any(slot.calls for slot in slots):  # this resume may be the right one
+            self._earlier.left_out = 0
 
     def _check_notice(self, slots: Mapping[int, Slot], now: float) -> None:
         notice = self._handler.notice

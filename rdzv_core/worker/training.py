@@ -133,6 +133,15 @@ class Training:
         return self._notice_every > 0 and step % self._notice_every == 0
 
 
+def begins_each_epoch_anew(loader: Any, workers: int) -> bool:
+    """Whether a loader is known to begin at its first sample after a resume: it has only torch's own parts."""
+    data = torch.utils.data
+    if type(loader) is not data.DataLoader or type(loader.batch_sampler) is not data.BatchSampler:
+        return False
+    samplers = (data.DistributedSampler, *((data.SequentialSampler, data.RandomSampler) if workers == 1 else ()))
+    return type(loader.batch_sampler.sampler) in samplers
+
+
 def _has_peers() -> bool:
     return bool(dist.is_available() and dist.is_initialized())
 

@@ -55,6 +55,9 @@ VALUES: dict[str, Any] = {
     "after_loss": False,
     "outlook": "ready",
     "kind": "other",
+    "step": 1,
+    "reached": 420,
+    "left_out": 160,
 }
 
 
@@ -95,7 +98,9 @@ class TestEveryEvent:
         }
         if kind in (events.RoundStalled, events.NodeFailed, events.RanksWaiting):
             elsewhere.add("host")  # its reason names it
-        if kind is events.ProgressResumed:
+        if kind is events.TrainingChanged:
+            elsewhere.add("left_out")  # its reason names it
+        if kind in (events.ProgressResumed, events.StartedOver, events.TrainingChanged):
             elsewhere.add("rank")  # it says which nodes write the history
         if kind is events.RoundDecided:
             elsewhere |= {"round", "world", "joined", "joined_ids", "keep", "addr"}  # its reason names the first two

@@ -1,17 +1,17 @@
-"""Real trainers resume after a kill: the examples in ``docs/resumable.md`` as they are printed, and a whole job."""
+"""Real trainers resume after a change of the members, and warn as ``docs/resumable.md`` shows."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from rdzv_redis import RedisServer
 
 from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import CONF, TRAINERS, WORKERS, MakeJob
-from tests.torchrun.looking import others, steps_in, wait_for_world, with_rank
+from tests.torchrun.launcher import CONF, TRAINERS, WORKERS, Job, MakeJob
+from tests.torchrun.looking import history, rdzv, steps_in
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -22,50 +22,62 @@ pytestmark = [
 ]
 
 PAGE = Path(__file__).parents[2] / "docs" / "resumable.md"
-SAVES_AT, STOPS_AT = 100, 103
+LAST_LINE = "The training of run '{}' has left out about {} samples after a restart. See docs/resumable.md."
 
-COMMON = f"""
-import os, signal, sys, threading, torch
+COMMON = """
+import glob, os, signal, sys, threading, torch
 from progress import Progress
 
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
 os.chdir(sys.argv[1])
 progress = Progress()
-data = [{{"labels": torch.ones(1)}}] * 20_000
+data = [{"labels": torch.tensor([float(number)])} for number in range(480)]
 
 def compute(layer, labels, steps_done):
-    progress.say("step", step=steps_done + 1)
-    if progress.life > 0 or steps_done + 1 == {STOPS_AT}:
+    print("A STEP BEGINS", flush=True)
+    progress.say("step", step=steps_done + 1, round=int(os.environ["RDZV_ROUND"]), samples=labels.flatten().tolist())
+    if sys.argv[2:][int(os.environ["RDZV_ROUND"]) - 1 :][:1] == [str(steps_done)]:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        progress.say("held")
         threading.Event().wait()
-    return layer(labels).sum()
+    return layer(labels / 1000).sum()
 """
-GIVEN = {
+USUAL = {
     "lightning": """
-from lightning import LightningModule
+import lightning
+from rdzv_core.worker.lightning import RendezvousCallback
 
-class Model(LightningModule):
+class Model(lightning.LightningModule):
     def training_step(self, batch):
         return compute(self.layer, batch["labels"], self.global_step)
 
-    def train_dataloader(self):
-        return torch.utils.data.DataLoader(data)
-
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.01)
+
+model = Model()
+model.layer = torch.nn.Linear(1, 1)
+callbacks = [lightning.pytorch.callbacks.ModelCheckpoint("out", every_n_train_steps=10), RendezvousCallback()]
+nodes = int(os.environ["GROUP_WORLD_SIZE"])
+trainer = lightning.Trainer(num_nodes=nodes, devices=1, strategy="ddp", max_epochs=1, callbacks=callbacks, logger=False)
+newest = max(glob.glob("out/*.ckpt"), key=os.path.getmtime, default=None)
+trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=4), ckpt_path=newest)
 """,
-    "transformers": f"""
-from transformers import TrainingArguments
+    "transformers": """
+import transformers
+from rdzv_core.worker.huggingface import RendezvousCallback
 
-class Model(torch.nn.Module):
+class Model(torch.nn.Linear):
     def forward(self, labels):
-        return {{"loss": compute(self.layer, labels, trainer.state.global_step)}}
+        return {"loss": compute(super().forward, labels, trainer.state.global_step)}
 
-arguments = TrainingArguments("checkpoints", use_cpu=True, save_steps={SAVES_AT}, report_to=[])
+arguments = transformers.TrainingArguments(
+    "out", per_device_train_batch_size=4, num_train_epochs=1, save_steps=10, use_cpu=True, report_to=[]
+)
+trainer = transformers.Trainer(Model(1, 1), arguments, train_dataset=data, callbacks=[RendezvousCallback()])
+trainer.train(resume_from_checkpoint=bool(glob.glob("out/checkpoint-*")))
 """,
 }
-"""What an example leaves to its reader."""
-
-MODEL = "model = Model()\nmodel.layer = torch.nn.Linear(1, 1)\n"
+"""Scripts that resume as most do. They wait after as many steps as their argument for this round says."""
 
 
 @pytest.fixture(scope="module")
@@ -80,27 +92,91 @@ def endpoint() -> Iterator[str]:
         yield server.endpoint
 
 
-@pytest.mark.parametrize("package", GIVEN)
-def test_the_example_resumes_after_a_crash(
-    endpoint: str, forks: ForkServer, make_job: MakeJob, tmp_path: Path, package: str
-):
-    examples = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    (example,) = (text for text in examples if f"{package}.Trainer(" in text)
-    find_progress = f"import sys; sys.path.insert(0, {str(WORKERS)!r})"
-    (tmp_path / "train.py").write_text("\n".join([find_progress, COMMON, GIVEN[package], MODEL, example]))
-    job = make_job("1:2", backend="redis", endpoint=endpoint, worker=str(tmp_path / "train"), fork_server=forks)
-    job.conf, job.max_restarts = {**CONF, "keep_alive_interval": 20}, 1
-    job.environment = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork"}  # the workers need no imports
-    nodes = [job.start(name, str(tmp_path)) for name in "ab"]
-    job.wait(lambda: all(steps_in(node, 0) == STOPS_AT for node in nodes), "the steps after the checkpoint")
-    if package == "transformers":  # as if it crashes while it saves
-        (tmp_path / "checkpoints" / f"checkpoint-{STOPS_AT}").mkdir()
+@pytest.fixture
+def start_usual(endpoint: str, forks: ForkServer, make_job: MakeJob, tmp_path: Path) -> Callable[..., Job]:
+    def start(package: str, nnodes: str, names: str, *holds: int) -> Job:
+        find_progress = f"import sys; sys.path.insert(0, {str(WORKERS)!r})"
+        (tmp_path / "train.py").write_text("\n".join([find_progress, COMMON, USUAL[package]]))
+        job = make_job(nnodes, backend="redis", endpoint=endpoint, worker=str(tmp_path / "train"), fork_server=forks)
+        job.conf, job.max_restarts, job.patience = {**CONF, "keep_alive_interval": 20}, 1, 200
+        if len(names) < int(nnodes[-1]):
+            job.conf["last_call_timeout"] = 0.1
+        job.arguments = [str(tmp_path), *map(str, holds)]
+        job.environment = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork"}
+        for name in names:
+            job.start(name)
+        await_holds(job, len(names))
+        return job
 
-    lost = with_rank(job, 0)
-    lost.kill()
-    (survivor,) = others(job, lost)
-    wait_for_world(job, 1, survivor)
-    assert job.nodes[survivor].progress("step")[STOPS_AT]["step"] == SAVES_AT + 1
+    return start
+
+
+def await_holds(job: Job, count: int) -> None:
+    job.wait(lambda: sum(len(node.progress("held")) for node in job.nodes.values()) == count, f"{count} holds")
+
+
+def repeated_and_left_out(job: Job) -> tuple[int, int]:
+    """Count the samples in the final history of steps."""
+    lines = [line for node in job.nodes.values() for line in node.progress("step")]
+    holds = dict(enumerate(map(int, job.arguments[1:]), 1))
+    kept = [line for line in lines if line["step"] <= holds.get(line["round"], 1000)]
+    samples = [sample for line in kept for sample in line["samples"]]
+    return len(samples) - len(set(samples)), 480 - len(set(samples))
+
+
+def expect_warning(job: Job, names: str, left_out: int) -> None:
+    """Each node warns as the guide shows, before its first step. The history and the last line agree."""
+    for node in map(job.nodes.get, names):
+        (warning,) = re.findall("RendezvousCallback: .*", node.log())
+        assert warning in PAGE.read_text()
+        assert (
+            "A STEP BEGINS"
+            not in node.log().partition(f"Round 2 of run '{job.run_id}' is complete")[2].split(warning)[0]
+        )
+        last = node.log().splitlines()[-1].partition(" WARNING ")[2]
+        assert last == (LAST_LINE.format(job.run_id, left_out) if left_out else "")
+    events = [event for event in history(job.endpoint, job.run_id, "redis") if event["event"] == "training_changed"]
+    assert (events[0]["round"], events[0]["left_out"]) == (2, left_out)
+    assert events[0]["reason"] in warning
+    assert events[-1]["sentence"] in rdzv(job.endpoint, "redis", "show", job.run_id)
+
+
+def test_transformers_ends_at_once_when_a_node_joins(start_usual: Callable[..., Job]):
+    job = start_usual("transformers", "2:3", "ab", 40)
+    job.start("c")
+    job.expect_to_end_well()
+    assert repeated_and_left_out(job) == (0, 160)
+    expect_warning(job, "abc", 160)
+    assert LAST_LINE.format("my-job", 160) in PAGE.read_text()
+
+
+def test_transformers_repeats_samples_when_a_node_is_lost(start_usual: Callable[..., Job]):
+    job = start_usual("transformers", "2:3", "abc", 20)
+    job.nodes["c"].kill()
+    job.expect_to_end_well("a", "b")
+    assert repeated_and_left_out(job) == (80, 0)
+    expect_warning(job, "ab", 0)
+
+
+def test_lightning_begins_the_epoch_again_at_the_same_size(start_usual: Callable[..., Job]):
+    job = start_usual("lightning", "3", "abc", 20)
+    job.nodes["c"].kill()
+    job.start("d")
+    job.expect_to_end_well("a", "b", "d")
+    assert repeated_and_left_out(job) == (240, 240)
+    expect_warning(job, "abd", 240)
+
+
+def test_the_last_line_remembers_an_earlier_resume(start_usual: Callable[..., Job]):
+    job = start_usual("transformers", "2:3", "ab", 20, 30)
+    job.start("c")
+    await_holds(job, 5)
+    spare = job.start("d")
+    job.wait(lambda: "spare" in spare.log(), "a spare")
+    job.nodes["c"].kill()
+    job.expect_to_end_well("a", "b", "d")
+    assert repeated_and_left_out(job) == (0, 80)
+    assert all(job.nodes[name].log().splitlines()[-1].endswith(LAST_LINE.format(job.run_id, 80)) for name in "abd")
 
 
 WHOLE_JOB = """

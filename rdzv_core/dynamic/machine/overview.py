@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes
 from rdzv_core.dynamic.machine.causes import stall_cause
@@ -68,6 +68,8 @@ class Past:
     """The hosts of the last round."""
     failure: str = ""
     """The last loss, failure or stall."""
+    warnings: Mapping[str, str] = field(default_factory=dict)
+    """The last sentence of each kind of event that says that a restart has spoilt the training."""
     unfit: tuple[NodeOverview, ...] = ()
     end: Closed | None = None
     last_heard: str = ""
@@ -94,6 +96,7 @@ def overview(view: View, past: Past | None = None) -> Overview:
         "Last failure": [past.failure] if past.failure and seen.state not in ("waiting", "restarting") else [],
     }
     more = "".join(f" {what}: {some(names, NAMED)}." for what, names in remarks.items() if names)
+    more += "".join(f" Warning: {sentence}" for sentence in past.warnings.values())
     return replace(seen, sentence=seen.sentence + more, kept_out=kept_out)
 
 

@@ -63,7 +63,7 @@ from rdzv_core.dynamic.runtime.signed import SignedBackend
 from rdzv_core.dynamic.wire import read_failure
 from rdzv_core.endpoint import Endpoint, read_local_addr
 from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
-from rdzv_core.events import JoinVetoed, LeaveKind, ProgressResumed
+from rdzv_core.events import Event, JoinVetoed, LeaveKind, ProgressResumed
 from rdzv_core.options import (
     HANDLER_OPTIONS,
     Option,
@@ -437,6 +437,10 @@ class DynamicRendezvousHandler(RendezvousHandler):
     def report_resumed(self, rank: int, seconds: float) -> None:
         """Say that the workers of this node, which has ``rank``, progress again after a restart of so many seconds."""
         self._session.reporter.tell(ProgressResumed, round=self.round, rank=rank, outage=seconds)
+
+    def report_event(self, kind: type[Event], /, **facts: object) -> None:
+        """For rdzv-core's own launcher: emit an event about the round that this node last returned from."""
+        self._session.reporter.tell(kind, round=self.round, **facts)
 
     def report_saved(self) -> None:
         """Say that the workers have saved their work after a :attr:`notice`."""

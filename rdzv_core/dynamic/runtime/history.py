@@ -25,6 +25,8 @@ from rdzv_core.events import (
     RoundDecided,
     RoundStalled,
     RunClosed,
+    StartedOver,
+    TrainingChanged,
 )
 
 KINDS: tuple[type[Event], ...] = (
@@ -41,6 +43,8 @@ KINDS: tuple[type[Event], ...] = (
     RoundDecided,
     RoundStalled,
     RunClosed,
+    StartedOver,
+    TrainingChanged,
 )
 """The events that a history consists of."""
 
@@ -99,8 +103,8 @@ def _is_author(event: Event, *, has_led: bool) -> bool:
     match event:
         case RoundCompleted():
             return event.rank == 0
-        case ProgressResumed():  # new nodes do not know it, so ranks 0, 1, 2, 4, 8, ... write; readers keep the first
-            return event.rank.bit_count() <= 1
+        case ProgressResumed() | StartedOver() | TrainingChanged():
+            return event.rank.bit_count() <= 1  # not every node knows: ranks 0, 1, 2, 4, ... write, readers keep one
         case RunClosed(by=by):
             return by == event.node_id
         case JoinGivenUp(error=error):  # the join of a closed run fails too, but RunClosed says why

@@ -1,0 +1,91 @@
+"""FSDP2 that ends with the same model after any restart. Run it with torchrun, in a folder that all nodes share."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from rdzv_core import worker
+
+STEPS, GLOBAL_BATCH, SAVE_EVERY = 60, 48, 10
+CHECKPOINTS = Path("checkpoints")
+
+rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+if GLOBAL_BATCH % world:
+    sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
+device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
+if device.type == "cuda":
+    torch.cuda.set_device(device)
+dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+
+torch.manual_seed(0)
+inputs = torch.randn(960, 8)
+targets = inputs.sum(dim=1, keepdim=True).abs()
+model = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.GELU(), torch.nn.Linear(32, 1))
+mesh = init_device_mesh(device.type, (world,))
+for module in (model[0], model[2], model):
+    fully_shard(module, mesh=mesh)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=25, gamma=0.5)
+
+
+def samples_of(step):
+    """Return this worker's share of the batch that follows so many steps. The batch is the same in any world."""
+    epoch, place = divmod(step, len(inputs) // GLOBAL_BATCH)
+    order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(epoch))
+    return order[place * GLOBAL_BATCH : (place + 1) * GLOBAL_BATCH][rank::world]
+
+
+def state_after(step):
+    weights, moments = get_state_dict(model, optimizer)
+    return {"step": step, "model": weights, "optimizer": moments, "schedule": schedule.state_dict()}
+
+
+def save(step):
+    """Each worker writes its shard. When all have, torch adds the file .metadata by a rename."""
+    folder = CHECKPOINTS / f"step-{step:09}"
+    dcp.save(state_after(step), checkpoint_id=folder)
+    if rank == 0:
+        for older in CHECKPOINTS.glob("step-*"):
+            if older < folder:
+                shutil.rmtree(older)
+
+
+step = 0
+if whole := sorted(CHECKPOINTS.glob("step-*/.metadata")):
+    state = state_after(0)
+    dcp.load(state, checkpoint_id=whole[-1].parent)  # cuts the shards anew for this world
+    set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+    schedule.load_state_dict(state["schedule"])
+    step = state["step"]
+
+while step < STEPS:
+    mine = samples_of(step)
+    optimizer.zero_grad()
+    torch.nn.functional.mse_loss(model(inputs[mine].to(device)), targets[mine].to(device)).backward()
+    optimizer.step()
+    schedule.step()
+    step += 1
+    worker.progress(step)
+
+    has_notice = torch.tensor(int(worker.notice() is not None), device=device)
+    dist.all_reduce(has_notice)  # workers may first see a notice in different steps
+    if has_notice or step % SAVE_EVERY == 0 or step == STEPS:
+        worker.progress(pause=600)
+        save(step)
+    if has_notice:
+        worker.saved(wait=True)
+
+with torch.no_grad():
+    loss = torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets)  # needs the shards of all workers
+if rank == 0:
+    print(f"loss after step {step}: {loss:.4f}")
+dist.barrier()
+dist.destroy_process_group()

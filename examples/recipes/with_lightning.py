@@ -1,0 +1,92 @@
+"""Lightning that ends with the same model after any restart. Run it with torchrun, in a folder that all nodes share."""
+
+import os
+import sys
+from pathlib import Path
+
+import lightning
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins import TorchCheckpointIO
+
+from rdzv_core.worker.lightning import RendezvousCallback
+
+STEPS, GLOBAL_BATCH, SAVE_EVERY = 60, 48, 10
+CHECKPOINTS = Path("checkpoints")
+
+rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+if GLOBAL_BATCH % world:
+    sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
+
+torch.manual_seed(0)
+inputs = torch.randn(960, 8)
+data = torch.utils.data.TensorDataset(inputs, inputs.sum(dim=1, keepdim=True).abs())
+
+
+class Batches:
+    """This worker's share of each batch that is left in the epoch. The batches are the same in any world."""
+
+    batch_size = GLOBAL_BATCH // world
+
+    def __len__(self):
+        return len(data) // GLOBAL_BATCH
+
+    def __iter__(self):
+        epoch, first = divmod(trainer.global_step, len(self))
+        order = torch.randperm(len(data), generator=torch.Generator().manual_seed(epoch))
+        for place in range(first, len(self)):
+            yield order[place * GLOBAL_BATCH : (place + 1) * GLOBAL_BATCH][rank::world].tolist()
+
+
+class Loader(torch.utils.data.DataLoader):
+    """These methods tell Lightning that the loader resumes. The step is all the state that it needs."""
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, _state):
+        pass
+
+
+class WholeFiles(TorchCheckpointIO):
+    """Writes under another name first, so that each checkpoint is whole."""
+
+    def save_checkpoint(self, checkpoint, path, **_options):
+        draft = Path(path).with_suffix(".draft")
+        draft.parent.mkdir(parents=True, exist_ok=True)
+        with draft.open("wb") as file:
+            torch.save(checkpoint, file)
+            file.flush()
+            os.fsync(file.fileno())
+        draft.replace(path)
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.GELU(), torch.nn.Linear(32, 1))
+
+    def training_step(self, batch):
+        return torch.nn.functional.mse_loss(self.layers(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), lr=0.02)
+        schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=25, gamma=0.5)
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+
+
+trainer = lightning.Trainer(
+    num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
+    devices=int(os.environ["LOCAL_WORLD_SIZE"]),
+    strategy="ddp",
+    max_steps=STEPS,
+    use_distributed_sampler=False,
+    logger=False,
+    plugins=[WholeFiles()],
+    callbacks=[
+        ModelCheckpoint(CHECKPOINTS, every_n_train_steps=SAVE_EVERY),
+        RendezvousCallback(CHECKPOINTS / "notice.ckpt"),
+    ],
+)
+newest = max(CHECKPOINTS.glob("*.ckpt"), key=os.path.getmtime, default=None)
+trainer.fit(Model(), Loader(data, batch_sampler=Batches()), ckpt_path=newest)

@@ -1,0 +1,64 @@
+"""Transformers that ends with the same model after any restart. Run it with torchrun, in a folder that nodes share."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import torch
+import transformers
+
+from rdzv_core.worker.huggingface import RendezvousCallback
+
+EPOCHS, GLOBAL_BATCH, DEVICE_BATCH, SAVE_EVERY = 3, 48, 2, 10
+CHECKPOINTS = Path("checkpoints")
+
+rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+if GLOBAL_BATCH % (world * DEVICE_BATCH):
+    sys.exit(
+        f"{world} workers cannot share a global batch of {GLOBAL_BATCH} in parts of {DEVICE_BATCH}. "
+        "Change --nnodes, or the batch."
+    )
+
+torch.manual_seed(0)
+data = [{"inputs": row, "labels": row.sum(dim=0, keepdim=True).abs()} for row in torch.randn(960, 8)]
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.GELU(), torch.nn.Linear(32, 1))
+
+    def forward(self, inputs, labels):
+        return {"loss": torch.nn.functional.mse_loss(self.layers(inputs), labels)}
+
+
+class MarkWhole(transformers.TrainerCallback):
+    """Adds the file "whole" to a checkpoint when all workers have written their parts."""
+
+    def on_save(self, _arguments, state, _control, **_others):
+        trainer.accelerator.wait_for_everyone()
+        if rank == 0:
+            (CHECKPOINTS / f"checkpoint-{state.global_step}" / "whole").touch()
+
+
+arguments = transformers.TrainingArguments(
+    str(CHECKPOINTS),
+    per_device_train_batch_size=DEVICE_BATCH,
+    gradient_accumulation_steps=GLOBAL_BATCH // (world * DEVICE_BATCH),
+    num_train_epochs=EPOCHS,
+    learning_rate=0.02,
+    save_steps=SAVE_EVERY,
+    save_total_limit=2,
+    use_cpu=not torch.cuda.is_available(),
+    ddp_find_unused_parameters=False,
+    report_to=[],
+)
+trainer = transformers.Trainer(Model(), arguments, train_dataset=data, callbacks=[MarkWhole(), RendezvousCallback()])
+
+folders = sorted(CHECKPOINTS.glob("checkpoint-*"), key=lambda folder: int(folder.name.partition("-")[2]))
+whole = [folder for folder in folders if (folder / "whole").exists()]
+if rank == 0 and whole:
+    for folder in folders[folders.index(whole[-1]) + 1 :]:  # half written: save_total_limit would count it
+        shutil.rmtree(folder)
+trainer.train(resume_from_checkpoint=str(whole[-1]) if whole else None)

@@ -1,0 +1,21 @@
+"""The guide to resuming shows the recipes as they are."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs" / "resumable.md").read_text()
+
+
+def test_the_whole_script_is_the_recipe():
+    assert f'```python title="ddp.py"\n{(ROOT / "examples/recipes/ddp.py").read_text()}```' in PAGE
+
+
+def test_each_fragment_is_a_part_of_the_recipe_that_was_named_before_it():
+    fragments = list(re.finditer(r"```python\n(.*?)```", PAGE, flags=re.DOTALL))
+    assert fragments
+    for fragment in fragments:
+        recipe = re.findall(r"examples/recipes/\w+\.py", PAGE[: fragment.start()])[-1]
+        assert fragment[1] in (ROOT / recipe).read_text(), f"docs/resumable.md differs from {recipe}"
