@@ -95,6 +95,7 @@ __all__ = [
 
 _CONTRACT = ("errors", "backend", "api", "registry")
 _ELSEWHERE = {
+    **dict.fromkeys(("RendezvousHandlerRegistry", "get_rendezvous_handler", "rendezvous_handler_registry"), "registry"),
     "DynamicRendezvousHandler": "dynamic.runtime.handler",
     "create_handler": "dynamic.runtime.handler",
     "open_handler": "dynamic.runtime.handler",

@@ -77,6 +77,6 @@ while step < STEPS:
 
 if rank == 0:
     with torch.no_grad():
-        print(f"loss after step {step}: {torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets):.4f}")
+        print(f"step {step}: loss {torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets):.4f}")
 dist.barrier()
 dist.destroy_process_group()

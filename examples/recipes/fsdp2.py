@@ -86,6 +86,6 @@ while step < STEPS:
 with torch.no_grad():
     loss = torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets)  # needs the shards of all workers
 if rank == 0:
-    print(f"loss after step {step}: {loss:.4f}")
+    print(f"step {step}: loss {loss:.4f}")
 dist.barrier()
 dist.destroy_process_group()
