@@ -165,6 +165,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) -m benchmarks.failover
 	$(RUN) -m benchmarks.folder
 	$(RUN) -m benchmarks.k8s
+	$(RUN) -m benchmarks.polling
 
 servers:
 	@sh scripts/servers.sh

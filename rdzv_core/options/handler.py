@@ -139,6 +139,15 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "How long a store that has answered before may be unreachable, or refuse this node, until a running job or "
         "a join gives up.",
     ),
+    Option(
+        name="store_poll_interval",
+        kind="duration",
+        default=0.5,
+        unit="s",
+        minimum=0.05,
+        sentence="The longest pause between two reads of a level-1 backend, which must poll; at most a third of the "
+        "TTL. A longer pause saves requests, and slows each restart. Other backends refuse this option.",
+    ),
     _seconds(
         "closed_ttl",
         60.0,

@@ -59,6 +59,7 @@ def test_defaults():
         "kill_timeout": 2.0,
         "connect_timeout": 300.0,
         "store_outage_timeout": 300.0,
+        "store_poll_interval": 0.5,
         "closed_ttl": 60.0,
         "history_ttl": 86400.0,
         "restart_on_node_loss": "always",

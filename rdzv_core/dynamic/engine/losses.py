@@ -59,6 +59,7 @@ class Losses:
         reporter: Reporter,
     ) -> None:
         self._ttl = settings.rules.ttl
+        self._answer_patience = ANSWER_PATIENCE + settings.poll_delay
         self._replica = replica
         self._contact = contact
         self._clock = clock
@@ -153,7 +154,7 @@ class Losses:
             return
         self._listed |= seqs.keys()
         if (yield from self._write_asked(add=seqs)) and self._is_reliable(since):
-            due = self._clock.monotonic() + ANSWER_PATIENCE
+            due = self._clock.monotonic() + self._answer_patience
             self._questions |= {node_id: _Question(seq=seq, due=due) for node_id, seq in seqs.items()}
             self._reporter.note(f"asks whether these silent nodes live: {', '.join(seqs)}")
 

@@ -21,6 +21,8 @@ class SessionSettings:
     store_outage_timeout: float = 300.0
     closed_ttl: float = 60.0
     fail_when_drained: bool = False
+    poll_delay: float = 0.0
+    """How much later than usual a node may see a change, because it polls the store less often."""
 
     @property
     def keep(self) -> float:

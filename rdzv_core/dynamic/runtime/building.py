@@ -27,6 +27,7 @@ from rdzv_core.endpoint import Endpoint
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import fan_out
 from rdzv_core.kit.register_coordination import RegisterCoordination
+from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL
 from rdzv_core.kit.store_tls import StoreTLS, run_key
 from rdzv_core.options import OptionError, OptionValues, ttl_of
 
@@ -55,8 +56,7 @@ def build_runner(
     clock, key = Clock(), run_key(values)
     tls = StoreTLS(key, values["store_tls"])
     node_id = _choose_node_id(node_id, backend.name)
-    level2: CoordinationBackend
-    level2 = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
+    level2 = _on_level_2(backend, run_id, values)
     if key:
         level2 = SignedBackend(level2, run_id, key)
     history = History(level2, values["history_ttl"]) if values["history_ttl"] else None
@@ -98,6 +98,25 @@ def build_runner(
     if values["lock_files"]:
         lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)
     return Runner(session, level2, stores, clock, lock_files, peers, history)
+
+
+def _on_level_2(backend: RendezvousBackend, run_id: str, values: OptionValues) -> CoordinationBackend:
+    """Return the backend; one of level 1 in a wrapper that polls it."""
+    seconds, is_set = values["store_poll_interval"], values.sources["store_poll_interval"] != "default"
+    if isinstance(backend, CoordinationBackend):
+        if is_set:
+            text = f"the backend '{backend.name}' has its own way to wait for changes. It is only for level-1 backends."
+            raise OptionError([f"Option 'store_poll_interval' cannot work: {text}"])
+        return backend
+    limits = (
+        (ttl_of(values), "the TTL", "keep_alive_interval"),  # a record of a node that has left lasts for one TTL
+        (values["bootstrap_timeout"], "bootstrap_timeout", "bootstrap_timeout"),  # rank 0 polls, then the others
+    )
+    for limit, what, remedy in limits:
+        if is_set and 3 * seconds > max(limit, 3 * POLL_INTERVAL) + 1e-9:
+            text = f"{seconds:g} s is more than a third of {what} ({limit:g} s), so nodes could miss a change"
+            raise OptionError([f"Option 'store_poll_interval': {text}. Lower it, or raise {remedy}."])
+    return RegisterCoordination(backend, run_id=run_id, poll_interval=seconds)
 
 
 def _is_patched_by_gevent(module: str) -> bool:
@@ -153,6 +172,7 @@ def _session_settings(
         store_outage_timeout=values["store_outage_timeout"],
         closed_ttl=values["closed_ttl"],
         fail_when_drained=values["fail_when_drained"],
+        poll_delay=max(0.0, values["store_poll_interval"] - POLL_INTERVAL),
     )
 
 

@@ -21,7 +21,7 @@ from rdzv_core.backend import (
     live_run_error,
 )
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
-from rdzv_core.kit.register_coordination.backoff import Backoff, Pace
+from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL, Backoff, Pace
 from rdzv_core.kit.register_coordination.value import EMPTY, LARGEST, Value, decode, encode
 from rdzv_core.kit.register_coordination.watch import Watch
 
@@ -47,6 +47,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         chance: The source of random pauses and stamps.
         deadline: Seconds until a call gives up that keeps losing races.
         largest: The largest value, in bytes.
+        poll_interval: The longest pause between two reads of a wait, in seconds.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         chance: random.Random | None = None,
         deadline: float = 3.0,
         largest: int = LARGEST,
+        poll_interval: float = POLL_INTERVAL,
     ) -> None:
         self._register = register
         self._about = f"backend {register.name}" if run_id is None else f"run {run_id!r}, backend {register.name}"
@@ -69,6 +71,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         self._chance = chance or random.SystemRandom()
         self._deadline = deadline
         self._largest = largest
+        self._poll_interval = poll_interval
         self._leases_given_up: int | None = None  # as far as wait_state has reported
         self._lock = threading.Lock()
         self._watch = Watch()
@@ -91,7 +94,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Poll until the token changes, the register is lost, or a leader gives up its lease."""
-        pace, end = Pace(self._chance), self._monotonic() + timeout
+        pace, end = Pace(self._chance, self._poll_interval), self._monotonic() + timeout
         value = self._look().value
         if self._leases_given_up is None:
             self._leases_given_up = value.leases_given_up
@@ -145,7 +148,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records. Poll while their version is ``seen``."""
-        pace, end = Pace(self._chance), self._monotonic() + timeout
+        pace, end = Pace(self._chance, self._poll_interval), self._monotonic() + timeout
         while True:
             roster = _roster(self._look().value)
             if seen is None or roster.version != seen:

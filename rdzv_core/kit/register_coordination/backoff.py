@@ -11,6 +11,8 @@ GROWTH = 3
 factors of 2, 3, 4 and 5; larger ones cost time when there are few nodes."""
 LONGEST_WINDOW = 2.0
 """Seconds."""
+POLL_INTERVAL = 0.5
+"""Seconds between two polls at most, by default; the contract allows one second to notice a change."""
 
 
 class Backoff:
@@ -40,19 +42,15 @@ class Backoff:
 
 
 class Pace:
-    """The pauses between the polls of one wait: short at first, then longer."""
+    """The pauses between the polls of one wait. They begin at a tenth of ``longest`` seconds, and grow to it."""
 
-    SHORTEST = 0.05
-    """Seconds."""
-    LONGEST = 0.5
-    """Seconds; the contract allows one second to notice a change."""
-
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, chance: random.Random, longest: float) -> None:
         self._chance = chance
-        self._step = self.SHORTEST
+        self._longest = longest
+        self._step = longest / 10
 
     def next(self) -> float:
         """Return the seconds until the next poll."""
         step = self._step
-        self._step = min(step * 1.5, self.LONGEST)
+        self._step = min(step * 1.5, self._longest)
         return step * self._chance.uniform(0.6, 1.0)
