@@ -31,6 +31,8 @@ def test_only_the_helper_names_an_entry_and_always_by_a_literal():
     [
         "Started with another --nnodes, and not counted",
         "A lost node needs a replacement",
+        "next round cannot start yet",
+        "a job of fixed size waits for no replacement",
         "gives up round",
         "cannot reach rank 0",
         "has finished, and waits for the end of round",

@@ -17,6 +17,7 @@ from typing import Any
 
 from rdzv_core.backend import Finding
 from rdzv_core.discovery import TORCHRUN, Discovery
+from rdzv_core.errors import see
 
 CHECK = "torchrun"
 
@@ -68,7 +69,7 @@ def _judge(path: str, name: str, answer: Answer, *, works_here: bool) -> Finding
         return Finding(level="warning", check=CHECK, text=text, advice=advice)
     text = (
         f"{path} does not know --rdzv-backend={name}. It runs in another Python, which lacks the plugin or has a torch "
-        f"before {FIRST_WITH_PLUGINS}."
+        f"before {FIRST_WITH_PLUGINS}. {see('The backend is not registered')}"
     )
     return Finding(level="failure", check=CHECK, text=text, advice=advice)
 

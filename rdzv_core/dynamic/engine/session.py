@@ -528,7 +528,8 @@ class Session:
             what = "refused this node" if error.permanent else "not answered"
             gone = RendezvousConnectionError(
                 f"The store of run '{self._settings.run_id}' (backend '{self._settings.backend}') has {what} for "
-                f"{outage:.0f} s, longer than {name}; the last cause: {self.contact.cause}"
+                f"{outage:.0f} s, longer than {name}; the last cause: {self.contact.cause.rstrip('.')}. "
+                + see("It waits")
             )
             self.failure = self.reporter.sign(gone)
             self._fail_all(gone)
