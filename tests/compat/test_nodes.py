@@ -24,6 +24,7 @@ from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.torchrun.fork_server import ForkServer
 from tests.torchrun.launcher import FEWER_AT_FIRST, Job, Node
 from tests.torchrun.looking import leader, rounds, wait_for_world, work_in_one_round
+from tests.torchrun.test_reached import FORGETS
 
 pytestmark = MARKS
 
@@ -267,3 +268,19 @@ def test_nodes_of_two_releases_finish_one_after_the_other(start, job, leads, fir
     (late.folder / "exit").write_text(str(last_status))
     assert set(job.statuses().values()) == {last_status}, job.story()
     assert late.lives() == 1
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("store", ["redis"])
+@pytest.mark.parametrize("leads", [LATEST, TODAY])
+def test_a_node_of_the_last_release_takes_part_in_a_round_that_starts_over(start, job, leads, tmp_path):
+    new_one_fails = f"sys.exit(1) if os.environ['RDZV_TEST_NODE'].startswith('{TODAY}') else time.sleep(600)"
+    (tmp_path / "train.py").write_text(FORGETS.replace('"3"', '"2"').replace("time.sleep(600)", new_one_fails))
+    job.worker, job.nnodes = str(tmp_path / "train"), "2"
+    job.conf = {**job.conf, "keep_alive_interval": 5}
+    nodes = {leads: start(job, leads)}
+    job.wait(lambda: "waits for 1 more" in nodes[leads].log(), "the first node")
+    (other,) = {LATEST, TODAY} - {leads}
+    nodes[other] = start(job, other)
+    job.expect_to_end_well()
+    assert "although round 1 reached step 50" in nodes[TODAY].log()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections import defaultdict
@@ -40,7 +41,7 @@ def start(make_job: MakeJob, forks: ForkServer, recipe: str, nnodes: str, names:
     job = make_job(nnodes, backend="folder", endpoint="", worker="observed", fork_server=forks, patience=300)
     (job.folder / "work").mkdir()
     job.endpoint, job.max_restarts = str(job.folder / "rdzv"), 3
-    job.conf = {**CONF, "keep_alive_interval": 20, "exit_timeout": 0.5}
+    job.conf = {**CONF, "keep_alive_interval": 20, "exit_timeout": 0.5, "leave_notice": 200}
     job.arguments = [str(RECIPES / f"{recipe}.py"), str(job.folder / "work"), *stops]
     job.environment = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "CUDA_VISIBLE_DEVICES": ""}
     for name in names:
@@ -94,6 +95,21 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
     said = "".join(node.log() for node in job.nodes.values())
     assert "resumable" not in said, "neither our warnings, nor Lightning's about the loader"
     assert not {"started_over", "training_changed"} & {e["event"] for e in history(job.endpoint, job.run_id, "folder")}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("recipe", TORN_RANK)
+def test_a_recipe_saves_at_a_notice_and_takes_no_step_twice(make_job: MakeJob, forks: ForkServer, recipe: str):
+    calm = start(make_job, forks, recipe, "2", "ab")
+    job = start(make_job, forks, recipe, "2:3", "abc", "notice:27")
+    job.wait(lambda: all(node.progress("held") for node in job.nodes.values()), "step 27")
+    job.nodes["c"].signal(signal.SIGTERM)
+    job.expect_to_end_well("a", "b")
+    calm.expect_to_end_well()
+    steps = job.nodes["a"].progress("step")
+    assert [line["step"] for line in steps] == list(range(1, STEPS + 1))
+    assert steps[-1]["weights"] == pytest.approx(final_history(calm)[STEPS][0]["weights"], abs=1e-4)
+    assert "resumable" not in job.nodes["a"].log()
 
 
 @pytest.mark.exhaustive

@@ -2,6 +2,7 @@
 
 Its arguments are the recipe, a folder to work in, and the stops. ``tear:STEP:RANK`` kills that rank in the middle of
 the checkpoint after that step. ``hold:STEP:WORLD`` makes a world of that size wait after that step, once.
+``notice:STEP`` makes all wait after that step until they have a notice.
 """
 
 import io
@@ -10,6 +11,7 @@ import runpy
 import signal
 import sys
 import threading
+import time
 from pathlib import Path
 
 import torch
@@ -46,6 +48,10 @@ def progress(step=None, **more):
         last["step"] = step
         log.say("step", round=int(os.environ["RDZV_ROUND"]), world=int(world), **last)
         last["samples"] = []
+        if f"notice:{step}" in stops:
+            log.say("held", step=step)
+            while worker.notice() is None:
+                time.sleep(0.02)
         if f"hold:{step}:{world}" in stops and is_first(f"held-{step}-{rank}"):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # Lightning's handler would wait for the next step
             log.say("held", step=step)
