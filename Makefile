@@ -125,7 +125,7 @@ programs: trainers ## Also install datasets, TRL, Hydra and more into build/, to
 test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
-	$(PYTEST) tests/torchrun/test_trainers.py tests/torchrun/test_resuming.py $(ARGS)
+	$(PYTEST) tests/torchrun/test_trainers.py tests/torchrun/test_launchers.py tests/torchrun/test_resuming.py $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
 	@sh scripts/steady.sh $(RUNS)

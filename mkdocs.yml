@@ -88,6 +88,7 @@ nav:
   - Reference:
       - docs/options.md
       - docs/command.md
+      - docs/exit-statuses.md
       - docs/errors.md
       - docs/performance.md
       - CHANGELOG.md

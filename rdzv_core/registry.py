@@ -23,6 +23,9 @@ __all__ = [
     "rendezvous_handler_registry",
 ]
 
+_NO_BACKEND = "rdzv-override"
+"""The core's own entry point for torchrun."""
+
 
 class RendezvousHandlerRegistry:
     """Creates handlers by the name of their backend.
@@ -98,7 +101,7 @@ class RendezvousHandlerRegistry:
         ours = self._discovery.offers(BACKENDS)
         known = {offer.distribution for offer in ours}
         others = (offer for offer in self._discovery.offers(TORCHRUN) if offer.distribution not in known)
-        return {offer.name for offer in (*ours, *others)}
+        return {offer.name for offer in (*ours, *others)} - {_NO_BACKEND}
 
     def _creator(self, backend: str) -> RendezvousHandlerCreator:
         creator = self._creators.get(backend)

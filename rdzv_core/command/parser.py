@@ -40,8 +40,8 @@ def add_store_arguments(parser: ArgumentParser, *, run: bool = False, json: bool
     """Declare ``--endpoint`` and ``--backend``, for :func:`rdzv_core.runs.open_run`; and ``RUN`` and ``--json``."""
     parser.add_argument(
         "--endpoint",
-        default=os.environ.get("RDZV_ENDPOINT"),
-        help="where the nodes meet: BACKEND://HOST:PORT (default: $RDZV_ENDPOINT)",
+        default=os.environ.get("RDZV_ENDPOINT") or os.environ.get("RDZV_OVERRIDE"),
+        help="where the nodes meet: BACKEND://HOST:PORT (default: $RDZV_ENDPOINT, or $RDZV_OVERRIDE)",
     )
     parser.add_argument("--backend", help="the name of the backend, if the endpoint does not tell it")
     if json:

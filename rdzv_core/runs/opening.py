@@ -45,13 +45,24 @@ def open_run(
         handler.backend.close()
 
 
-def _backend_of(endpoint: str) -> str:
+def find_backend(endpoint: str) -> str:
+    """Return the name of the backend of a URL or a path; empty if the endpoint does not tell it.
+
+    Raises:
+        ValueError: Several backends declare its scheme.
+    """
     scheme, is_url, _ = endpoint.partition("://")
     if is_url:
         if scheme.lower() == FILE and FILE in registry.names():  # a backend of that name keeps its URLs
             return FILE
         return registry.backend_of(scheme.lower())
     if PATH.match(endpoint) and (backend := registry.backend_of(FILE)) in registry.names():
+        return backend
+    return ""
+
+
+def _backend_of(endpoint: str) -> str:
+    if backend := find_backend(endpoint):
         return backend
     installed = f"Installed backends: {', '.join(registry.names()) or 'none'}."
     if not endpoint:

@@ -33,6 +33,11 @@ def is_made_up(run_id: str) -> bool:
     return any(frame.f_locals.get(MADE_UP_ID) == run_id for frame in launches)
 
 
+def is_standalone() -> bool:
+    """Return whether torchrun runs with ``--standalone``, which makes up the endpoint and the run id."""
+    return bool(getattr(_find(Namespace), "standalone", False))
+
+
 def calling_agent() -> Any:
     """Return the agent that asks for a round; None if a program calls the handler itself."""
     return _find(torch_module("elastic.agent.server").ElasticAgent)

@@ -65,10 +65,14 @@ def checksum_of_command(spec: Any, handler: DynamicRendezvousHandler) -> str:
     return f"{zlib.crc32(ascii(words).encode()):08x}"
 
 
-def tag_job(spec: Any, handler: DynamicRendezvousHandler) -> str:
-    """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id."""
-    step, tasks = slurm.read_step(os.environ)
-    launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
+def tag_job(spec: Any, handler: DynamicRendezvousHandler, launch: str = "") -> str:
+    """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id.
+
+    ``launch`` names the nodes that were started together; by default Slurm tells them.
+    """
+    if not launch:
+        step, tasks = slurm.read_step(os.environ)
+        launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
     return f"{checksum_of_command(spec, handler)}/{launch}"
 
 
@@ -77,7 +81,7 @@ def warn_of_idle_spare(event: Event) -> None:
     if isinstance(event, NodeSpare) and event.admitted_in is None:
         logger.warning(
             "This node only waits as a spare of run '%s', which has its id by default. If it is a job of its own, "
-            "give it another --rdzv-id.",
+            "give it another --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE.",
             event.run_id,
         )
 
@@ -138,24 +142,26 @@ def check_without_agent(options: OptionValues) -> None:
         logger.warning(problem)
 
 
-def warn_of_few_restarts(handler: DynamicRendezvousHandler) -> None:
-    """Warn if torchrun would end the job before the rendezvous can save it."""
-    restarts, settings = agent.max_restarts(), handler.settings
+def warn_of_few_restarts(handler: DynamicRendezvousHandler, restarts: int | None, setting: str) -> None:
+    """Warn if torchrun would end the job before the rendezvous can save it. ``setting`` changes the ``restarts``."""
+    settings = handler.settings
     if settings.min_nodes < settings.max_nodes and restarts == 0:
         logger.warning(
             "Run '%s' may lose nodes (--nnodes=%d:%d), but --max-restarts is 0: the first worker that crashes ends "
-            "the job. Use --max-restarts=1 or more.",
+            "the job. Use %s=1 or more.",
             settings.run_id,
             settings.min_nodes,
             settings.max_nodes,
+            setting,
         )
     needed, option = max((handler.options[name], name) for name in ("max_node_failures", "max_rounds_without_progress"))
     if restarts is not None and restarts < needed:
         logger.warning(
-            "--max-restarts=%d ends the job before %s=%d is reached. Use a large number, such as --max-restarts=100.",
+            "--max-restarts=%d ends the job before %s=%d is reached. Use a large number, such as %s=100.",
             restarts,
             option,
             needed,
+            setting,
         )
 
 

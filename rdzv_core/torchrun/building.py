@@ -13,17 +13,25 @@ from rdzv_core.events import log_events
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
-from rdzv_core.torchrun import arguments, assumptions
+from rdzv_core.torchrun import agent, arguments, assumptions
+from rdzv_core.torchrun.override import (
+    MAX_RESTARTS,
+    OVERRIDE,
+    Override,
+    announce,
+    read_override,
+    warn_of_unused_variables,
+)
 
 
 def build_handler(params: Any, name: str, backend: str) -> Any:
     """See :func:`rdzv_core.torchrun.entry.create_handler_for_torchrun`."""
-    from rdzv_core.torchrun.failures import print_errors_without_trace, torch_errors
+    from rdzv_core.torchrun.failures import print_errors_without_trace
 
     _make_log_visible()
     print_errors_without_trace()
     run_id, endpoint = arguments.choose_run_id(params), arguments.choose_endpoint(params.endpoint, backend)
-    arguments.refuse_own_job(run_id, endpoint)
+    warn_of_unused_variables(os.environ)
     ours = RendezvousParameters(
         backend=backend,
         endpoint=endpoint,
@@ -33,6 +41,32 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
         local_addr=params.local_addr,
         **params.config,
     )
+    return _build(ours, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
+
+
+def build_replacement(params: Any) -> Any:
+    """See :func:`rdzv_core.torchrun.entry.create_handler_with_override`."""
+    from rdzv_core.torchrun.failures import print_errors_without_trace
+
+    _make_log_visible()
+    try:
+        if (override := read_override(params, os.environ)) is None:
+            return None
+    except OptionError:
+        print_errors_without_trace()
+        raise
+    print_errors_without_trace()
+    announce(override)
+    try:
+        return _build(override.parameters, params.backend, has_default_id=bool(override.launch), override=override)
+    except ValueError as error:
+        raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from error
+
+
+def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, override: Override | None = None) -> Any:
+    from rdzv_core.torchrun.failures import torch_errors
+
+    arguments.refuse_own_job(ours.run_id, ours.endpoint)
     try:
         with torch_errors():
             handler: RendezvousHandler = rendezvous_handler_registry.create_handler(ours)
@@ -42,10 +76,15 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
         # Such as a certificate file that is missing. An OptionError is printed without its trace.
         raise OptionError([str(error)]) from error
     if not isinstance(handler, DynamicRendezvousHandler):
+        if override is not None:
+            raise OptionError([f"The backend '{ours.backend}' does not use the protocol of rdzv-core."])
         return handler
     assumptions.check_at_start(handler.options)
     arguments.refuse_default_run_id(handler)
-    arguments.warn_of_few_restarts(handler)
+    if override is not None and override.max_restarts is not None:
+        arguments.warn_of_few_restarts(handler, override.max_restarts, MAX_RESTARTS)
+    else:
+        arguments.warn_of_few_restarts(handler, agent.max_restarts(), MAX_RESTARTS if override else "--max-restarts")
     from rdzv_core.torchrun.handler import TorchrunHandler
     from rdzv_core.torchrun.ready_file import keep_ready_file
     from rdzv_core.torchrun.recorder import TorchRecorder
@@ -54,7 +93,7 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
     handler.observe(Observers(events=TorchRecorder()))
     if ready_file := handler.options["ready_file"]:
         handler.observe(Observers(events=keep_ready_file(ready_file)))
-    return TorchrunHandler(handler, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
+    return TorchrunHandler(handler, name, has_default_id=has_default_id, override=override)
 
 
 def _make_log_visible() -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 __all__ = ["create_handler_for_torchrun"]
@@ -20,17 +22,31 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
         ValueError: The endpoint, an option or the run id is wrong.
         torch.distributed.elastic.rendezvous.RendezvousError: The backend could not be created.
     """
-    # Our imports and the backend's would start a full garbage collection. With torch's objects, that takes 0.1 s.
+    with _without_garbage_collection():
+        from rdzv_core.torchrun.building import build_handler
+
+        return build_handler(params, name, backend or name)
+
+
+def create_handler_with_override(params: Any) -> Any:
+    """Create the handler that ``RDZV_OVERRIDE`` puts in the place of torch's; None if the launcher keeps its own."""
+    with _without_garbage_collection():
+        from rdzv_core.torchrun.building import build_replacement
+
+        return build_replacement(params)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Our imports and the backend's would start a full collection. With torch's objects, that takes 0.1 s."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         from rdzv_core.torchrun.agent import under_the_launcher
-        from rdzv_core.torchrun.building import build_handler
 
-        handler = build_handler(params, name, backend or name)
+        yield
         if under_the_launcher():  # the process is torchrun's, and not a user's program
             gc.freeze()
-        return handler
     finally:
         if was_enabled:
             gc.enable()

@@ -38,6 +38,8 @@ from rdzv_core.torchrun.environment import pass_variables
 from rdzv_core.torchrun.failures import ending_with, last_line, log_last_line, torch_errors, with_last_line
 from rdzv_core.torchrun.group import Group, failures_in
 from rdzv_core.torchrun.notice_command import watch_command
+from rdzv_core.torchrun.override import Override
+from rdzv_core.torchrun.parent import find_python_parent, watch_parent
 from rdzv_core.torchrun.plugins import enter_plugins
 from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.store import AgentStore
@@ -99,6 +101,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         handler: Our handler.
         name: The name given as ``--rdzv-backend``; torch checks ``get_backend()``.
         has_default_id: The user gave no run id, so another job may have the same.
+        override: What ``RDZV_OVERRIDE`` has changed, if the launcher has asked for a backend of torch.
         clock: Monotonic seconds.
     """
 
@@ -108,11 +111,13 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         name: str,
         *,
         has_default_id: bool = False,
+        override: Override | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._handler = handler
         self._name = name
         self._has_default_id = has_default_id
+        self._override = override
         self._clock = clock
         self._signals = LeaveSignals(lambda reason, kind: handler.post_leave(reason, kind=kind), self._take_sigterm)
         self._store: AgentStore | None = None
@@ -188,16 +193,21 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             agent.wrap_method(caller, "_monitor_workers", self._monitor_workers)
         if assumptions.START.holds and isinstance(caller, SimpleElasticAgent):
             agent.wrap_method(caller, "_start_workers", self._signals.start_workers)
+        if self._override is not None:
+            self._override.apply_to(caller)
+            self._watch_parent()
         spec, settings = caller.get_worker_group().spec, self._handler.settings
         if self._handler.options["hang_timeout"]:  # first: standbys get the same variables
             self._plugins.enter_context(entering_workers(spec))
         enter_plugins(self._plugins, spec, self._handler.options)
         attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, self._handler)}
-        if settings.min_nodes == settings.max_nodes and not spec.max_restarts:
+        # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
+        restarts = spec.max_restarts if self._override is None else self._override.max_restarts
+        if settings.min_nodes == settings.max_nodes and restarts == 0:
             attributes[ONCE_ATTRIBUTE] = "1"
         self._handler.observe(Observers(attributes=attributes))
         if self._has_default_id:
-            tag = tag_job(spec, self._handler)
+            tag = tag_job(spec, self._handler, self._override.launch if self._override else "")
             self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}, events=warn_of_idle_spare))
 
     def _begin_round(self, info: RendezvousInfo) -> AgentStore:
@@ -467,6 +477,16 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         watch = partial(watch_command, options["notice_command"], give_notice, self._has_ended)
         self._command = threading.Thread(target=watch, name="rdzv-notice-command", daemon=True)
         self._command.start()
+
+    def _watch_parent(self) -> None:
+        if self._handler.options["leave_notice"] and (parent := find_python_parent()):
+            watch = partial(watch_parent, parent, self._take_end_of_parent, self._has_ended)
+            threading.Thread(target=watch, name="rdzv-parent", daemon=True).start()
+
+    def _take_end_of_parent(self) -> None:
+        if self._sigterm_at is None:  # Slurm signals all processes, and a second SIGTERM would end the notice
+            logger.warning("The program that has started this torchrun has ended. That counts as SIGTERM.")
+            os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _agents_failure() -> WorkerFailure | None:

@@ -111,6 +111,6 @@ def test_no_name_of_a_plugin_is_in_the_core():
         for file in files
         if not {"compat", "_old"} & {*file.with_suffix("").parts}
         for line in (ROOT / file).read_text().splitlines()
-        if name.search(line)
+        if name.search(line) and not line.endswith("# names of torch")
     ]
     assert not found, "\n".join(found)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
@@ -12,7 +13,6 @@ from rdzv_core import errors
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
-from tests.generated import is_accepting
 
 OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
 
@@ -21,10 +21,10 @@ OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
     ("part", "statuses"),
     [
         (Part.STAYED, [0, 1, 70, 71, 75, 75]),
-        (Part.EXCUSED, [0] * 6),
+        (Part.RELEASED, [0] * 6),
         (Part.UNFIT, [69] * 6),
         (Part.TERMINATED, [143] * 6),
-        (Part.STRANDED, [75] * 6),
+        (Part.TIMED_OUT, [75] * 6),
         (Part.FAILED, [1] * 6),
     ],
 )
@@ -36,15 +36,15 @@ def test_the_status(part, statuses):
     ("error", "outcome", "is_replaced", "part"),
     [
         (errors.RendezvousGracefulExitError(), "failed", False, Part.STAYED),
-        (errors.RendezvousGracefulExitError(), None, False, Part.EXCUSED),
+        (errors.RendezvousGracefulExitError(), None, False, Part.RELEASED),
         (errors.RendezvousClosedError(), "success", False, Part.STAYED),
         (errors.RendezvousClosedError(), None, False, Part.FAILED),
         (errors.RendezvousStateError(), "success", False, Part.FAILED),
         (errors.RendezvousVetoError(), None, False, Part.UNFIT),
         (errors.RendezvousDrainedError(), None, False, Part.UNFIT),
         (errors.RendezvousTimeoutError(), None, False, Part.FAILED),
-        (errors.RendezvousTimeoutError(), None, True, Part.STRANDED),
-        (errors.RendezvousConnectionError(), None, True, Part.STRANDED),
+        (errors.RendezvousTimeoutError(), None, True, Part.TIMED_OUT),
+        (errors.RendezvousConnectionError(), None, True, Part.TIMED_OUT),
         (errors.RendezvousConnectionError(permanent=True), None, True, Part.FAILED),
     ],
 )
@@ -52,17 +52,10 @@ def test_the_part_after_a_join(error, outcome, is_replaced, part):
     assert part_after(error, outcome, is_replaced=is_replaced) is part
 
 
-def test_the_page_shows_these_statuses():
-    """``make accept`` writes the table anew."""
-    rows = [(status, f"the job {words}") for status, words in BY_OUTCOME.values()]
-    rows += [(status, f"this node {part.value}") for part, status in BY_PART.items()]
-    table = "\n".join(f"| {status} | {words} |" for status, words in rows)
-    page = Path(__file__).parents[2] / "docs" / "torchrun.md"
-    before, head, rest = page.read_text().partition("| status | meaning |\n|---|---|\n")
-    now = before + head + table + rest[rest.index("\n\n") :]
-    if is_accepting():
-        page.write_text(now)
-    assert page.read_text() == now
+def test_the_page_has_one_line_for_each_status():
+    page = (Path(__file__).parents[2] / "docs" / "exit-statuses.md").read_text()
+    statuses = {*BY_PART.values(), *BY_OUTCOME.values()}
+    assert [int(number) for number in re.findall(r"^\| (\d+) \|", page, re.MULTILINE)] == sorted(statuses)
 
 
 def written(number: int, revision: int, outcome: str = "") -> Register:

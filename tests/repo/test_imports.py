@@ -26,9 +26,9 @@ CLIENTS = {"torch", "redis", "hiredis", "etcd", "msgspec", "pluggy", "importlib_
 
 
 def doors() -> list[tuple[str, str, str]]:
-    """Name, module and function of every plugin's entry for torchrun."""
+    """Name, module and function of every entry for torchrun: the core's, and each plugin's."""
     found = []
-    for path in sorted(ROOT.glob("plugins/*/pyproject.toml")):
+    for path in [ROOT / "pyproject.toml", *sorted(ROOT.glob("plugins/*/pyproject.toml"))]:
         groups = tomllib.loads(path.read_text())["project"].get("entry-points", {})
         for name, target in groups.get("torchrun.handlers", {}).items():
             module, _, function = target.partition(":")
@@ -98,7 +98,7 @@ def test_every_plugin_has_a_door_to_torchrun():
         "rdzv_testing",
         "rdzv_warm",
     }
-    assert {module.partition(".")[0] for _, module, _ in DOORS} == backends
+    assert {module.partition(".")[0] for _, module, _ in DOORS} == {*backends, "rdzv_core_torchrun"}
 
 
 @pytest.mark.parametrize(("name", "module", "function"), DOORS)
@@ -109,7 +109,7 @@ def test_a_door_brings_nothing_along_and_answers_always_the_same_creator(name: s
         "creator = target()\n"
         "assert callable(creator) and target() is creator"
     )
-    assert brought == [module.partition(".")[0], module]
+    assert set(brought) == {module.partition(".")[0], module}
 
 
 GIVE_DOORS_TO_TORCH = f"""

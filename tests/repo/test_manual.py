@@ -46,7 +46,8 @@ def test_the_first_job_of_several_nodes_on_each_page_survives_a_crash():
     texts = {page: page.read_text().replace("\\\n", " ") for page in pages}
     firsts = {page: re.search(r"torchrun .*--nnodes=(?!1\b[^:]).*", text) for page, text in texts.items()}
     assert sum(map(bool, firsts.values())) > 8
-    assert not [page for page, first in firsts.items() if first and "--max-restarts=" not in first[0]]
+    without = [page for page, first in firsts.items() if first and "--max-restarts=" not in first[0]]
+    assert not [page for page in without if not re.search("export .*RDZV_MAX_RESTARTS=[1-9]", texts[page])]
 
 
 def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():

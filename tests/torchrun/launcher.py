@@ -53,9 +53,14 @@ Progress = Mapping[str, Any]
 
 def run_torchrun(arguments: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
     """Start the command ``torchrun``, as from a shell."""
+    return run_command([str(Path(sys.executable).with_name("torchrun")), *arguments], environment, log)
+
+
+def run_command(command: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
+    """Start a command in a session of its own."""
     with log.open("wb") as output:
         return subprocess.Popen(
-            [Path(sys.executable).with_name("torchrun"), *arguments],
+            command,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
@@ -151,10 +156,6 @@ class Job:
 
     def start(self, name: str, *arguments: str, **environment: str) -> Node:
         """Start a launcher as node ``name``; ``arguments`` go to its workers after those of the job."""
-        if name in self.nodes:
-            raise ValueError(f"node {name!r} was started before; names tell nodes apart")
-        folder = self.folder / name
-        folder.mkdir(parents=True)
         options = [
             f"--nnodes={self.nnodes}",
             f"--nproc-per-node={self.workers_per_node}",
@@ -170,6 +171,14 @@ class Job:
         if self.worker in NEED_TORCH:
             options += ["--run-path", "--start-method=fork"]  # a fork of the launcher has torch already
         options += [str(WORKERS / f"{self.worker}.py"), *self.arguments, *arguments]
+        return self.run(name, ["torchrun", *options], **environment)
+
+    def run(self, name: str, command: Sequence[str], **environment: str) -> Node:
+        """Start node ``name`` with a whole command: of ``torchrun``, or of another launcher."""
+        if name in self.nodes:
+            raise ValueError(f"node {name!r} was started before; names tell nodes apart")
+        folder = self.folder / name
+        folder.mkdir(parents=True)
         variables = {
             **os.environ,
             "OMP_NUM_THREADS": "1",
@@ -181,8 +190,11 @@ class Job:
             **self.environment,
             **environment,
         }
-        start = run_torchrun if self.fork_server is None else self.fork_server.start
-        process = start(options, variables, folder / "log")
+        if command[0] == "torchrun":
+            start = run_torchrun if self.fork_server is None else self.fork_server.start
+            process = start(command[1:], variables, folder / "log")
+        else:
+            process = run_command(command, variables, folder / "log")
         node = self.nodes[name] = Node(name=name, folder=folder, process=process)
         return node
 

@@ -140,26 +140,19 @@ def test_a_callback_ends_a_hang_before_the_first_step_and_warns_of_the_name_last
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("heading", "commands"),
-    [("Accelerate", 2), ("Lightning", 2), pytest.param("TorchX", 1, marks=pytest.mark.needs_torchx)],
-)
-def test_the_command_of_the_page_trains_on_two_nodes(endpoint, tmp_path, heading, commands):
-    command = re.search(rf"## {heading}\n.*?```console\n\$ (.*?)```", PAGE.read_text(), re.DOTALL)[1]
-    command = command.replace("redis.example:6379", endpoint).replace("29400", str(free_port()))
+@pytest.mark.needs_torchx
+def test_the_command_of_the_page_for_torchx_trains_on_two_nodes(tmp_path):
+    command = re.search(r"^\$ (torchx run .*)", PAGE.read_text(), re.MULTILINE)[1]
+    command = command.replace("29400", str(free_port()))
     (tmp_path / "train.py").write_text(TRAIN)
-    packages = TRAINERS.with_name("torchx") if heading == "TorchX" else TRAINERS
+    packages = TRAINERS.with_name("torchx")
     path = os.pathsep.join([str(Path(sys.executable).parent), str(packages / "bin"), os.environ["PATH"]])
     environment = {**os.environ, "PATH": path, "PYTHONPATH": str(packages), "PET_LOCAL_ADDR": "127.0.0.1"}
 
-    shells = [
-        subprocess.Popen(["/bin/sh", "-c", command], cwd=tmp_path, env=environment, start_new_session=True)
-        for _ in range(commands)
-    ]
+    shell = subprocess.Popen(["/bin/sh", "-c", command], cwd=tmp_path, env=environment, start_new_session=True)
     try:
-        assert [shell.wait(240) for shell in shells] == [0] * commands
+        assert shell.wait(240) == 0
     finally:
-        for shell in shells:
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGTERM)
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGTERM)
     assert {path.name for path in tmp_path.glob("rank-*")} == {"rank-0-of-2-in-round-1", "rank-1-of-2-in-round-1"}
