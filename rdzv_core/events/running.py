@@ -6,6 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
+from rdzv_core.errors import see
 from rdzv_core.events.base import Event
 
 LeaveKind: TypeAlias = Literal["preempted", "finish_timeout", "unfit", "other"]
@@ -51,7 +52,7 @@ class StartedOver(Event):
     template = (
         "Round {round} of run '{run_id}' begins at step {step}, although round {last_round} reached step {reached:,}. "
         "Unless the program counts anew in each epoch or phase, that work is lost. The likely cause: no checkpoint "
-        "is loaded, or none was saved yet. See docs/resumable.md"
+        f"is loaded, or none was saved yet. {see('It starts from step 0')}"
     )
 
     round: int

@@ -7,7 +7,8 @@ The title of a fenced block says what it is:
   that shell, in this order. A block without a command shows what the last one goes on to print.
 - A block without a title is a fragment, and is not run.
 
-In a line of output, ``...`` stands for any text. Lines that the page leaves out may come anywhere.
+In a line of output, ``...`` stands for any text. Lines that the page leaves out may come anywhere. A launcher and
+its workers write at the same time, so the order counts only among the lines of each.
 """
 
 from __future__ import annotations
@@ -78,7 +79,9 @@ class Terminal:
     def __init__(self, log: Path, folder: Path, environment: dict[str, str]) -> None:
         self._log, self._prompts = log, log.with_suffix(".prompts")
         self._prompts.touch()
-        self._typed = self._read = 0
+        self._typed = 0
+        self._read = {True: 0, False: 0}
+        """The lines read so far of the launcher (True), and of other processes."""
         self.last_command = ""
         with log.open("ab") as output:
             self.shell = subprocess.Popen(
@@ -102,16 +105,18 @@ class Terminal:
     def type(self, command: str) -> None:
         """Start a command. Only what is printed from now on counts as its output."""
         assert self.shell.stdin is not None
-        self._typed, self._read, self.last_command = self._typed + 1, len(self.lines()), command
+        self._typed, self.last_command = self._typed + 1, command
+        self._read = dict.fromkeys(self._read, len(self.lines()))
         prompt = f"last=$?; echo >>'{self._prompts}'; (exit $last)"
         self.shell.stdin.write(f"{{ {command}\n}} </dev/null\n{prompt}\n".encode())
         self.shell.stdin.flush()
 
     def find(self, shown: str) -> str | None:
         """Read on to the line that a page shows, and return it; None if it is not there yet."""
-        for number, line in enumerate(self.lines()[self._read :], self._read):
+        is_ours = shown.startswith("[rdzv]")
+        for number, line in enumerate(self.lines()[self._read[is_ours] :], self._read[is_ours]):
             if is_shown(shown, line):
-                self._read = number + 1
+                self._read[is_ours] = number + 1
                 return line
         return None
 

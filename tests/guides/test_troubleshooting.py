@@ -53,6 +53,13 @@ def test_it_restarts_again_and_again(reader):
     reader.play("Log", "$ echo $?\n70")
 
 
+def test_it_starts_from_step_0(reader):
+    (script,) = [block.text for block in blocks("docs/resumable.md") if block.title == "forgetful.py"]
+    (reader.folder / "forgetful.py").write_text(script)
+    reader.play("Log", f"$ {TORCHRUN} --max-restarts=1 forgetful.py")
+    reader.follow(PAGE, "It starts from step 0")
+
+
 def test_the_backend_is_not_registered(reader):
     reader.follow(PAGE, "The backend is not registered")
 

@@ -39,6 +39,7 @@ def test_only_the_helper_names_an_entry_and_always_by_a_literal():
         "went on without node",
         "has stalled",
         "ends to admit",
+        "changes the training",
         "does not know --rdzv-backend",
         "reads no plugins",
         "Exiting with status",
