@@ -115,6 +115,7 @@ nav:
       - docs/write-a-backend.md
       - docs/hooks.md
   - Internals:
+      - docs/inside-torch.md
       - docs/protocol.md
       - docs/wire.md
       - docs/simulator.md

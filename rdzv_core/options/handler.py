@@ -48,7 +48,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "join_timeout",
         600.0,
         "How long a node waits for a round to start. While it is a spare, because the job already has its maximum of "
-        "nodes, the time does not count. torchrun always passes `timeout=900`.",
+        "nodes, the time does not count. Under torchrun the default is 900 s.",
         aliases=("timeout",),
     ),
     _seconds(
@@ -206,7 +206,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         sentence="How long ranks may wait in a collective, while no rank shows a sign of work, before the round "
-        "restarts. The program needs no call for it.",
+        "restarts. It works with any program.",
     ),
     Option(
         name="stall_timeout",
@@ -224,7 +224,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="flag",
         default=False,
         sentence="Whether to leave out a host that fails again and again, and to end a job that gets nowhere. It sets "
-        "the defaults of the next two options.",
+        "the defaults of `max_node_failures` and `max_rounds_without_progress`.",
     ),
     Option(
         name="max_node_failures",
@@ -256,7 +256,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="flag",
         default=False,
         sentence="Whether a node that is drained or has given notice fails, so that a scheduler replaces it: torchrun "
-        "exits with 69 instead of 0. It also exits with 143 after any SIGTERM, and with 75 after a timeout.",
+        "exits with 69 instead of 0. It also exits with 143 after any SIGTERM, and with 75 after a timeout. In a pod, "
+        "the backend for Kubernetes makes `true` the default.",
     ),
     _seconds(
         "leave_notice",

@@ -221,6 +221,8 @@ def option_table(options: Sequence[Option]) -> str:
             notes.append("If it is not set: " + ", ".join(f"`{name}`" for name in option.also_from) + ".")
         if option.secret:
             notes.append("Secret: never shown.")
+        if option.needs_launcher:
+            notes.append("Needs a launcher.")
         expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
         cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, " ".join(notes)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")

@@ -1,4 +1,4 @@
-"""Adapts our handler to torchrun. ``docs/torchrun.md`` lists what torchrun does, and what we do about it.
+"""Adapts our handler to torchrun. ``docs/inside-torch.md`` lists what torchrun does, and what we do about it.
 
 Nothing here decides when workers stop, restart or count as failed hosts. That is split like this:
 

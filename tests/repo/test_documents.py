@@ -16,6 +16,7 @@ import pytest
 
 from rdzv_core import discovery
 from rdzv_core.options import HANDLER_OPTIONS, Option, option_table
+from rdzv_core.options.plugins import WARM_WORKERS
 from tests.generated import is_accepting
 
 ROOT = Path(__file__).parents[2]
@@ -25,13 +26,16 @@ ERRORS = (ROOT / "docs" / "errors.md").read_text()
 PAGES = sorted(
     [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("plugins/*/README.md")]
 )
-TABLE = re.compile(r"<!-- table of (\S+) -->\n(.*?)<!-- end -->", flags=re.DOTALL)
+TABLE = re.compile(r"<!-- table of ([^>]+) -->\n(.*?)<!-- end -->", flags=re.DOTALL)
+"""A table names a declaration. If names of options follow, it has only these, in that order."""
 TABLES = [where for page in PAGES for where, _ in TABLE.findall(page.read_text())]
 
 
 def declared(where: str) -> tuple[Option, ...]:
-    module, _, name = where.partition(":")
-    return getattr(import_module(module), name)
+    declaration, *chosen = where.split()
+    module, _, name = declaration.partition(":")
+    options = {option.name: option for option in getattr(import_module(module), name)}
+    return tuple(options[name] for name in chosen or options)
 
 
 @pytest.fixture(autouse=True)
@@ -68,9 +72,14 @@ def test_all_declarations_have_a_table():
         names = re.findall(r"^([A-Z][A-Z0-9_]*): tuple\[Option, \.\.\.\]", path.read_text(), flags=re.MULTILINE)
         assert names, f"{path.relative_to(ROOT)} declares no tuple of options"
         found |= {f"{path.parent.name}.options:{name}" for name in names}
-    missing = [f"<!-- table of {where} -->\n<!-- end -->" for where in sorted(found - set(TABLES))]
+    shown = [where.split()[0] for where in TABLES]
+    missing = [f"<!-- table of {where} -->\n<!-- end -->" for where in sorted(found - set(shown))]
     assert not missing, "\n".join(["docs/options.md or the plugin's README needs each of these lines:", *missing])
-    assert sorted(TABLES) == sorted(found), "a table stands twice, or has no declaration"
+    assert set(shown) == found, "a table has no declaration"
+    for declaration in found:
+        rows = [option for where in TABLES if where.split()[0] == declaration for option in declared(where)]
+        expected = [option.name for option in declared(declaration) if option is not WARM_WORKERS]
+        assert sorted(option.name for option in rows) == sorted(expected), "each option belongs into one table"
 
 
 def test_options_that_a_text_speaks_of_exist():

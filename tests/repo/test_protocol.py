@@ -1,4 +1,4 @@
-"""docs/protocol.md and docs/torchrun.md say what the code does."""
+"""docs/protocol.md and docs/inside-torch.md say what the code does."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rdzv_core.dynamic.machine import follow
 
 ROOT = Path(__file__).parents[2]
 PROTOCOL = (ROOT / "docs" / "protocol.md").read_text()
-TORCHRUN = (ROOT / "docs" / "torchrun.md").read_text()
+TORCHRUN = (ROOT / "docs" / "inside-torch.md").read_text()
 FOLLOW_TABLE = (ROOT / "tests" / "machine" / "tables" / "follow.txt").read_text()
 ANSWERS = {kind.__name__ for kind in follow.Answer.__subclasses__()}
 CALLS = {"next_rendezvous()", "shutdown()"}
