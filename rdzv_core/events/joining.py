@@ -55,7 +55,7 @@ class RoundAwaited(Event):
     after_loss: bool = False
     """Its last round has lost a member."""
     last_call: float | None = None
-    """Seconds for which the run still waits for more nodes, though it has enough; None if that is not known.
+    """Seconds for which the run waits for more nodes once it has enough; None if that is not known.
 
     Only the leader knows when the last call began. The other nodes give its whole length.
     """
@@ -70,6 +70,8 @@ class RoundAwaited(Event):
                 f"Run '{self.run_id}' waits for {missing} more {'node' if missing == 1 else 'nodes'}: "
                 f"{self.here} of at least {self.min_nodes} are here{names}"
             )
+            if self.last_call is not None:
+                what += f". Then it waits up to {_duration(self.last_call)} for further nodes (last call)"
         elif self.last_call is not None:
             nodes = named_nodes(self.here, self.present) if self.present else count_nodes(self.here)
             return (

@@ -159,6 +159,12 @@ class TestEveryEvent:
         ),
         (
             events.RoundAwaited,
+            {"present": (), "last_call": 30.0, "patience": 90.0},
+            "Run 'job-7' waits for 1 more node: 2 of at least 3 are here. Then it waits up to 30 s for further nodes "
+            "(last call). Giving up in 90 s.",
+        ),
+        (
+            events.RoundAwaited,
             {"here": 3, "present": (), "last_call": 30.0},
             "Run 'job-7' has 3 nodes, enough to start. Last call: it waits up to 30 s for more nodes.",
         ),

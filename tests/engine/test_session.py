@@ -227,13 +227,13 @@ def last_calls(node) -> list[tuple[int, int | None]]:
     return [(event.here, event.last_call and round(event.last_call)) for event in told]
 
 
-def test_each_node_says_once_that_the_last_call_has_begun_and_how_long_it_takes(hall: Hall):
+def test_each_node_names_the_last_call_and_how_long_it_takes(hall: Hall):
     nodes = [hall.node(name, 3, 4, policy=Policy(last_call=30.0)) for name in "abc"]
     for node, seconds in zip(nodes, (2.0, 15.0, 29.0), strict=True):
         joining = node.join()
         hall.advance(seconds)
     assert not joining.done()
-    assert [last_calls(node) for node in nodes] == [[(1, None), (3, 29)], [(2, None), (3, 30)], [(3, 30)]]
+    assert [last_calls(node) for node in nodes] == [[(1, None), (3, 29)], [(2, 30)], [(3, 30)]]
     hall.advance(2.0)
     assert joining.done()
 

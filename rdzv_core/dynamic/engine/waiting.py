@@ -26,9 +26,6 @@ from rdzv_core.text import some
 COUNTED_WORLD = 100
 """The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""
 
-RECOUNTED_MINIMUM = 16
-"""Up to this minimum of nodes, a node that has counted too few counts again soon enough to notice the last call."""
-
 
 class WaitReports:
     """Only looks at the other parts of a session."""
@@ -53,8 +50,6 @@ class WaitReports:
         """When :meth:`report` has something to say."""
         self._had_loss = False
         self._was_last_call = False
-        self._remind_at = 0.0
-        """Until then, this node only counts again. It says nothing unless the last call has begun."""
 
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, again after a loss or in the last call, and each minute."""
@@ -62,11 +57,11 @@ class WaitReports:
         awaits_round = stage.join is not None and stage.seat is None and stage.join.spare_since is None
         had_loss, self._had_loss = self._had_loss, self._has_loss
         was_last_call, self._was_last_call = self._was_last_call, self._last_call_until is not None
-        is_new_last_call = self._was_last_call and not was_last_call and now + 1.0 < self._remind_at
+        is_new_last_call = self._was_last_call and not was_last_call and now + 1.0 < (self.report_at or 0.0)
         if not awaits_round and not (stage.done and self._follower.news.outcome is None):
             self.report_at = None
         elif self.report_at is None or (self._had_loss and not had_loss) or is_new_last_call:
-            self.report_at = self._remind_at = now + 1.0
+            self.report_at = now + 1.0
         elif now >= self.report_at:
             self.report_at = now + REMINDER
             yield from self._report_finish() if stage.join is None else self._report_round(stage.join.due(now) - now)
@@ -90,12 +85,15 @@ class WaitReports:
         has_range = rules.min_nodes < rules.max_nodes and not self._settings.policy.segment
         return self._lease.tenure is None and has_range and not has_round
 
-    def _last_call(self, here: int, now: float) -> float | None:
-        """Return the most seconds for which the run waits for more nodes; None outside a last call."""
+    def _last_call(self, here: int) -> float | None:
+        """Return the most seconds for which the run waits for more nodes once it has enough; None if that is unknown.
+
+        A node that does not lead counts the others only once a minute (I8). So it names the last call in advance.
+        """
         if (until := self._last_call_until) is not None:
-            return max(0.0, until - now)
-        has_enough = self._settings.rules.min_nodes <= here < self._settings.rules.max_nodes
-        return self._settings.policy.last_call if has_enough and self._may_guess_last_call else None
+            return max(0.0, until - self._clock.monotonic())
+        has_room = 0 < here < self._settings.rules.max_nodes
+        return self._settings.policy.last_call if has_room and self._may_guess_last_call else None
 
     def _report_round(self, patience: float) -> Steps[None]:
         records, rules = self._lease.tenure.records if self._lease.tenure is not None else (), self._settings.rules
@@ -104,14 +102,6 @@ class WaitReports:
         if not records and rules.max_nodes <= COUNTED_WORLD:
             with suppress(RendezvousError):  # the next call will tell
                 here = yield from ask(CoordinationBackend.count)
-        now = self._clock.monotonic()
-        last_call = self._last_call(here, now)
-        is_due = now >= self._remind_at or last_call is not None
-        self.report_at = self._remind_at = now + REMINDER if is_due else self._remind_at
-        if 0 < here < rules.min_nodes <= RECOUNTED_MINIMUM and self._may_guess_last_call:
-            self.report_at = min(self._remind_at, now + max(rules.interval, self._settings.policy.last_call / 3))
-        if not is_due:
-            return
         self._reporter.tell(
             RoundAwaited,
             min_nodes=rules.min_nodes,
@@ -120,7 +110,7 @@ class WaitReports:
             others=tuple(record.addr for record in others),
             patience=patience,
             after_loss=self._has_loss,
-            last_call=last_call,
+            last_call=self._last_call(here),
         )
 
     def _report_finish(self) -> Steps[None]:
