@@ -38,9 +38,10 @@ class _Parser(ArgumentParser):
 
 def add_store_arguments(parser: ArgumentParser, *, run: bool = False, json: bool = False) -> None:
     """Declare ``--endpoint`` and ``--backend``, for :func:`rdzv_core.runs.open_run`; and ``RUN`` and ``--json``."""
+    override = os.environ.get("RDZV_OVERRIDE", "")  # it may also be the name of a backend
     parser.add_argument(
         "--endpoint",
-        default=os.environ.get("RDZV_ENDPOINT") or os.environ.get("RDZV_OVERRIDE"),
+        default=os.environ.get("RDZV_ENDPOINT") or (override if "/" in override else None),
         help="where the nodes meet: BACKEND://HOST:PORT (default: $RDZV_ENDPOINT, or $RDZV_OVERRIDE)",
     )
     parser.add_argument("--backend", help="the name of the backend, if the endpoint does not tell it")

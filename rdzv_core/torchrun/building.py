@@ -18,10 +18,11 @@ from rdzv_core.torchrun.override import (
     MAX_RESTARTS,
     OVERRIDE,
     Override,
-    announce,
     read_override,
     warn_of_unused_variables,
 )
+
+logger = logging.getLogger(__name__)
 
 
 def build_handler(params: Any, name: str, backend: str) -> Any:
@@ -49,6 +50,8 @@ def build_replacement(params: Any) -> Any:
     from rdzv_core.torchrun.failures import print_errors_without_trace
 
     _make_log_visible()
+    if not logging.getLogger("rdzv_core").level:  # torchtune has configured logging, and would show only warnings
+        _set_log_level()
     try:
         if (override := read_override(params, os.environ)) is None:
             return None
@@ -56,7 +59,7 @@ def build_replacement(params: Any) -> Any:
         print_errors_without_trace()
         raise
     print_errors_without_trace()
-    announce(override)
+    logger.info("%s", override.summary)
     try:
         return _build(override.parameters, params.backend, has_default_id=bool(override.launch), override=override)
     except ValueError as error:
@@ -105,5 +108,9 @@ def _make_log_visible() -> None:
     handler.setFormatter(logging.Formatter("[rdzv] %(asctime)s %(levelname)s %(message)s"))
     log.addHandler(handler)
     log.propagate = False
+    _set_log_level()
+
+
+def _set_log_level() -> None:
     level = logging.getLevelName(clean(os.environ.get("LOGLEVEL", "INFO")).upper())
-    log.setLevel(level if isinstance(level, int) else logging.INFO)
+    logging.getLogger("rdzv_core").setLevel(level if isinstance(level, int) else logging.INFO)

@@ -59,14 +59,13 @@ def read_override(params: Any, environ: Mapping[str, str]) -> Override | None:
         OptionError: A variable cannot work.
     """
     variables = {name: clean(value) for name, value in environ.items() if clean(value)}
-    is_in_worker = "TORCHELASTIC_RUN_ID" in variables and "LOCAL_RANK" in variables
-    if OVERRIDE not in variables or is_in_worker:
+    if OVERRIDE not in variables or _is_in_worker(variables):
         return None
     if params.backend not in (DYNAMIC, STATIC):
-        _log_visibly(f"{OVERRIDE} is not used: the launcher asks for the backend '{params.backend}'.")
+        logger.info("%s is not used: the launcher asks for the backend '%s'.", OVERRIDE, params.backend)
         return None
     if params.max_nodes == 1 or (params.min_nodes == 1 and agent.is_standalone()):
-        _log_visibly(f"{OVERRIDE} is not used: this job has one node.")
+        logger.info("%s is not used: this job has one node.", OVERRIDE)
         return None
 
     keeps_endpoint = variables[OVERRIDE].lower().removeprefix("rdzv-") == DYNAMIC
@@ -88,24 +87,19 @@ def read_override(params: Any, environ: Mapping[str, str]) -> Override | None:
     )
 
 
-def announce(override: Override) -> None:
-    """Log what was replaced."""
-    _log_visibly(override.summary)
-
-
 def warn_of_unused_variables(environ: Mapping[str, str]) -> None:
     """For a launcher that names one of our backends: it reads its own options."""
+    if not clean(environ.get(OVERRIDE, "")) or _is_in_worker(environ):
+        return
     for name, option in ((RUN_ID, "--rdzv-id"), (NNODES, "--nnodes"), (MAX_RESTARTS, "--max-restarts")):
-        if clean(environ.get(name, "")) and clean(environ.get(OVERRIDE, "")) and "LOCAL_RANK" not in environ:
+        if clean(environ.get(name, "")):
             logger.warning(
                 "%s is not used: it counts only where %s replaces a backend. Use %s.", name, OVERRIDE, option
             )
 
 
-def _log_visibly(text: str) -> None:
-    """Some launchers configure logging, and show only warnings."""
-    is_hidden = not logger.isEnabledFor(logging.INFO)
-    logger.log(logging.WARNING if is_hidden else logging.INFO, "%s", text)
+def _is_in_worker(environ: Mapping[str, str]) -> bool:
+    return "TORCHELASTIC_RUN_ID" in environ and "LOCAL_RANK" in environ
 
 
 def _read_store(endpoint: str) -> tuple[str, str]:

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from rdzv_redis import RedisServer
 
+from rdzv_core.command import main as rdzv
 from rdzv_core.kit.servers import free_port
 from tests.torchrun.launcher import TRAINERS, WORKERS, Job, Node
 from tests.torchrun.looking import rounds, steps_in, wait_for_world
@@ -164,6 +165,17 @@ def test_without_the_variable_torch_loads_nothing_of_the_core_and_keeps_its_regi
         from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry
         print("rdzv_core" in sys.modules, "create_handler" in vars(registry))"""
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False", "False"]
+
+
+def test_a_launcher_that_has_configured_logging_still_shows_what_it_waits_for(job, monkeypatch, capsys):
+    program = "import logging; logging.basicConfig(); from torch.distributed.run import main; main()"
+    node = job.run("node", [sys.executable, "-c", program, *command(job, STATIC, 0, "train.py")[1:]])
+    job.wait(lambda: "waits for 1 more node" in node.log(), "the node's wait")
+    assert "RDZV_OVERRIDE replaces" in node.log()
+
+    monkeypatch.setenv("RDZV_OVERRIDE", job.environment["RDZV_OVERRIDE"])
+    assert rdzv(["show", job.run_id]) == 0
+    assert "waits for 1 more" in capsys.readouterr().out
 
 
 SAVES_AT_NOTICE = """
