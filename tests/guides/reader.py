@@ -31,8 +31,8 @@ from tests.torchrun.launcher import MARK
 
 ROOT = Path(__file__).parents[2]
 
-PATIENCE = 150.0
-"""Seconds after which a reader gives up a line."""
+PATIENCE = 300.0
+"""Seconds after which a reader gives up a line. A standby yields its core to all others, and may need minutes."""
 
 LOOKS = ("rdzv show ", "rdzv history ", "rdzv list ")
 """Commands that only read. A reader who was too early types them again."""
