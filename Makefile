@@ -110,7 +110,7 @@ test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (se
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
 	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/*)) # also after TORCH=no
 	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" \
-		$(patsubst %,tests/torchrun/test_%.py,door any_store endings stopping bad_nodes hangs store_tls) $(ARGS)
+		$(patsubst %,tests/torchrun/test_%.py,door any_store endings stopping bad_nodes hangs launchers store_tls) $(ARGS)
 
 trainers: venv ## Install Lightning, Transformers and Accelerate into build/, for tests and benchmarks
 	@cmp -s requirements/trainers.txt build/trainers/trainers.txt || { rm -rf build/trainers && \
@@ -125,7 +125,8 @@ programs: trainers ## Also install datasets, TRL, Hydra and more into build/, to
 test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
-	$(PYTEST) tests/torchrun/test_trainers.py tests/torchrun/test_launchers.py tests/torchrun/test_resuming.py $(ARGS)
+	$(PYTEST) $(SPREAD) tests/worker/test_resumes.py \
+		$(patsubst %,tests/torchrun/test_%.py,trainers launchers resuming recipes) $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
 	@sh scripts/steady.sh $(RUNS)

@@ -38,7 +38,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
         self._hook: Any = None
         self._arguments = {"pause": pause, "notice_every": notice_every}
 
-    def on_train_begin(self, _args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:  # noqa: ARG002
         """Make this callback known to those of the other workers. Compare the training with its checkpoint."""
         self._training.prepare()
         trainer, entries = _calling_trainer(), getattr(state, "stateful_callbacks", None)
