@@ -52,7 +52,8 @@ class StartedOver(Event):
     template = (
         "Round {round} of run '{run_id}' begins at step {step}, although round {last_round} reached step {reached:,}. "
         "Unless the program counts anew in each epoch or phase, that work is lost. The likely cause: no checkpoint "
-        f"is loaded, or none was saved yet. {see('It starts from step 0')}"
+        "is loaded. The script may not look for one, or look in another folder, or none was saved yet. "
+        f"{see('It starts from step 0')}"
     )
 
     round: int

@@ -67,4 +67,7 @@ def _backend_of(endpoint: str) -> str:
     installed = f"Installed backends: {', '.join(registry.names()) or 'none'}."
     if not endpoint:
         raise ValueError(f"Say where the nodes meet: --endpoint BACKEND://HOST:PORT, or RDZV_ENDPOINT. {installed}")
-    raise ValueError(f"The endpoint does not tell its backend. Begin it with BACKEND://, or add --backend. {installed}")
+    raise ValueError(
+        "The endpoint does not tell its backend. Begin the path of a folder with ./ or /, and the address of a server "
+        f"with BACKEND://. Or add --backend. {installed}"
+    )

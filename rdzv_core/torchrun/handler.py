@@ -229,6 +229,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             self._workers.report_end(None if self._is_steered else _agents_failure())
         last = _LastRound(self._handler.round, self._round.state, self._round.group) if self._round else None
         if self._handler.news.restart is Restart.STALL:
+            logger.info("If the workers only paused, raise the timeout, or call worker.progress(pause=SECONDS) before.")
             self._say_it_is_free(logging.WARNING, "A stall", "always hangs")
         self._forget_round()
         return last

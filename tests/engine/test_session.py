@@ -454,8 +454,9 @@ def test_a_join_that_times_out_names_who_is_there(hall: Hall):
         promise.result(0)
     assert told.value.message == (
         "Round 1 of run 'job-7' (backend 'memory') did not complete in 5 s: waiting: 2 of at least 3 nodes "
-        "(a (host-a, pid 1), b (host-b, pid 1)). Nodes that are missing have not reached the backend: check that every "
-        'node uses this run id and endpoint, or raise join_timeout. See "It waits" in docs/troubleshooting.md.'
+        "(a (host-a, pid 1), b (host-b, pid 1)). Nodes that are missing have not reached the backend, or have left: "
+        "read their logs, check that every node uses this run id and endpoint, or raise join_timeout. "
+        'See "It waits" in docs/troubleshooting.md.'
     )
     assert [entry.node_id for entry in hall.back_door.roster().records] == ["a"], "it has withdrawn"
 

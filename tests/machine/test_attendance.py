@@ -32,13 +32,14 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
     [
         (
             view(),
-            "waiting: 0 of at least 2 nodes (nobody). Nodes that are missing have not reached the backend: "
-            "check that every node uses this run id and endpoint, or raise join_timeout.",
+            "waiting: 0 of at least 2 nodes (nobody). Nodes that are missing have not reached the backend, or have "
+            "left: read their logs, check that every node uses this run id and endpoint, or raise join_timeout.",
         ),
         (
             view(record("a")),
             "waiting: 1 of at least 2 nodes (a (host-a, pid 7)). Nodes that are missing have not reached "
-            "the backend: check that every node uses this run id and endpoint, or raise join_timeout.",
+            "the backend, or have left: read their logs, check that every node uses this run id and endpoint, or "
+            "raise join_timeout.",
         ),
         (
             view(record("a", last_round=1), record("b"), record("x"), members={"a": 0, "b": 1, "c": 2}),
@@ -60,7 +61,8 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
         (
             view(record("a", claim=Claim(round=9, round_id="elsewhere")), record("b")),
             "waiting: 1 of at least 2 nodes (b (host-b, pid 7)). Nodes that are missing have not reached "
-            "the backend: check that every node uses this run id and endpoint, or raise join_timeout.",
+            "the backend, or have left: read their logs, check that every node uses this run id and endpoint, or "
+            "raise join_timeout.",
         ),
     ],
     ids=["nobody", "alone", "one stays, one has gone", "enough", "other rules", "adrift"],

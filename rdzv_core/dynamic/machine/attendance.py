@@ -54,8 +54,8 @@ def _advice(occupied: bool, mixed: bool, short: bool, has_left: bool) -> str:
         return "The node that gave up first may know the cause: see its log."
     if short:
         return (
-            "Nodes that are missing have not reached the backend: check that every node uses this run id and "
-            "endpoint, or raise join_timeout."
+            "Nodes that are missing have not reached the backend, or have left: read their logs, check that every "
+            "node uses this run id and endpoint, or raise join_timeout."
         )
     return (
         "Enough nodes are here. Either last_call_timeout is not over, or no leader has decided, or rank 0 did not open "

@@ -24,7 +24,7 @@ def doubt_on_sharing(folder: str, mount: Mount) -> str:
     if mount.is_local:
         return (
             f"The folder {folder} is on a local file system ({mount.kind}). It is not shared with other machines, "
-            "unless this one exports it."
+            "unless this machine exports it. If all nodes run on this machine, check that they use this same folder."
         )
     return f"Is the folder {folder} ({mount.kind}) shared with the other nodes?"
 

@@ -37,6 +37,11 @@ def read_endpoint(endpoint: str) -> str:
         raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which no shell has replaced.")
     if re.match(r"(?i)(folder|file)://\w", clean(endpoint)):
         raise ValueError(f"The endpoint {show(endpoint)} needs a third slash, as in folder:///shared/rdzv.")
+    if not path:
+        raise ValueError(
+            "The endpoint is missing. It must be the path of a folder that all nodes share, such as /shared/rdzv. Pass "
+            "--rdzv-endpoint to torchrun, or --endpoint to rdzv."
+        )
     if not re.match(r"/|\.\.?(/|$)", path) or not path.isprintable():
         raise ValueError(
             f"The endpoint {show(endpoint)} must be the path of a folder that all nodes share, such as /shared/rdzv, "
