@@ -9,16 +9,15 @@ compare-and-set.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 
 from rdzv_core.kit.store_call import call_store
 from rdzv_core.kit.tcp_store import await_keys
-from rdzv_core.torchrun.reached import Reached
 
 COUNT, VERDICT = "rdzv/arrived", "rdzv/verdict"
 ALL_CAME, GIVEN_UP = b"all came", b"given up"
@@ -27,8 +26,18 @@ VERDICT_SECONDS = 10.0
 """Timeout for the final answer of the store, after a member has given up."""
 
 
+class Shared(Protocol):
+    """Something that the members of a round tell each other while they arrive."""
+
+    def offer(self, store: Any) -> None:
+        """Write, before this member arrives."""
+
+    def learn(self, store: Any) -> None:
+        """Read, after all have arrived."""
+
+
 def all_arrive(
-    store: Any, world: int, is_current: Callable[[], bool], timeout: float, reached: Reached | None = None
+    store: Any, world: int, is_current: Callable[[], bool], timeout: float, shared: Sequence[Shared] = ()
 ) -> bool:
     """Wait until all members have reached the store.
 
@@ -37,7 +46,7 @@ def all_arrive(
         world: The number of members.
         is_current: Returns whether the round still exists.
         timeout: In seconds.
-        reached: What this member knows of earlier rounds. The members share it meanwhile.
+        shared: What the members tell each other meanwhile.
 
     Returns:
         Whether all have arrived. If not, all members give the round up and join the next one.
@@ -51,13 +60,13 @@ def all_arrive(
         return _verdict(store, GIVEN_UP)
 
     def share_and_arrive(stop: threading.Event) -> bool:
-        if reached is None:
-            return arrive(stop)
-        reached.offer(store)
+        for one in shared:
+            one.offer(store)
         if not arrive(stop):
             return False
         with suppress(dist.DistError):  # the verdict holds for all members
-            reached.learn(store)
+            for one in shared:
+                one.learn(store)
         return True
 
     deadline = monotonic() + timeout

@@ -61,7 +61,7 @@ def build_replacement(params: Any) -> Any:
     print_errors_without_trace()
     logger.info("%s", override.summary)
     try:
-        return _build(override.parameters, params.backend, has_default_id=bool(override.launch), override=override)
+        return _build(override.parameters, params.backend, has_default_id=override.may_share_id, override=override)
     except ValueError as error:
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from error
 

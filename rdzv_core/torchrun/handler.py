@@ -31,7 +31,7 @@ from rdzv_core.events import Event, LeaveKind, NodeSpare
 from rdzv_core.text import some
 from rdzv_core.torchrun import agent, assumptions
 from rdzv_core.torchrun.arguments import check_without_agent, checksum_of_command, tag_job, warn_of_idle_spare
-from rdzv_core.torchrun.arrival import all_arrive
+from rdzv_core.torchrun.arrival import Shared, all_arrive
 from rdzv_core.torchrun.counting import entering_workers
 from rdzv_core.torchrun.departure import await_all_told
 from rdzv_core.torchrun.environment import pass_variables
@@ -43,6 +43,7 @@ from rdzv_core.torchrun.parent import find_python_parent, watch_parent
 from rdzv_core.torchrun.plugins import enter_plugins
 from rdzv_core.torchrun.signals import LeaveSignals
 from rdzv_core.torchrun.store import AgentStore
+from rdzv_core.torchrun.strangers import Launch, Strangers
 from rdzv_core.torchrun.supervision import Supervision, limits_of
 from rdzv_core.torchrun.workers import EarlierRounds, WorkerMonitor
 
@@ -118,6 +119,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._name = name
         self._has_default_id = has_default_id
         self._override = override
+        self._strangers: Strangers | None = None
         self._clock = clock
         self._signals = LeaveSignals(lambda reason, kind: handler.post_leave(reason, kind=kind), self._take_sigterm)
         self._store: AgentStore | None = None
@@ -164,6 +166,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         with self._signals.handle_unhandled(), torch_errors(self._handler):
             try:
                 info = self._join_until_all_arrive()
+                if self._strangers is not None:
+                    self._strangers.check(self.get_run_id())
             except BaseException:
                 self._handler.abandon()
                 raise
@@ -193,21 +197,23 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             agent.wrap_method(caller, "_monitor_workers", self._monitor_workers)
         if assumptions.START.holds and isinstance(caller, SimpleElasticAgent):
             agent.wrap_method(caller, "_start_workers", self._signals.start_workers)
+        spec, settings = caller.get_worker_group().spec, self._handler.settings
+        master = self._override.typed_endpoint if self._override and self._override.may_share_id else ""
         if self._override is not None:
             self._override.apply_to(caller)
+            self._strangers = Strangers(Launch.read(master, spec))
             self._watch_parent()
-        spec, settings = caller.get_worker_group().spec, self._handler.settings
         if self._handler.options["hang_timeout"]:  # first: standbys get the same variables
             self._plugins.enter_context(entering_workers(spec))
         enter_plugins(self._plugins, spec, self._handler.options)
-        attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, self._handler)}
+        attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, self._handler, master)}
         # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
         restarts = spec.max_restarts if self._override is None else self._override.max_restarts
         if settings.min_nodes == settings.max_nodes and restarts == 0:
             attributes[ONCE_ATTRIBUTE] = "1"
         self._handler.observe(Observers(attributes=attributes))
         if self._has_default_id:
-            tag = tag_job(spec, self._handler, self._override.launch if self._override else "")
+            tag = tag_job(spec, self._handler, master)
             self._handler.observe(Observers(attributes={JOB_ATTRIBUTE: tag}, events=warn_of_idle_spare))
 
     def _begin_round(self, info: RendezvousInfo) -> AgentStore:
@@ -271,8 +277,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
                 deadline = self._clock() + limit
             seconds = min(patience, max(LAST_ARRIVAL_SECONDS, deadline - self._clock()))
             world = info.world_size
-            reached = self._earlier.reached if self._handler.round > 1 else None
-            if world == 1 or all_arrive(info.store, world, lambda: self._handler.round_is_current, seconds, reached):
+            shared: list[Shared] = [self._earlier.reached] if self._handler.round > 1 else []
+            shared += [self._strangers] if self._strangers else []
+            if world == 1 or all_arrive(info.store, world, lambda: self._handler.round_is_current, seconds, shared):
                 return info
             # A member that cannot connect ends up as lost, which says less.
             if cause.kind is not Restart.UNREACHABLE and self._handler.trouble.text:

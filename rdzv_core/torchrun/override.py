@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import re
-import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -39,14 +38,26 @@ class Override:
     parameters: RendezvousParameters
     max_restarts: int | None
     """None keeps the launcher's number."""
-    launch: str
-    """A checksum of the typed endpoint, if another job on the store may have the same run id; else empty."""
+    typed_endpoint: str
+    may_share_id: bool
+    """Another job on the store may have the same run id. The typed endpoint then tells the two apart."""
     summary: str
     """For the log."""
 
     def apply_to(self, torchs_agent: Any) -> None:
-        """Change what the agent has taken from the typed command."""
+        """Change what the agent has taken from the typed command.
+
+        Raises:
+            OptionError: The workers would still look for the typed master.
+        """
         spec = torchs_agent.get_worker_group().spec
+        address = f"tcp://{self.typed_endpoint}"
+        if spec.master_addr and any(str(word).endswith(address) for word in spec.args):
+            text = (
+                f"{OVERRIDE} cannot work: the program is told to meet at {address}, but each round has a new master. "
+                "Pass env:// in the place of that address."
+            )
+            raise OptionError([text])
         spec.master_addr = spec.master_port = None  # else they win over the master of each round
         if self.max_restarts is not None:
             spec.max_restarts = torchs_agent._remaining_restarts = self.max_restarts
@@ -75,13 +86,13 @@ def read_override(params: Any, environ: Mapping[str, str]) -> Override | None:
     config = _choose_config(params, variables, has_own_store=keeps_endpoint)
     max_restarts = _read_max_restarts(variables)
 
-    is_unique = keeps_endpoint or RUN_ID in variables
     changes = [f"run id '{run_id}' ({origin})"]
     changes += [f"{name}={variables[name]}" for name in (NNODES, MAX_RESTARTS) if name in variables]
     return Override(
         parameters=RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, params.local_addr, **config),
         max_restarts=max_restarts,
-        launch="" if is_unique else f"{zlib.crc32(ascii(clean(params.endpoint)).encode()):08x}",
+        typed_endpoint=clean(params.endpoint),
+        may_share_id=not keeps_endpoint and RUN_ID not in variables,
         summary=f"{OVERRIDE} replaces torch's {params.backend} at {mask_endpoint(params.endpoint)} with rdzv-core's "
         f"{backend} at {mask_endpoint(endpoint)}: {', '.join(changes)}.",
     )

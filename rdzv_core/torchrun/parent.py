@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
+from rdzv_core.torchrun import processes
+
 PAUSE = 0.25
 """Seconds between two looks."""
+
+LOOKS = 40
+"""So many of the last looks count."""
 
 
 def find_python_parent() -> int | None:
@@ -25,8 +31,14 @@ def find_python_parent() -> int | None:
 
 
 def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event) -> None:
-    """Call ``on_end`` when ``parent`` has ended. Returns then, or when ``stop`` is set."""
-    while not stop.wait(PAUSE):
-        if os.getppid() != parent:
-            on_end()
+    """Call ``on_end`` if ``parent`` ends while it waits for its child. Returns at its end, or when ``stop`` is set.
+
+    A program that only submits the job does not wait. One look would not do: a process takes a while to end.
+    """
+    has_waited: deque[bool] = deque(maxlen=LOOKS)
+    while os.getppid() == parent:
+        has_waited.append(processes.waits_for(parent) == "child")
+        if stop.wait(PAUSE):
             return
+    if 2 * sum(has_waited) >= len(has_waited) > 0:
+        on_end()

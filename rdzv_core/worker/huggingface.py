@@ -38,7 +38,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
         self._hook: Any = None
         self._arguments = {"pause": pause, "notice_every": notice_every}
 
-    def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:  # noqa: ARG002
+    def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
         """Make this callback known to those of the other workers. Compare the training with its checkpoint."""
         self._training.prepare()
         trainer, entries = _calling_trainer(), getattr(state, "stateful_callbacks", None)
@@ -47,7 +47,8 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc] # Transformers 
         entry = entries.get(_ENTRY)
         before = Feed.read(entry.get("feed") if isinstance(entry, dict) else None)
         samples = length(train_dataloader) and length(getattr(train_dataloader, "dataset", None))
-        now = Feed(batch=_global_batch(trainer), samples=samples, left_out=before.left_out)
+        steps = math.ceil(length(train_dataloader) / args.gradient_accumulation_steps)
+        now = Feed(batch=_global_batch(trainer), samples=samples, steps=steps, left_out=before.left_out)
         if state.global_step:
             change = _compare(trainer, length(train_dataloader), before, now)
             if change.left_out:
@@ -129,8 +130,8 @@ def _compare(trainer: Any, batches: int, before: Feed, now: Feed) -> Change:
     change = Change(step=state.global_step, batch_before=before.batch, batch=now.batch)
     may_seek_itself = args.ignore_data_skip and not (now.samples and type(trainer) is Trainer)
     has_other_data = before.batch and before.samples != now.samples
-    is_unchanged = before.batch == now.batch and not args.ignore_data_skip
-    if may_seek_itself or has_other_data or is_unchanged:
+    keeps_batch = before.batch == now.batch and not args.ignore_data_skip
+    if may_seek_itself or has_other_data or (keeps_batch and before.steps in (0, now.steps)):
         return change
     unreached = 0
     if now.samples and state.epoch:
@@ -148,7 +149,8 @@ def _compare(trainer: Any, batches: int, before: Feed, now: Feed) -> Change:
         total = round(args.num_train_epochs * now.samples) if args.max_steps <= 0 else done
         why = f"The checkpoint was saved after {done:,} of {total:,} samples, but the trainer ends at once."
         return replace(change, left_out=total - done, why=why) if total > done else Change(step=change.step)
-    if not before.batch and abs(goes_on_at - done) < now.batch:  # the last batch of an epoch may be filled up
+    is_near = abs(goes_on_at - done) < now.batch  # the last batch of an epoch may be filled up
+    if is_near and (keeps_batch or not before.batch):
         return change
     how = " (ignore_data_skip), with as many steps left as before" if args.ignore_data_skip else ""
     why = f"The checkpoint was saved after {done:,} samples, but the trainer goes on after {goes_on_at:,}{how}."

@@ -20,6 +20,8 @@ class Feed:
     """Samples in one step of the optimizer, over all workers."""
     samples: int = 0
     """Samples in one epoch."""
+    steps: int = 0
+    """Steps in one epoch. If the last samples are dropped, they depend on the number of workers too."""
     epoch: int = 0
     place: int = 0
     """Samples of ``epoch`` that are done. Transformers stores these two itself."""

@@ -134,6 +134,53 @@ def test_two_jobs_with_one_typed_id_do_not_mix_on_a_shared_store(job):
     assert [job.nodes[name].lives() for name in ("a", "b", "stranger")] == [1, 1, 0]
 
 
+def test_two_trainings_of_one_slurm_job_do_not_share_a_first_round(job):
+    job.environment |= {"RDZV_RUN_ID": "", "SLURM_JOB_ID": "77"}
+    endpoints = {"a": job.endpoint, "b": f"127.0.0.1:{free_port()}"}
+    for rank, name in enumerate("ab"):
+        job.endpoint = endpoints[name]
+        start(job, name, STATIC, rank)
+    job.wait(lambda: any(node.process.poll() for node in job.nodes.values()), "a refusal")
+    refused, staying = sorted(job.nodes.values(), key=lambda node: node.process.poll() is None)
+    assert "belongs to a command with the endpoint" in refused.log()
+    assert refused.lives() == 0
+
+    job.endpoint = endpoints[staying.name]
+    start(job, "partner", STATIC, "ab".index(refused.name))
+    job.expect_to_end_well(staying.name, "partner")
+    assert job.nodes["partner"].lives() == 1
+
+
+def test_nodes_of_one_job_may_have_their_own_programs_and_names_for_the_master(job):
+    job.environment |= {"RDZV_RUN_ID": "", "PET_RDZV_ID": "typed"}
+    start(job, "first", STATIC, 0, str(WORKERS / "snippet.py"), "pass")
+    job.endpoint = job.endpoint.replace("127.0.0.1", "node0.invalid")
+    start(job, "other", STATIC, 1, "--no-python", "true")
+    job.expect_to_end_well()
+    assert not [node for node in job.nodes.values() if "RDZV_RUN_ID" in node.log()]
+
+
+def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_one(job):
+    first, other = (start(job, name, STATIC, rank) for rank, name in enumerate(["first", "other"]))
+    wait_for_world(job, 2, "first", "other")
+    other.kill()
+    early = start(job, "early", STATIC, 1, str(WORKERS / "obedient.py"))
+    assert job.statuses("early") == {"early": 1}
+    assert "run like_nccl.py, and this node would run obedient.py" in early.log()
+    assert early.lives() == 0
+
+    changed = start(job, "changed", STATIC, 1, *training(job), "--linger=0")
+    job.expect_to_end_well("first", "changed")
+    assert has_undisturbed_model(job, STEPS)
+    assert ["other arguments" in node.log() for node in (first, changed)] == [False, True]
+
+
+def test_a_program_that_is_told_the_typed_master_is_refused(job):
+    node = start(job, "node", STATIC, 0, "train.py", f"--dist-url=tcp://{job.endpoint}")
+    assert job.statuses() == {"node": 1}
+    assert "Pass env://" in node.log().splitlines()[-1]
+
+
 @pytest.mark.parametrize(
     ("variables", "said"),
     [
@@ -225,8 +272,9 @@ def has_ended(process: psutil.Process) -> bool:
     [
         ["sh", "-c", '"$@" & wait', "sh"],
         [sys.executable, "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], start_new_session=True)"],
+        [sys.executable, "-c", "import subprocess, sys, time; subprocess.Popen(sys.argv[1:]); time.sleep(600)"],
     ],
-    ids=["a shell", "a program that detaches it"],
+    ids=["a shell", "a program that detaches it", "a program that does not wait for it"],
 )
 def test_the_end_of_another_parent_is_no_notice(job, parent):
     job.environment |= {"RDZV_LEAVE_NOTICE": "120", "RDZV_NNODES": "1"}

@@ -36,6 +36,7 @@ RIGHT = {
     "transformers within an epoch": ("transformers", 16, {"samples": 46}, {}),
     "transformers after the end": ("transformers", 24, {}, {"batch": 8}),
     "transformers with smaller parts": ("transformers", 16, {"samples": 46}, {"batch": 2, "parts": 2}),
+    "transformers that drops samples": ("transformers", 16, {"samples": 46, "dataloader_drop_last": True}, {}),
     "transformers on a stream": ("transformers", 4, {"stream": True, "max_steps": 8}, {}),
     "transformers saved without the callback": ("transformers", 16, {"callback": False}, {"callback": True}),
     "transformers resumed without the callback": (
@@ -65,12 +66,14 @@ SPOILT = {
     "transformers with an old checkpoint": ("transformers", 4, {"callback": False}, {"callback": True, "batch": 6}),
     "transformers grows on a stream": ("transformers", 4, {"stream": True, "max_steps": 8}, {"batch": 6}),
 }
+DROPS = {"drops": ("transformers", 16, {"samples": 46, "dataloader_drop_last": True}, {"batch": 2, "parts": 2})}
+"""The global batch stays, but an epoch gets one more step."""
 
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     answer = tmp_path_factory.mktemp("resumes") / "answer.json"
-    command = [sys.executable, Path(__file__).with_name("resumes.py"), json.dumps(RIGHT | SPOILT), answer]
+    command = [sys.executable, Path(__file__).with_name("resumes.py"), json.dumps(RIGHT | SPOILT | DROPS), answer]
     variables = {**os.environ, "PYTHONPATH": str(TRAINERS), "OMP_NUM_THREADS": "1"}
     ended = subprocess.run(command, env=variables, cwd=answer.parent, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-3000:]
@@ -92,3 +95,8 @@ def test_the_warning_has_the_true_numbers(results: dict[str, Any], name: str):
     assert (f"was 4 samples, and is {changes.get('batch')} now" in said) == is_known
     for words, kind in (("repeats", "repeated"), ("leaves out", "left_out")):
         assert sum(map(int, re.findall(rf"{words} about (\d+)", said))) == results[name][kind], said
+
+
+def test_an_epoch_with_another_number_of_steps_is_warned_of(results: dict[str, Any]):
+    (said,) = results["drops"]["said"]
+    assert int(re.search(r"repeats about (\d+)", said)[1]) == pytest.approx(results["drops"]["repeated"], abs=2)

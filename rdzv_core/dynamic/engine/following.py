@@ -355,8 +355,8 @@ class Follower:
     def _refuse_shared_id(self) -> None:
         text = (
             f"Run '{self._settings.run_id}' belongs to a job with another command or working directory. Both got this "
-            "id by default, so this node's program has not run. Give each job its own --rdzv-id, or RDZV_RUN_ID with "
-            "RDZV_OVERRIDE."
+            "id by default or from their launcher, so this node's program has not run. Give each job its own "
+            "--rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
         )
         self.fail(RendezvousStateError(text))
 
