@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 
 from rdzv_core.command import main as rdzv
@@ -35,6 +36,12 @@ AS_A_CHILD = [sys.executable, "-c", "import subprocess, sys; subprocess.run(sys.
 def redis() -> Iterator[str]:
     with RedisServer() as server:
         yield f"redis://127.0.0.1:{server.port}"
+
+
+@pytest.fixture
+def etcd() -> Iterator[str]:
+    with EtcdServer() as server:
+        yield f"etcd://{server.endpoint}"
 
 
 @pytest.fixture
@@ -75,14 +82,16 @@ STATIC, DYNAMIC = "torchrun --nnodes=2 --node_rank", "torchrun --nnodes=2 --rdzv
         (STATIC, "c10d"),
         (DYNAMIC, "redis"),
         pytest.param(DYNAMIC, "c10d", marks=pytest.mark.exhaustive),
+        pytest.param(STATIC, "etcd", marks=pytest.mark.exhaustive),
         pytest.param(DYNAMIC, "folder", marks=pytest.mark.exhaustive),
         pytest.param("accelerate launch", "redis", marks=WITH_TRAINERS),
         pytest.param("accelerate launch", "folder", marks=[*WITH_TRAINERS, pytest.mark.exhaustive]),
         pytest.param("fabric run", "redis", marks=[*WITH_TRAINERS, pytest.mark.exhaustive]),
     ],
 )
-def test_an_unchanged_command_survives_the_loss_of_node_0(job, launcher, store, redis):
-    job.environment |= {"RDZV_OVERRIDE": {"redis": redis, "c10d": "c10d", "folder": str(job.folder / "rdzv")}[store]}
+def test_an_unchanged_command_survives_the_loss_of_node_0(job, launcher, store, request):
+    without_server = {"c10d": "c10d", "folder": str(job.folder / "rdzv")}
+    job.environment |= {"RDZV_OVERRIDE": without_server.get(store) or request.getfixturevalue(store)}
     job.environment |= {"RDZV_ID": "theirs", "RDZV_BACKEND": "c10d", "RDZV_ENDPOINT": "theirs:1", "RDZV_PORT": "1"}
     if store == "c10d":
         job.environment |= {"RDZV_RUN_ID": "", "RDZV_KEEP_ALIVE_INTERVAL": "2"}
