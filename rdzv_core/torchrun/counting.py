@@ -25,6 +25,9 @@ MUTE_SECONDS = 3.0
 REPORT_SECONDS = 60.0
 """A report costs a write to the store. So if only its times and places change, a new one is due after this time."""
 
+WRITE_SECONDS = 1.5
+"""The time that another launcher gets to write a report."""
+
 
 @dataclass(slots=True, kw_only=True)
 class _Worker:
@@ -48,7 +51,7 @@ class Counting:
         self._interval = min(max(INTERVAL, self._timeout / 10), LONGEST_INTERVAL)
         self._read = read
         self._workers: dict[int, _Worker] = {}
-        self._looked_at = self._reported_at = self._excused_at = -math.inf
+        self._looked_at = self._reported_at = self._excused_at = self._withdrawn_at = -math.inf
         self.reported: Standstill | None = None
         """What :meth:`has_news` found last."""
 
@@ -79,8 +82,20 @@ class Counting:
         is_due = new is not None and now >= self._reported_at + min(self._timeout, REPORT_SECONDS)
         if _essence(new) == _essence(self.reported) and not is_due:
             return False
+        if new is None:
+            self._withdrawn_at = now
         self.reported, self._reported_at = new, now
         return True
+
+    def finish(self, now: float) -> float:
+        """The workers have finished. Withdraw the report; return the seconds until the others have withdrawn theirs.
+
+        The leader leaves out a member that is done. If that one has kept the others waiting until just now, their
+        last reports alone look like a hang.
+        """
+        if self.reported is not None:
+            self.reported, self._withdrawn_at = None, now
+        return max(0.0, self._withdrawn_at + self._interval + INTERVAL + WRITE_SECONDS - now)
 
     def at_stall(self, slots: Mapping[int, Slot], now: float, state_of: Callable[[int], str]) -> Standstill | None:
         """Describe the workers of a round that has stalled; None unless all have counts."""

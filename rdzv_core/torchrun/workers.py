@@ -139,7 +139,10 @@ class WorkerMonitor:
         self._handler.report_stall(replace(stall, places=tuple(places.values())))
 
     def note_finish(self) -> None:
-        """The workers have finished. Say so if ``stall_timeout`` never had an effect."""
+        """The workers have finished. Say so if ``stall_timeout`` had no effect. Returns late after a standstill."""
+        if seconds := self._counting.finish(time.monotonic()):
+            self._handler.report_standstill(None)
+            time.sleep(seconds)
         self._check_stall_timeout(is_due=True)
         self._check_training()
 

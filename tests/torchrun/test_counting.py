@@ -53,6 +53,26 @@ def test_a_report_is_taken_back(watch):
     assert reports[1:] == [(111, None)]
 
 
+@pytest.mark.parametrize(
+    ("counted_at", "finished_at", "seconds"), [(None, 200, 0), (1, 150, 7), (150, 152, 5), (150, 200, 0)]
+)
+def test_a_node_that_finishes_just_after_a_standstill_waits_for_the_reports_of_the_others(
+    monkeypatch, counted_at, finished_at, seconds
+):
+    monkeypatch.setattr(counting, "read_usage", lambda _: Usage())
+    now = 0
+
+    def read(_):
+        has_moved = counted_at is None or now >= counted_at > 1
+        return Sample(os.getpid(), now, now if has_moved else 1.0, now, {"0g": 7}, [])
+
+    counts = counting.Counting(TIMEOUT, read)
+    for now in range(5, finished_at + 1, 5):
+        counts.has_news({0: Slot()}, now, lambda _: "")
+    assert counts.finish(finished_at) == seconds
+    assert counts.reported is None
+
+
 def test_a_worker_that_waits_reports_only_the_group_in_which_it_does(watch):
     position = watch(lambda sample: sample._replace(pending=["1g"]))[0][1]
     assert (position.waits, position.begun) == (True, {"1g": 2})

@@ -109,6 +109,15 @@ def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):
     assert not stalls(job)
 
 
+def test_a_rank_that_exits_right_after_its_long_work_leaves_no_hang_behind(run, tmp_path):
+    job = run("evaluates", "--lingers=3")
+    job.wait(lambda: "is delayed" in logs(job), "the leader's warning")
+    (tmp_path / "evaluates").touch()
+    job.expect_to_end_well()
+    assert not stalls(job)
+    assert "Restarting" not in logs(job)
+
+
 # --- how it gets into a worker -------------------------------------------------------------------------------
 
 LOOKS = """

@@ -179,6 +179,7 @@ if __name__ == "__main__":
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--wait", default="wait_as_nccl")
     parser.add_argument("--steps", type=int, default=3, help="before the first deed")
+    parser.add_argument("--lingers", type=float, default=0, help="seconds that all but the last rank need to exit")
     arguments = parser.parse_args()
     dist.init_process_group("gloo")
     CHAIN = [dist.new_group([rank, rank + 1]) for rank in range(dist.get_world_size() - 1)]
@@ -191,4 +192,5 @@ if __name__ == "__main__":
             globals()[deed](arguments.folder / deed)
         globals()[arguments.wait]()
     dist.barrier()
+    time.sleep(arguments.lingers * (dist.get_rank() < dist.get_world_size() - 1))
     dist.destroy_process_group()
