@@ -30,9 +30,7 @@ def open_run(
         ValueError: The endpoint or the backend is missing or wrong.
     """
     endpoint = clean(endpoint or "")
-    backend = clean(backend or "") or _backend_of(endpoint)
-    if backend not in registry.names():
-        backend = backend.removeprefix("rdzv-")  # its name in torchrun, where torch has taken the short one
+    backend = name_in_registry(clean(backend or "") or _backend_of(endpoint))
     config: dict[str, Any] = {} if hosts else {"is_host": False}  # torch's option, which every backend accepts
     params = RendezvousParameters(backend, endpoint, run, 1, nodes, **config)
     params.joins = False
@@ -43,6 +41,11 @@ def open_run(
         yield handler
     finally:
         handler.backend.close()
+
+
+def name_in_registry(backend: str) -> str:
+    """Take off the prefix that a backend has in torchrun, where torch has taken its short name."""
+    return backend if backend in registry.names() else backend.removeprefix("rdzv-")
 
 
 def find_backend(endpoint: str) -> str:

@@ -16,7 +16,7 @@ from rdzv_core.endpoint import mask_endpoint
 from rdzv_core.options import HANDLER_OPTIONS, OptionError, environment_name
 from rdzv_core.options.reading import OF_TORCHS_BACKENDS
 from rdzv_core.registry import rendezvous_handler_registry as registry
-from rdzv_core.runs.opening import find_backend
+from rdzv_core.runs.opening import find_backend, name_in_registry
 from rdzv_core.text import clean, is_on, show, unexpanded
 from rdzv_core.torchrun import agent, assumptions
 from rdzv_core.torchrun.arguments import DEFAULT_RUN_ID
@@ -52,7 +52,7 @@ class Override:
         """
         spec = torchs_agent.get_worker_group().spec
         address = f"tcp://{self.typed_endpoint}"
-        if spec.master_addr and any(str(word).endswith(address) for word in spec.args):
+        if any(str(word).endswith(address) for word in spec.args):
             text = (
                 f"{OVERRIDE} cannot work: the program is told to meet at {address}, but each round has a new master. "
                 "Pass env:// in the place of that address."
@@ -125,7 +125,7 @@ def _read_store(endpoint: str) -> tuple[str, str]:
             f"Installed backends: {', '.join(registry.names()) or 'none'}."
         )
         raise OptionError([text])
-    return backend if backend in registry.names() else backend.removeprefix("rdzv-"), endpoint
+    return name_in_registry(backend), endpoint
 
 
 def _choose_run_id(params: Any, variables: Mapping[str, str], *, has_own_store: bool) -> tuple[str, str]:

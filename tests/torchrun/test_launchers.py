@@ -184,8 +184,9 @@ def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_o
     assert ["other arguments" in node.log() for node in (first, changed)] == [False, True]
 
 
-def test_a_program_that_is_told_the_typed_master_is_refused(job):
-    node = start(job, "node", STATIC, 0, "train.py", f"--dist-url=tcp://{job.endpoint}")
+@pytest.mark.parametrize("launcher", [STATIC, DYNAMIC])
+def test_a_program_that_is_told_the_typed_master_is_refused(job, launcher):
+    node = start(job, "node", launcher, 0, "train.py", f"--dist-url=tcp://{job.endpoint}")
     assert job.statuses() == {"node": 1}
     assert "Pass env://" in node.log().splitlines()[-1]
 
