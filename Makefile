@@ -17,7 +17,7 @@ RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
 QUICK := -m "not slow and not alone and not exhaustive and not chaos"
-PURE := tests/repo tests/machine tests/engine tests/wire
+PURE := tests/repo tests/machine tests/engine tests/wire tests/launcher
 VERSION ?= 2.6.0
 RUNS ?= 10
 EXAMPLES ?= 1000000
@@ -98,7 +98,7 @@ test-compat: venv ## Programs, plugins and nodes of the earlier releases: part o
 	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part of `make test-all`, needs root
-	$(PYTEST) tests/torchrun/test_hosts.py $(ARGS)
+	$(PYTEST) tests/jobs/test_hosts.py $(ARGS)
 
 test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
 	@sh scripts/cluster.sh $(RUN) $(ARGS)
@@ -109,8 +109,8 @@ test-gpu: venv ## Not in CI: faults on two real GPUs, as a table for a bug repor
 test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (several GB)
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
 	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/*)) # also after TORCH=no
-	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" \
-		$(patsubst %,tests/torchrun/test_%.py,door any_store endings stopping bad_nodes hangs launchers store_tls) $(ARGS)
+	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" tests/launcher \
+		$(patsubst %,tests/jobs/test_%.py,any_store endings stopping bad_nodes hangs launchers store_tls) $(ARGS)
 
 trainers: venv ## Install Lightning, Transformers and Accelerate into build/, for tests and benchmarks
 	@cmp -s requirements/trainers.txt build/trainers/trainers.txt || { rm -rf build/trainers && \
@@ -126,7 +126,7 @@ test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` 
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
 	$(PYTEST) $(SPREAD) tests/worker/test_resumes.py \
-		$(patsubst %,tests/torchrun/test_%.py,trainers launchers resuming recipes) $(ARGS)
+		$(patsubst %,tests/jobs/test_%.py,trainers launchers resuming recipes) $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
 	@sh scripts/steady.sh $(RUNS)

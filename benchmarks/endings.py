@@ -24,9 +24,9 @@ from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 
 from rdzv_core.kit.servers import free_port
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import PATIENCE, Job, MakeJob
-from tests.torchrun.looking import wait_for_world
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import PATIENCE, Job, MakeJob
+from tests.jobs.looking import wait_for_world
 
 SERVERS = {"redis": RedisServer, "etcd-v3": EtcdServer}
 """The backends that need one; the others have their store in a launcher."""

@@ -18,9 +18,9 @@ from pathlib import Path
 from rdzv_redis.keys import RunKeys
 
 from plugins.rdzv_redis.tests.deployments import Cluster, Sentinels
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import Job
-from tests.torchrun.looking import wait_for_world
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import Job
+from tests.jobs.looking import wait_for_world
 
 MOMENTS = ("mid-training", "mid-round")
 AFTER_FAILOVER = 20.0

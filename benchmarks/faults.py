@@ -31,9 +31,9 @@ from rdzv_redis import RedisServer
 
 from benchmarks.checkouts import read_checkout, source_folders
 from rdzv_core.kit.servers import free_port
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import Job, Node
-from tests.torchrun.same_model import crash_worker, has_undisturbed_model, preempt, train
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import Job, Node
+from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 
 FAULTS = ("dies", "is preempted", "crashes", "freezes")
 MOMENTS = {"training": "step", "last save": "saves"}

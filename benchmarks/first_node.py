@@ -23,10 +23,10 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.lan import Lan
-from tests.torchrun.launcher import PATIENCE, Job
-from tests.torchrun.looking import wait_for_world, work_in_one_round
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.lan import Lan
+from tests.jobs.launcher import PATIENCE, Job
+from tests.jobs.looking import wait_for_world, work_in_one_round
 
 NODES = FIRST, *OTHERS = ("gpu-a", "gpu-b", "gpu-c")
 STORES = {"redis": "Redis", "folder": "`folder`", "file": "`store_type=file`", "list": "list of hosts"}

@@ -36,7 +36,7 @@ from plugins.rdzv_k8s.tests.cluster import Namespace, control_plane
 from plugins.rdzv_k8s.tests.kubelet import Kubelet
 from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.backend import CoordinationBackend
-from tests.torchrun.fork_server import ForkServer
+from tests.jobs.fork_server import ForkServer
 
 Samples = Iterator[tuple[str, float]]
 

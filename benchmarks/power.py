@@ -18,10 +18,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.lan import Lan
-from tests.torchrun.launcher import Job
-from tests.torchrun.looking import wait_for_world
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.lan import Lan
+from tests.jobs.launcher import Job
+from tests.jobs.looking import wait_for_world
 
 NODES = ("gpu-a", "gpu-b", "gpu-c")
 VICTIMS = {"rank 0": "gpu-a", "rank 2": "gpu-c"}

@@ -23,9 +23,9 @@ from pathlib import Path
 
 from rdzv_redis import RedisServer
 
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import Job
-from tests.torchrun.looking import steps_in
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import Job
+from tests.jobs.looking import steps_in
 
 STALL_TIMEOUT = 3
 CALLS = """

@@ -32,8 +32,8 @@ from rdzv_redis import RedisServer
 from benchmarks.chart import stacked_bars
 from benchmarks.checkouts import read_checkout, source_folders
 from rdzv_core.kit.servers import free_port
-from tests.torchrun.fork_server import begin_like_a_command
-from tests.torchrun.launcher import TRAINERS
+from tests.jobs.fork_server import begin_like_a_command
+from tests.jobs.launcher import TRAINERS
 
 VARIANTS = {"c10d": "torch's c10d", "before": "the other checkout", "cold": "rdzv-core", "warm": "with warm workers"}
 PHASES = {

@@ -29,9 +29,9 @@ from pathlib import Path
 
 from rdzv_redis import RedisServer
 
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import TRAINERS, Job
-from tests.torchrun.looking import history
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import TRAINERS, Job
+from tests.jobs.looking import history
 
 FOLDER = Path(__file__).with_name("verdict_programs")
 PROGRAMS = {"ddp": "ddp", "fsdp2": "fsdp2", "lightning": "with_lightning", "transformers": "with_transformers"}

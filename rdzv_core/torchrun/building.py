@@ -8,26 +8,27 @@ import sys
 from typing import Any
 
 from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
-from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.door import DynamicRendezvousHandler
 from rdzv_core.events import log_events
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
-from rdzv_core.torchrun import agent, arguments, assumptions
-from rdzv_core.torchrun.override import (
+from rdzv_core.torchrun.launch import arguments
+from rdzv_core.torchrun.launch.override import (
     MAX_RESTARTS,
     OVERRIDE,
     Override,
     read_override,
     warn_of_unused_variables,
 )
+from rdzv_core.torchrun.private_torch import agent, assumptions
 
 logger = logging.getLogger(__name__)
 
 
 def build_handler(params: Any, name: str, backend: str) -> Any:
     """See :func:`rdzv_core.torchrun.entry.create_handler_for_torchrun`."""
-    from rdzv_core.torchrun.failures import print_errors_without_trace
+    from rdzv_core.torchrun.private_torch.torch_errors import print_errors_without_trace
 
     _make_log_visible()
     print_errors_without_trace()
@@ -47,7 +48,7 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
 
 def build_replacement(params: Any) -> Any:
     """See :func:`rdzv_core.torchrun.entry.create_handler_with_override`."""
-    from rdzv_core.torchrun.failures import print_errors_without_trace
+    from rdzv_core.torchrun.private_torch.torch_errors import print_errors_without_trace
 
     _make_log_visible()
     if not logging.getLogger("rdzv_core").level:  # torchtune has configured logging, and would show only warnings
@@ -67,7 +68,7 @@ def build_replacement(params: Any) -> Any:
 
 
 def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, override: Override | None = None) -> Any:
-    from rdzv_core.torchrun.failures import torch_errors
+    from rdzv_core.torchrun.private_torch.torch_errors import torch_errors
 
     arguments.refuse_own_job(ours.run_id, ours.endpoint)
     try:

@@ -42,7 +42,7 @@ def _without_garbage_collection() -> Iterator[None]:
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        from rdzv_core.torchrun.agent import under_the_launcher
+        from rdzv_core.torchrun.private_torch.agent import under_the_launcher
 
         yield
         if under_the_launcher():  # the process is torchrun's, and not a user's program

@@ -19,33 +19,44 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.api import Observers, RendezvousInfo
-from rdzv_core.dynamic.machine.news import Trouble, closed_error
-from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE
-from rdzv_core.dynamic.machine.register import Restart
-from rdzv_core.dynamic.machine.report import WorkerFailure
-from rdzv_core.dynamic.machine.status import Part, exit_status
-from rdzv_core.dynamic.machine.supervise import Ending, Exit, Rejoin, State, Work, costs_restart
-from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_core.dynamic.door import (
+    COMMAND_ATTRIBUTE,
+    JOB_ATTRIBUTE,
+    ONCE_ATTRIBUTE,
+    DynamicRendezvousHandler,
+    Restart,
+    Trouble,
+    WorkerFailure,
+    closed_error,
+)
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError, RendezvousVetoError, see
 from rdzv_core.events import Event, LeaveKind, NodeSpare
 from rdzv_core.text import some
-from rdzv_core.torchrun import agent, assumptions
-from rdzv_core.torchrun.arguments import check_without_agent, checksum_of_command, tag_job, warn_of_idle_spare
-from rdzv_core.torchrun.arrival import Shared, all_arrive
-from rdzv_core.torchrun.counting import entering_workers
-from rdzv_core.torchrun.departure import await_all_told
-from rdzv_core.torchrun.environment import pass_variables
-from rdzv_core.torchrun.failures import ending_with, last_line, log_last_line, torch_errors, with_last_line
-from rdzv_core.torchrun.group import Group, failures_in
-from rdzv_core.torchrun.notice_command import watch_command
-from rdzv_core.torchrun.override import Override
-from rdzv_core.torchrun.parent import find_python_parent, watch_parent
-from rdzv_core.torchrun.plugins import enter_plugins
-from rdzv_core.torchrun.signals import LeaveSignals
-from rdzv_core.torchrun.store import AgentStore
-from rdzv_core.torchrun.strangers import Launch, Strangers
-from rdzv_core.torchrun.supervision import Supervision, limits_of
-from rdzv_core.torchrun.workers import EarlierRounds, WorkerMonitor
+from rdzv_core.torchrun.barriers.arrival import Shared, all_arrive
+from rdzv_core.torchrun.barriers.departure import await_all_told
+from rdzv_core.torchrun.barriers.store import AgentStore
+from rdzv_core.torchrun.launch.arguments import check_without_agent, checksum_of_command, tag_job, warn_of_idle_spare
+from rdzv_core.torchrun.launch.environment import pass_variables
+from rdzv_core.torchrun.launch.job_identity import Launch, Strangers
+from rdzv_core.torchrun.launch.override import Override
+from rdzv_core.torchrun.launch.plugins import enter_plugins
+from rdzv_core.torchrun.private_torch import agent, assumptions
+from rdzv_core.torchrun.private_torch.torch_errors import (
+    ending_with,
+    last_line,
+    log_last_line,
+    torch_errors,
+    with_last_line,
+)
+from rdzv_core.torchrun.rules.status import Part, exit_status
+from rdzv_core.torchrun.rules.supervise import Ending, Exit, Rejoin, State, Work, costs_restart
+from rdzv_core.torchrun.supervisor.notice_command import watch_command
+from rdzv_core.torchrun.supervisor.parent import find_python_parent, watch_parent
+from rdzv_core.torchrun.supervisor.signals import LeaveSignals
+from rdzv_core.torchrun.supervisor.supervision import Supervision, limits_of
+from rdzv_core.torchrun.supervisor.worker_processes import Group, failures_in
+from rdzv_core.torchrun.watchers.hangs import entering_workers
+from rdzv_core.torchrun.watchers.monitor import EarlierRounds, WorkerMonitor
 
 logger = logging.getLogger(__name__)
 

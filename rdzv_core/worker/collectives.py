@@ -1,4 +1,4 @@
-"""Reads torch's counters of collectives in a worker. They are private: see ``torchrun/assumptions.py``.
+"""Reads torch's counters of collectives in a worker. They are private: see ``torchrun/private_torch/assumptions.py``.
 
 This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the card, and would
 spoil the capture of a CUDA graph.

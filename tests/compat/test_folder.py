@@ -9,7 +9,7 @@ import pytest
 from tests.compat import test_nodes
 from tests.compat.releases import LATEST, MARKS, run
 from tests.compat.test_nodes import TODAY, end_well, train_together
-from tests.torchrun.launcher import FEWER_AT_FIRST, Job
+from tests.jobs.launcher import FEWER_AT_FIRST, Job
 
 pytestmark = MARKS
 

@@ -21,10 +21,10 @@ from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import FEWER_AT_FIRST, Job, Node
-from tests.torchrun.looking import leader, rounds, wait_for_world, work_in_one_round
-from tests.torchrun.test_reached import FORGETS
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import FEWER_AT_FIRST, Job, Node
+from tests.jobs.looking import leader, rounds, wait_for_world, work_in_one_round
+from tests.jobs.test_reached import FORGETS
 
 pytestmark = MARKS
 

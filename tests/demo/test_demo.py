@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from rdzv_core.kit.servers import free_port
-from tests.torchrun.fork_server import begin_like_a_command
-from tests.torchrun.launcher import MARK, Job
+from tests.jobs.fork_server import begin_like_a_command
+from tests.jobs.launcher import MARK, Job
 
 DEMO = Path(__file__).parents[2] / "examples" / "demo" / "run.py"
 

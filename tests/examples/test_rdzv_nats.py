@@ -16,9 +16,9 @@ from examples.rdzv_nats import test_laws
 from examples.rdzv_nats.test_laws import NatsBackDoor, NatsServer
 from rdzv_core import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.endpoint import parse_endpoint
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import Job
-from tests.torchrun.looking import replace_a_killed_node
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import Job
+from tests.jobs.looking import replace_a_killed_node
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "rdzv_nats"
 

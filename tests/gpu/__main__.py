@@ -18,7 +18,7 @@ from pathlib import Path
 
 from tests.gpu.cases import CASES, Scene
 from tests.gpu.report import play, table
-from tests.torchrun.fork_server import ForkServer
+from tests.jobs.fork_server import ForkServer
 
 
 def obstacle(*, stand_in: bool) -> str:

@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.launcher import CONF, Job, Node
-from tests.torchrun.looking import history
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import CONF, Job, Node
+from tests.jobs.looking import history
 
 GOOD, BAD = "127.0.0.1", "127.0.0.2"
 """The hosts of rank 0, and of rank 1, which has the fault."""

@@ -12,8 +12,8 @@ import pytest
 
 from tests.gpu.cases import CASES, Case, Scene
 from tests.gpu.report import Result, anonymous, play, table
-from tests.torchrun.fork_server import ForkServer
-from tests.torchrun.test_warm import NO_PAUSES
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.test_warm import NO_PAUSES
 
 DETAILS = {
     "kill-with-handler": "SIGKILL ended it",

@@ -26,8 +26,8 @@ from typing import NamedTuple
 
 import psutil
 
-from tests.torchrun.fork_server import begin_like_a_command
-from tests.torchrun.launcher import MARK
+from tests.jobs.fork_server import begin_like_a_command
+from tests.jobs.launcher import MARK
 
 ROOT = Path(__file__).parents[2]
 

@@ -87,7 +87,7 @@ def test_programs_still_read_warm_workers(create, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.needs_torch
 def test_a_plugin_of_an_earlier_release_still_gets_warm_workers(create, monkeypatch: pytest.MonkeyPatch):
-    from rdzv_core.torchrun import plugins
+    from rdzv_core.torchrun.launch import plugins
 
     specs = []
     hooks = hooks_of(warm=plugin(rdzv_warm_workers=lambda spec: nullcontext(specs.append(spec))))

@@ -12,7 +12,7 @@ import pytest
 from rdzv_core import errors
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
-from rdzv_core.dynamic.machine.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
+from rdzv_core.torchrun.rules.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
 
 OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
 

@@ -18,7 +18,13 @@ PARTS = (
     ("dynamic.machine", "dynamic.wire"),
     ("dynamic.engine",),
     ("dynamic",),
-    ("runs", "torchrun"),
+    ("runs",),
+    ("torchrun.rules", "torchrun.proc"),
+    ("torchrun.private_torch",),
+    ("torchrun.launch", "torchrun.barriers"),
+    ("torchrun.watchers",),
+    ("torchrun.supervisor",),
+    ("torchrun",),
     ("command",),
     ("",),  # rdzv_core itself gathers names from the others
 )
@@ -26,7 +32,7 @@ PARTS = (
 
 WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal", "select", "queue"}
 PURE = {
-    ("text", "errors", "dynamic.machine", "dynamic.wire"): WORLD | {"random", "logging"},
+    ("text", "errors", "dynamic.machine", "dynamic.wire", "torchrun.rules"): WORLD | {"random", "logging"},
     ("endpoint", "options", "events", "backend"): WORLD | {"random"},
     ("dynamic.engine",): WORLD | {"logging", "datetime"},  # it is given a seeded Random
 }
@@ -37,7 +43,7 @@ LIBRARIES = {
     "httptools": ("kit.http",),
     "importlib_metadata": ("discovery", "_old.commands"),
     "lightning": ("worker.lightning",),
-    "msgspec": ("kit", "dynamic", "runs", "command"),
+    "msgspec": ("kit", "dynamic", "torchrun.rules", "torchrun.watchers", "runs", "command"),
     "pluggy": ("hooks",),
     "pytorch_lightning": ("worker.lightning",),
     "rdzv_testing": ("_old.testing",),
@@ -79,6 +85,8 @@ def core_may_import(module: str, name: str) -> bool:
     package = name.partition(".")[0]
     if any(is_in(module, pure) and (package in banned or is_in(name, ["kit"])) for pure, banned in PURE.items()):
         return False
+    if is_in(module, ["torchrun"]) and is_in(name, ["dynamic"]):
+        return is_in(name, ["dynamic.door"])
     if is_ours(name):
         return part_of(name) <= part_of(module)
     return package in sys.stdlib_module_names or is_in(module, LIBRARIES.get(package, ()))
@@ -124,6 +132,9 @@ def test_our_plugins_import_only_what_a_stranger_may():
         ("dynamic.machine.decide", "if TYPE_CHECKING: ...\nelse: import time"),
         ("dynamic.engine.session", "from rdzv_core.kit.dialling import dial"),
         ("dynamic.engine.session", "from rdzv_core.dynamic.runtime.clock import Clock"),
+        ("dynamic.engine.session", "from rdzv_core.torchrun.rules.supervise import Work"),
+        ("torchrun.handler", "from rdzv_core.dynamic.machine.register import Restart"),
+        ("torchrun.rules.supervise", "import time"),
         ("registry", "import torch"),
         ("registry", "import requests"),
     ],

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 from rdzv_core.dynamic.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
 from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
-from rdzv_core.dynamic.machine import supervise as supervisor
 from rdzv_core.dynamic.machine.record import ONCE_ATTRIBUTE
 from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.dynamic.machine.report import Evidence, Notice, Place, Stall, WorkerFailure
-from rdzv_core.dynamic.machine.supervise import Ending, Exit, Facts, Limits, State, Work
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
 from rdzv_core.events import LeaveKind
+from rdzv_core.torchrun.rules import supervise as supervisor
+from rdzv_core.torchrun.rules.supervise import Ending, Exit, Facts, Limits, State, Work
 from tests.simulator.job import Crew
 from tests.simulator.plan import STALL_TIMEOUT
 

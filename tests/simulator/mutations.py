@@ -30,8 +30,9 @@ from rdzv_core.dynamic.engine.stage import Joining
 from rdzv_core.dynamic.engine.vouching import Vouching
 from rdzv_core.dynamic.machine import decide as deciding
 from rdzv_core.dynamic.machine import follow as following
-from rdzv_core.dynamic.machine import outcome, supervise, verdicts
+from rdzv_core.dynamic.machine import outcome, verdicts
 from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.torchrun.rules import supervise
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

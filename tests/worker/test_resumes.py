@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.torchrun.launcher import TRAINERS
+from tests.jobs.launcher import TRAINERS
 
 pytestmark = [
     pytest.mark.needs_torch,

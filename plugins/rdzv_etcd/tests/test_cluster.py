@@ -10,7 +10,7 @@ import pytest
 from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core import RendezvousParameters
-from tests.torchrun.etcd_cluster import Cluster
+from tests.jobs.etcd_cluster import Cluster
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
 

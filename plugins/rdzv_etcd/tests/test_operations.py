@@ -17,7 +17,7 @@ from rdzv_testing.conformance import Waiting
 from rdzv_core.endpoint import Endpoint
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.servers import free_port
-from tests.torchrun.etcd_cluster import Cluster
+from tests.jobs.etcd_cluster import Cluster
 
 from .conftest import Raw, new_binary, protect, run_readme
 

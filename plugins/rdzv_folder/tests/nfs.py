@@ -16,7 +16,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from tests.torchrun.fork_server import begin_like_a_command
+from tests.jobs.fork_server import begin_like_a_command
 
 ROOT = Path(__file__).parents[3]
 DISK = Path("/run/disk")

@@ -7,7 +7,7 @@ import pytest
 
 from plugins.rdzv_k8s.tests.cluster import Namespace, control_plane
 from plugins.rdzv_k8s.tests.kubelet import Kubelet
-from tests.torchrun.fork_server import ForkServer
+from tests.jobs.fork_server import ForkServer
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -17,7 +17,7 @@ import pytest
 from rdzv_testing.conformance import eventually
 
 from plugins.rdzv_k8s.tests.cluster import EXAMPLES, Namespace
-from tests.torchrun.fork_server import ForkServer
+from tests.jobs.fork_server import ForkServer
 
 PATIENT = {"RDZV_KEEP_ALIVE_MAX_ATTEMPT": "100", "RDZV_LAST_CALL_TIMEOUT": "300", "RDZV_SCALE_UP_DELAY": "0"}
 """No test waits for a TTL or a last call, so none can pass by them."""

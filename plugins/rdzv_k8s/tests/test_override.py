@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.torchrun.launcher import WORKERS, Job
-from tests.torchrun.looking import wait_for_world
+from tests.jobs.launcher import WORKERS, Job
+from tests.jobs.looking import wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.exhaustive]
 

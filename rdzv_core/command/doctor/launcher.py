@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from rdzv_core.backend import Finding
-from rdzv_core.torchrun import assumptions
+from rdzv_core.torchrun.private_torch import assumptions
 
 
 def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:

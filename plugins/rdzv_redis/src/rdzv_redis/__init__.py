@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.8"
+__version__ = "0.1.9"
 
 
 _HOMES = {

@@ -1,0 +1,37 @@
+"""All that the launcher may use of the engine. ``tests/repo/test_layers.py`` checks that it takes no other way."""
+
+from __future__ import annotations
+
+from rdzv_core.dynamic.engine.orders import WorkersEnded
+from rdzv_core.dynamic.machine.kinds import ABORT_STATUSES, Raised, judge_abort, judge_exception, judge_status
+from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
+from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE
+from rdzv_core.dynamic.machine.register import Outlook, Restart
+from rdzv_core.dynamic.machine.report import Evidence, Place, Position, Stall, Standstill, WorkerFailure
+from rdzv_core.dynamic.runtime import slurm
+from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+
+__all__ = [
+    "ABORT_STATUSES",
+    "COMMAND_ATTRIBUTE",
+    "JOB_ATTRIBUTE",
+    "ONCE_ATTRIBUTE",
+    "DynamicRendezvousHandler",
+    "Evidence",
+    "News",
+    "Outlook",
+    "Place",
+    "Position",
+    "Raised",
+    "Restart",
+    "Stall",
+    "Standstill",
+    "Trouble",
+    "WorkerFailure",
+    "WorkersEnded",
+    "closed_error",
+    "judge_abort",
+    "judge_exception",
+    "judge_status",
+    "slurm",
+]

@@ -1,0 +1,1 @@
+"""What we use of torch beyond its public interface."""

@@ -1,0 +1,1 @@
+"""How a launcher goes on, and with which status it exits. These are pure functions."""

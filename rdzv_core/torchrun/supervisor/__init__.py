@@ -1,0 +1,1 @@
+"""Carries out what ``rules`` decides: it stops the workers, and takes the launcher's signals."""

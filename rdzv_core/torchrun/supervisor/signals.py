@@ -1,0 +1,121 @@
+"""Makes the node leave the run as soon as its launcher gets a signal.
+
+The other nodes then know at once that this one is gone, and why, although its workers may need 30 s to end. So we
+install signal handlers until torch has its own, and then wrap torch's. torch replaces them whenever it starts workers,
+so the handler wraps them again on each call from the main thread.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+from torch.distributed.elastic.multiprocessing import SignalException
+
+from rdzv_core.events import LeaveKind
+from rdzv_core.torchrun.private_torch.assumptions import is_torchs_signal_handler
+
+_DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
+"""torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
+
+_FROM_A_TERMINAL = ("SIGINT", "SIGHUP", "SIGQUIT")
+"""Any other signal is a scheduler's, which will replace the node."""
+
+SPREAD_SECONDS = 2.0
+"""A signal that the user has added, such as SIGUSR1, asks the workers to save, and reaches other nodes a little later.
+This node stays so long: when it leaves, the others stop their workers."""
+
+
+class LeaveSignals:
+    """Calls ``leave`` when this process gets a signal that ends its agent.
+
+    Args:
+        leave: Called with the reason and its kind, in a signal handler: must not block or take a lock.
+        postpone: Called first at SIGTERM, once torch has started workers. If it returns True, the signal ends nothing.
+    """
+
+    def __init__(self, leave: Callable[[str, LeaveKind], None], postpone: Callable[[], bool] = lambda: False) -> None:
+        self._leave = leave
+        self._postpone = postpone
+        self._pid = os.getpid()
+        self._replaced: dict[int, Any] = {}
+
+    def wrap(self) -> None:
+        """Wrap those of torch's signal handlers that are not wrapped yet."""
+        if not self._may_install():
+            return
+        for number in _signals():
+            present = signal.getsignal(number)
+            if callable(present) and is_torchs_signal_handler(present):
+                signal.signal(number, self._leave_before(present))
+
+    def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
+        """Let the agent start its workers, for which it installs its signal handlers, and wrap those at once."""
+        try:
+            workers = start(group)
+            self.wrap()
+        except SignalException as error:
+            self._got(error.sigval)
+            raise
+        return workers
+
+    @contextmanager
+    def handle_unhandled(self) -> Iterator[None]:
+        """Install handlers that leave and exit, for signals without one.
+
+        They stay after the block, until torch installs its own or :meth:`restore` is called.
+        """
+        if self._may_install():
+            for number in _signals():
+                if signal.getsignal(number) is signal.SIG_DFL:
+                    self._replaced[number] = signal.signal(number, self._exit)
+        try:
+            yield
+        except BaseException:
+            self.restore()
+            raise
+
+    def restore(self) -> None:
+        """Undo :meth:`handle_unhandled`, unless others have replaced its handlers."""
+        if not self._may_install():
+            return
+        for number, before in self._replaced.items():
+            if signal.getsignal(number) == self._exit:
+                signal.signal(number, before)
+        self._replaced.clear()
+
+    def _got(self, number: int) -> None:
+        """Leave because of a signal, unless this is a forked child process."""
+        if os.getpid() == self._pid:
+            name = signal.Signals(number).name
+            self._leave(f"its launcher got {name}", "other" if name in _FROM_A_TERMINAL else "preempted")
+
+    def _leave_before(self, handler: Callable[[int, FrameType | None], Any]) -> Callable[..., Any]:
+        def leave_first(number: int, frame: FrameType | None) -> Any:
+            if number == signal.SIGTERM and os.getpid() == self._pid and self._postpone():
+                return None
+            if signal.Signals(number).name in _DEFAULT_SIGNALS.split(","):
+                self._got(number)
+            elif os.getpid() == self._pid:
+                threading.Timer(SPREAD_SECONDS, self._got, [number]).start()  # the process ends after it
+            return handler(number, frame)
+
+        return leave_first
+
+    def _exit(self, number: int, _frame: FrameType | None) -> None:
+        self._got(number)
+        raise SystemExit(128 + number)
+
+    def _may_install(self) -> bool:
+        return threading.current_thread() is threading.main_thread() and os.getpid() == self._pid
+
+
+def _signals() -> list[int]:
+    names = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", _DEFAULT_SIGNALS).split(",")
+    found = (getattr(signal, name.strip(), None) for name in names)
+    return [number for number in found if isinstance(number, signal.Signals)]

@@ -1,0 +1,231 @@
+"""Runs the supervisor for one round of torch's agent: collects the facts, and carries out the orders.
+
+:func:`rdzv_core.torchrun.rules.supervise.supervise` decides. Here is only how each order is done.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from rdzv_core.dynamic.door import DynamicRendezvousHandler, Restart, WorkerFailure, WorkersEnded
+from rdzv_core.errors import RendezvousError
+from rdzv_core.options.handler import ttl_of
+from rdzv_core.torchrun.barriers.departure import await_all_told
+from rdzv_core.torchrun.barriers.exit_barrier import Tally
+from rdzv_core.torchrun.barriers.store import AgentStore
+from rdzv_core.torchrun.private_torch.agent import has_set_shutdown_timeout, shutdown_timeout
+from rdzv_core.torchrun.rules.supervise import (
+    Exit,
+    Facts,
+    Gather,
+    GoOn,
+    Kill,
+    Limits,
+    Order,
+    Rejoin,
+    ReportEnd,
+    ReportStop,
+    State,
+    Terminate,
+    Wait,
+    Work,
+    supervise,
+)
+from rdzv_core.torchrun.supervisor.worker_processes import Group
+from rdzv_core.torchrun.watchers.monitor import WorkerMonitor
+from rdzv_core.worker.board import Slot
+
+logger = logging.getLogger(__name__)
+
+PAUSE, STOP_PAUSE = 0.02, 0.005
+"""Seconds between two looks while no worker runs, and while the workers are being stopped."""
+
+FAILURE_PATIENCE = 3.0
+"""With ``max_node_failures``: seconds after another node's failure in which these workers may still fail too."""
+
+
+def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
+    """Return the limits for a launcher. ``agent`` is None unless the supervisor steers it."""
+    options = handler.options
+    follows_torch = (
+        agent is not None and options.sources["kill_timeout"] == "default" and has_set_shutdown_timeout(agent)
+    )
+    return Limits(
+        exit_timeout=options["exit_timeout"],
+        kill_timeout=shutdown_timeout(agent) if follows_torch else options["kill_timeout"],
+        shutdown_timeout=shutdown_timeout(agent),
+        evidence_timeout=FAILURE_PATIENCE if options["max_node_failures"] else 0.0,
+        verdict_timeout=2 * ttl_of(options) if handler.settings.max_nodes > 1 else 1.0,
+        finish_timeout=options["finish_timeout"],
+        leave_notice=options["leave_notice"],
+        fail_when_drained=options["fail_when_drained"],
+        can_restart=agent is not None,
+    )
+
+
+class Supervision:
+    """One round of one launcher.
+
+    Args:
+        handler: The handler that has returned from the round.
+        limits: See :func:`limits_of`.
+        store: The store of the round.
+        monitor: Reads what the workers say; None if there is no memory to share with them.
+        sigterm_at: Returns when the launcher got the SIGTERM that it outlives; None if it got none.
+    """
+
+    def __init__(
+        self,
+        handler: DynamicRendezvousHandler,
+        limits: Limits,
+        store: AgentStore,
+        monitor: WorkerMonitor | None,
+        sigterm_at: Callable[[], float | None],
+    ) -> None:
+        self._handler = handler
+        self._limits = limits
+        self._store = store
+        self._monitor = monitor
+        self._sigterm_at = sigterm_at
+        self.state = State()
+        self.group: Group | None = None
+        """None until the first look, and for an agent that stops its workers itself."""
+        self.end: Rejoin | Exit | None = None
+        """The supervisor's last order, once it has given it."""
+        self.store_error: RendezvousError | None = None
+        self.failure: WorkerFailure | None = None
+        """The one that was reported last."""
+        self._tally: Tally | None = None
+        self._said = ""
+
+    def steer(self, agent: Any, ask_agent: Callable[[], Any]) -> None:
+        """Follow the supervisor until the workers may run on, or the round has an :attr:`end` for this node."""
+        group = self.group = self.group or Group(agent, self._monitor.slot if self._monitor else lambda _: Slot())
+        while self.end is None:
+            now = time.monotonic()
+            group.look(ask_agent, now)
+            is_running = self.state.terminated_at is None and group.has_workers
+            if is_running and self._monitor is not None:
+                self._monitor.check(now)
+            order = self._ask(self._facts(now, group, agent._remaining_restarts))
+            agent._in_exit_barrier = self.state.work is Work.FINISHED  # for torch's health check: no worker shows life
+            if isinstance(order, GoOn) or (isinstance(order, Wait) and is_running):
+                self._report_failure()
+                return  # the agent asks again after its monitor interval
+            self._carry_out(order, group)
+
+    def await_outcome(self) -> None:
+        """For an agent that is not steered, and whose workers have exited with 0: follow the supervisor to the end."""
+        while self.end is None:
+            self._carry_out(self._ask(self._facts(time.monotonic(), None, 0)), None)
+
+    def close(self) -> None:
+        """End the round's thread."""
+        tally, self._tally = self._tally, None
+        if tally is not None:
+            tally.close(has_succeeded=isinstance(self.end, Exit) and self._handler.outcome == "success")
+
+    def _facts(self, now: float, group: Group | None, restarts_left: int) -> Facts:
+        try:
+            self._handler.num_nodes_waiting()
+        except RendezvousError as error:
+            self.store_error = error
+        else:
+            self.store_error = None
+        facts = partial(
+            Facts,
+            now=now,
+            news=(news := self._handler.news),
+            restarts_left=restarts_left,
+            has_ranks=self._store.has_ranks,
+            has_notice=self._handler.notice is not None,
+            sigterm_at=self._sigterm_at(),
+            store_error=self.store_error,
+            hosts_store=self._store.rank == 0,
+        )
+        if group is None:
+            return facts(work=Work.FINISHED, has_workers=False, has_processes=False)
+        is_calm = not (news.waiting or self.store_error or group.work is Work.FAILED)
+        if is_calm and self.state.terminated_at is None:
+            return facts(work=group.work, has_workers=group.has_workers)
+        group.look_at_processes(now)
+        return facts(
+            work=group.work,
+            has_workers=group.has_workers,
+            has_processes=group.has_processes,
+            wrote_at=group.wrote_at(now),
+            has_error=group.failure() is not None,
+            died_of_sigterm=group.died_of_sigterm,
+        )
+
+    def _ask(self, facts: Facts) -> Order:
+        self.state, order = supervise(self.state, facts, self._limits)
+        if isinstance(order, Wait) and order.why not in ("", self._said):
+            self._said = order.why
+            logger.info("%s", order.why)
+        return order
+
+    def _carry_out(self, order: Order, group: Group | None) -> None:
+        match order:
+            case Wait():
+                is_stopping = self.state.terminated_at is not None and group is not None and group.has_processes
+                time.sleep(STOP_PAUSE if is_stopping else PAUSE)
+            case ReportEnd():
+                self._report_end(order.work)
+            case ReportStop():
+                self._report(stopped=True)
+            case Gather():
+                self._report_stacks()
+                await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
+            case Terminate():
+                self._terminate(group)
+            case Kill() if group is not None:
+                ranks = ", ".join(map(str, group.kill()))
+                logger.warning(
+                    "Killing the processes of rank %s: they have not ended %g s after SIGTERM.", ranks, order.after
+                )
+            case Rejoin() | Exit():
+                self.end = order
+
+    def _report_end(self, work: Work) -> None:
+        if work is Work.FINISHED:
+            if self._monitor is not None:
+                self._monitor.note_finish()
+            self._handler.finish(rejoins=self._limits.can_restart)
+            complete = partial(self._handler.finish, self._store.world)
+            self._tally = Tally(self._store, self._store.rank, self._store.world, complete)
+        elif work is Work.GAVE_UP:
+            logger.warning("The workers exited with 0 after a signal or a notice, so they have not finished.")
+            self._handler.report_saved()  # nobody needs to wait for them
+        else:
+            self.failure = self.group.failure() if self.group else None
+            self._report()
+
+    def _report_failure(self, *, also_recorded: bool = False) -> None:
+        """Report a failure that says more than the last one: workers that end by themselves add evidence."""
+        if self.group is None or not (also_recorded or self.state.work is Work.FAILED):
+            return
+        failure = self.group.failure()
+        if failure is not None and (self.failure is None or failure.evidence > self.failure.evidence):
+            self.failure = failure
+            self._report()
+
+    def _report(self, *, stopped: bool = False) -> None:
+        step = self._monitor.furthest_step() if self._monitor else None
+        self._handler.report_workers(WorkersEnded(step, self.failure, final=self.state.is_final, stopped=stopped))
+
+    def _report_stacks(self) -> None:
+        if self._monitor is not None:
+            self._monitor.report_stacks()
+
+    def _terminate(self, group: Group | None) -> None:
+        self._report_failure(also_recorded=self._handler.news.restart is Restart.FAILURE)
+        self._report_stacks()
+        if self._monitor is not None:
+            self._monitor.allow_sigterm()
+        if group is not None:
+            group.terminate()

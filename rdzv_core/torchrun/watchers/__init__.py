@@ -1,0 +1,1 @@
+"""One watcher for each question about running workers."""

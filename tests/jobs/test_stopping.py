@@ -1,0 +1,336 @@
+"""When real launchers stop their workers, how, and what a restart costs."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from rdzv_redis import RedisServer
+
+from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
+from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
+
+pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
+
+HEAD = """
+import atexit, os, signal, subprocess, sys, threading, time
+from pathlib import Path
+os.chdir(Path(os.environ["RDZV_TEST_PROGRESS"]).parent)
+rank, life = int(os.environ["RANK"]), int(os.environ["RDZV_ROUND"]) - 1
+
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.02)
+
+def ready():
+    print("READY", flush=True)
+"""
+DEAF = "signal.signal(signal.SIGTERM, lambda *_: print('TERM', flush=True)); ready(); life or wait_for('never')"
+KILLS = "Killing the processes of rank"
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with RedisServer() as server:
+        yield server.endpoint
+
+
+@pytest.fixture
+def run(make_job: MakeJob, endpoint: str):
+    """Start so many nodes, in order of rank, and wait until each worker has called ``ready()``."""
+
+    def start(program: str, nnodes: str, nodes: int = 2, conf: dict | None = None, **settings) -> tuple[Job, ...]:
+        job = make_job(nnodes, backend="redis", endpoint=endpoint, worker="snippet", **settings)
+        job.arguments, job.conf = [HEAD + program], {**CONF, "keep_alive_interval": 20, **(conf or {})}
+        started = [add(job) for _ in range(nodes)]
+        for node in started:
+            job.wait(lambda node=node: node.log().count("READY") >= job.workers_per_node, "all workers")
+        return job, *started
+
+    return start
+
+
+def add(job: Job) -> Node:
+    job.local_addr = f"127.0.0.{len(job.nodes) + 1}"
+    return job.start("abcdef"[len(job.nodes)])
+
+
+def says(job: Job, node: Node, words: str) -> None:
+    job.wait(lambda: words in node.log(), f"'{words}' on {node.name}")
+
+
+# --- no next round ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("nodes", "workers"), [(2, 1), (1, 2)])
+def test_rank_0_completes_its_save_after_a_peer_has_aborted_with_no_restart_left(run, nodes, workers):
+    program = "ready(); wait_for('abort'); rank and os.abort(); wait_for('save'); Path('model').touch()"
+    job, first, *_ = run(program, str(nodes), nodes, {"exit_timeout": 600}, workers_per_node=workers)
+    (job.folder / "abort").touch()
+    says(job, first, "the workers get 600 s to end by themselves")
+    (job.folder / "save").touch()
+    assert set(job.statuses().values()) == {1}
+    assert (job.folder / "model").exists()
+    assert "rank 1 was killed by SIGABRT; no restart was left" in first.log().splitlines()[-1]
+
+
+def test_a_save_outlasts_exit_timeout_while_it_writes(run):
+    program = """
+if rank:
+    ready(); wait_for("begun"); os.abort()
+with open("model", "wb", buffering=0) as model:
+    ready(); Path("begun").touch()
+    while not os.path.exists("enough"):
+        model.write(b"w"); time.sleep(0.02)
+Path("complete").touch()
+"""
+    job, first, _ = run(program, "2", conf={"exit_timeout": 3})
+    says(job, first, "to end by themselves")
+    job.let_pass(5)
+    (job.folder / "enough").touch()
+    assert set(job.statuses().values()) == {1}
+    assert (job.folder / "complete").exists()
+
+
+def test_the_cause_is_chosen_when_the_evidence_is_in(run):
+    program = """
+from rdzv_core import worker
+ready(); wait_for("go")
+if rank == 0:
+    raise RuntimeError("[gloo/transport/tcp/pair.cc:547] Connection closed by peer")
+wait_for("cleaned up")
+raise ValueError("sample 4711 has no label")
+"""
+    job, victim, cause = run(program, "2", conf={"exit_timeout": 600})
+    (job.folder / "go").touch()
+    says(job, cause, "to end by themselves")
+    (job.folder / "cleaned up").touch()
+    assert job.statuses() == {"a": 1, "b": 1}
+    for node in (victim, cause):
+        line = "ERROR Failed: the workers on 127.0.0.2 failed: rank 1 exited with status 1 (ValueError: sample 4711"
+        assert line in node.log().splitlines()[-1]
+
+
+def test_workers_wait_until_a_replacement_is_here_and_their_node_says_what_would_end_the_wait(run):
+    job, first, second = run(DEAF, "2", conf={"exit_timeout": 600}, max_restarts=1)
+    second.kill()
+    says(job, first, "Too few nodes are here for the next round")
+    assert "TERM" not in first.log()
+    add(job)
+    job.expect_to_end_well("a", "c")
+
+    job, first, second = run(DEAF, "2", conf={"exit_timeout": 0, "kill_timeout": 0}, max_restarts=1)
+    second.kill()
+    says(job, first, "needs a replacement: start the same torchrun command on any machine, or end the job with")
+
+
+# --- the next round waits ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("variables", "seconds"),
+    [({}, 2), ({"RDZV_KILL_TIMEOUT": "0.5"}, 0.5), ({"PET_SHUTDOWN_TIMEOUT": "3"}, 3)],
+)
+def test_a_worker_whose_handler_does_not_end_it_is_killed_after_a_loss(run, variables, seconds):
+    from torch.distributed.launcher.api import LaunchConfig
+
+    if "PET_SHUTDOWN_TIMEOUT" in variables and not hasattr(LaunchConfig, "shutdown_timeout"):
+        pytest.skip("this torch has no --shutdown-timeout")
+    job, first, second = run(DEAF, "1:2", environment=variables)
+    second.kill()
+    job.expect_to_end_well("a")
+    assert f"{KILLS} 0: they have not ended {seconds:g} s after SIGTERM" in first.log()
+
+
+def test_so_is_the_sibling_of_a_failed_worker_although_it_writes_a_log(run):
+    chatty = """
+def chat():
+    with open(f"log-{rank}", "a", buffering=1) as log:
+        while True:
+            print("waiting", flush=True); print("waiting", file=log); time.sleep(0.1)
+threading.Thread(target=chat, daemon=True).start()
+"""
+    job, node = run(chatty + DEAF, "1", 1, workers_per_node=2, max_restarts=1)
+    says(job, node, "waiting\nwaiting\nwaiting")
+    crash_worker(node)
+    job.expect_to_end_well()
+    assert "they have not ended 2 s after SIGTERM" in node.log()
+
+
+@pytest.mark.parametrize(
+    "begin",
+    ["from rdzv_core import worker; worker.progress(pause=600)", "model = open('model', 'wb')"],
+    ids=["pause", "file"],
+)
+def test_a_worker_that_saves_at_sigterm_keeps_its_time(run, begin):
+    program = f"""
+def save(*_):
+    {begin}
+    wait_for("saved")
+    Path("complete").touch()
+    sys.exit(1)
+signal.signal(signal.SIGTERM, save); ready(); life or wait_for("never")
+"""
+    job, first, second = run(program, "1:2")
+    second.kill()
+    says(job, first, "so it gets 30 s to end after SIGTERM")
+    job.let_pass(3)
+    (job.folder / "saved").touch()
+    job.expect_to_end_well("a")
+    assert (job.folder / "complete").exists()
+    assert KILLS not in first.log()
+
+
+def test_the_next_workers_start_when_the_whole_session_of_a_crashed_one_has_ended(run):
+    program = """
+import fcntl
+card = open("card", "a")
+fcntl.flock(card, fcntl.LOCK_EX | fcntl.LOCK_NB)
+if not life and not os.fork():
+    os.setpgid(0, 0); signal.signal(signal.SIGTERM, signal.SIG_IGN); ready(); wait_for("never")
+life or wait_for("never")
+"""
+    job, node = run(program, "1", 1, {"kill_timeout": 0.2}, max_restarts=1)
+    crash_worker(node)
+    job.expect_to_end_well()
+
+
+def test_a_daemon_outlives_a_job_that_succeeds(run):
+    job, node = run("print('daemon', subprocess.Popen(['sleep', '600']).pid); ready()", "1", 1)
+    job.expect_to_end_well()
+    assert psutil.Process(int(node.log().partition("daemon ")[2].split()[0])).status() != psutil.STATUS_ZOMBIE
+
+
+@pytest.mark.parametrize(
+    "how", ["from rdzv_core import worker", pytest.param("main = record(main)", marks=pytest.mark.exhaustive)]
+)
+def test_a_worker_that_hangs_after_its_exception_has_failed(run, how):
+    program = f"""
+{"from torch.distributed.elastic.multiprocessing.errors import record" * ("record" in how)}
+def main():
+    atexit.register(threading.Event().wait)
+    raise RuntimeError("uncorrectable ECC error")
+{how}
+ready(); life or main()
+"""
+    job, node = run(program, "1", 1, {"stall_timeout": 1}, max_restarts=1)
+    job.expect_to_end_well()
+    assert "has failed, and does not end: rank 0 raised an exception (RuntimeError: uncorrectable ECC" in node.log()
+    assert node.progress("begun")[-1]["restart_count"] == 1
+
+
+def test_the_next_program_of_a_shell_has_not_failed(run):
+    first, second = "from rdzv_core import worker; 1 / 0", "from rdzv_core import worker; import time; time.sleep(5)"
+    runs = [f"subprocess.run([sys.executable, '-c', {code!r}])" for code in (first, second)]
+    job, _ = run("; ready(); ".join(runs), "1", 1)
+    job.expect_to_end_well()
+
+
+def test_a_worker_that_forks_while_it_is_killed_is_not_unkillable(run):
+    program = """
+signal.signal(signal.SIGTERM, signal.SIG_IGN); ready()
+while not life:
+    os.fork() and os._exit(0) if os.path.exists("dodge") else None
+    time.sleep(0.002)
+"""
+    program = "if not life and os.fork(): wait_for('never')" + program
+    job, node = run(program, "1", 1, {"kill_timeout": 0.3}, max_restarts=1)
+    (job.folder / "dodge").touch()
+    crash_worker(node)
+    job.expect_to_end_well()
+
+
+def test_functions_that_have_returned_are_not_waited_for(run):
+    program = "ready(); rank and (wait_for('returned'), 1 / 0); Path('returned').touch()"
+    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": str(WORKERS)}
+    job, node = run(program, "1", 1, {"exit_timeout": 600}, workers_per_node=2, environment=how)
+    assert job.statuses() == {"a": 1}
+    assert "rank 1 exited with status 1 (ZeroDivisionError" in node.log().splitlines()[-1]
+
+
+def test_a_process_that_outlives_sigkill_takes_its_node_out(run):
+    """No process is unkillable here, so the launcher's SIGKILL is lost instead."""
+    path = os.pathsep.join(filter(None, [str(Path(__file__).with_name("unkillable")), os.getenv("PYTHONPATH")]))
+    settings = {"workers_per_node": 2, "max_restarts": 1, "environment": {"PYTHONPATH": path}}
+    job, stuck = run(DEAF, "1", 1, {"kill_timeout": 0.2}, **settings)
+    job.environment, job.arguments = {}, ["pass"]
+    says(job, add(job), "is a spare")
+    crash_worker(stuck)
+    assert job.statuses() == {"a": 69, "b": 0}
+    assert "SIGKILL has not ended these processes" in stuck.log()
+
+
+# --- what a restart costs ----------------------------------------------------------------------------------------
+
+EXITS_AT_ONCE = "ready(); life or (wait_for('peer is gone'), os._exit(1))"
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, tmp_path, restarts, number):
+    logs = {"PET_LOG_DIR": str(tmp_path / "logs")}
+    job, first, second = run(EXITS_AT_ONCE, "1:2", max_restarts=restarts, environment=logs)
+    second.signal(signal.SIGSTOP)
+    (job.folder / "peer is gone").touch()
+    says(job, first, "has failed: rank 0 exited with status 1")
+    second.signal(number)
+    second.signal(signal.SIGCONT)
+    job.expect_to_end_well("a")
+    assert [life["restart_count"] for life in first.progress("begun")] == [0, 0]
+    assert "set max_rounds_without_progress" in first.log()
+    assert any(tmp_path.glob("logs/*/attempt_0_round_1/0"))
+
+
+def test_each_failure_costs_one_restart(run):
+    job, node = run("ready(); sys.exit(3)", "1", 1, max_restarts=2)
+    assert job.statuses() == {"a": 1}
+    assert [life["restart_count"] for life in node.progress("begun")] == [0, 1, 2]
+    assert "ChildFailedError" in node.log()
+
+
+def test_a_job_that_only_loses_nodes_gets_nowhere(run):
+    job, first, *others = run("ready(); wait_for('never')", "1:3", 3, {"max_rounds_without_progress": 2})
+    for lives, lost in enumerate(others, 1):
+        job.wait(lambda lives=lives: first.lives() == lives, "the next round")
+        lost.kill()
+    assert job.statuses("a") == {"a": 70}
+    assert "ERROR Failed: lost: 127.0.0.3" in first.log().splitlines()[-1]
+    assert "(max_rounds_without_progress)" in first.log().splitlines()[-1]
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
+def test_a_job_of_fixed_size_without_restarts_fails_when_a_node_vanishes(run, number):
+    job, first, second = run("ready(); wait_for('never')", "2", conf={"exit_timeout": 0})
+    second.signal(number)
+    assert job.statuses("a") == {"a": 1}
+    assert "ERROR Failed: lost: 127.0.0.2 (rank 1); with --max-restarts=0" in first.log().splitlines()[-1]
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_after_sigterm_it_waits_for_a_replacement(run, victim):
+    job, *nodes = run("ready(); wait_for('replaced')", "2", conf={"exit_timeout": 0})
+    leaving = nodes.pop(victim)
+    preempt(leaving)
+    says(job, nodes[0], "needs a replacement")
+    (job.folder / "replaced").touch()
+    job.expect_to_end_well(nodes[0].name, add(job).name)
+
+
+# --- the same model ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("moment", ["step", "saves"])
+@pytest.mark.parametrize("fault", [Node.kill, preempt, crash_worker])
+def test_a_job_ends_with_the_same_model(make_job: MakeJob, endpoint: str, fault, moment):
+    job = make_job("1:2", backend="redis", endpoint=endpoint, workers_per_node=2, max_restarts=1)
+    job.conf = {**CONF, "keep_alive_interval": 20}
+    train(job, 60)
+    first, second = add(job), add(job)
+    job.wait(lambda: len(first.progress(moment)) >= (30 if moment == "step" else 2), moment)
+    fault(first)
+    job.expect_to_end_well(second.name)
+    assert has_undisturbed_model(job, 60)

@@ -1,0 +1,158 @@
+"""Other projects' trainers and launchers, with their real packages: ``make test-trainers``."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+from rdzv_redis import RedisServer
+
+from rdzv_core.kit.servers import free_port
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import CONF, TRAINERS, Job
+from tests.jobs.looking import last_to_say, steps_in, wait_for_world
+
+pytestmark = [
+    pytest.mark.needs_torch,
+    pytest.mark.needs_trainers,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("trainers"),  # one process pays for the imports
+]
+
+PAGE = Path(__file__).parents[2] / "docs" / "launchers.md"
+TRAIN = """
+import os, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+workers = torch.ones(1)
+dist.all_reduce(workers)
+open(f"rank-{dist.get_rank()}-of-{int(workers)}-in-round-{os.environ['RDZV_ROUND']}", "w").close()
+dist.destroy_process_group()
+"""
+
+
+@pytest.fixture
+def endpoint() -> Iterator[str]:
+    with RedisServer() as server:
+        yield f"127.0.0.1:{server.port}"
+
+
+@pytest.fixture(scope="module")
+def forks() -> Iterator[ForkServer]:
+    with ForkServer(["lightning", "transformers.trainer"], [TRAINERS]) as server:
+        yield server
+
+
+@pytest.fixture
+def train(make_job, endpoint, tmp_path, forks, fork_server):
+    """Start the nodes a, b and c, each with these traits of ``workers/trainer.py``."""
+
+    def start(package: str, *traits: list[str], **conf: object) -> Job:
+        job = make_job(f"1:{len(traits)}", backend="redis", endpoint=endpoint, worker="trainer")
+        job.fork_server = fork_server if package == "pytorch_lightning" else forks
+        job.conf = {**CONF, "keep_alive_interval": 20, "leave_notice": 600, **conf}
+        for number, own in enumerate(traits):
+            job.local_addr = f"127.0.0.{number + 1}"
+            job.start("abc"[number], package, str(tmp_path), *own, PYTHONPATH=str(TRAINERS))
+        return job
+
+    return start
+
+
+@pytest.mark.parametrize("package", ["lightning", "transformers"])
+def test_a_callback_allows_long_pauses_and_shows_a_hang(train, package):
+    job = train(package, ["long pauses"], ["long pauses", "hangs"], stall_timeout=5)
+    job.wait(lambda: last_to_say(job, "has stalled"), "the restart after the hang")
+    assert "stopped at step 13" in job.nodes["a"].log()
+    assert last_to_say(job, "rank 1 on 127.0.0.2 is in compute (trainer.py:")
+    assert last_to_say(job, "rank 0 on 127.0.0.1 waits in backward")
+
+
+@pytest.mark.parametrize("traits", [[], ["endless evaluation"]], ids=["training", "evaluation"])
+@pytest.mark.parametrize(
+    "package", ["lightning", "transformers", pytest.param("pytorch_lightning", marks=pytest.mark.exhaustive)]
+)
+def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, package, traits):
+    job = train(package, traits, traits)
+    staying, leaving = job.nodes.values()
+    job.wait(lambda: leaving.progress("evaluation")[3:] if traits else steps_in(leaving, 0) > 5, "the moment")
+    leaving.signal(signal.SIGTERM)
+    wait_for_world(job, 1, "a")
+
+    steps = [line["step"] for line in staying.progress("step")]
+    assert steps == list(range(1, len(steps) + 1))
+    assert leaving.progress("saved")[-1]["step"] == steps_in(leaving, 0)
+    assert job.statuses("b") == {"b": 143}
+
+
+@pytest.mark.parametrize("traits", [([], ["more to evaluate"]), (["no file"], ["no callback"])], ids=str)
+def test_the_collectives_of_the_callback_block_no_workers_that_differ(train, traits):
+    job = train("lightning", *traits)
+    job.wait(lambda: all(steps_in(node, 0) > 11 for node in job.nodes.values()), "two evaluations")
+
+
+@pytest.mark.parametrize(
+    ("package", "trait"),
+    [
+        ("lightning", "slow"),
+        ("transformers", "slow loading"),
+        pytest.param("lightning", "slow loading", marks=pytest.mark.exhaustive),
+        pytest.param("transformers", "slow", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_callback_shows_the_slow_node_and_not_one_that_waits(train, package, trait):
+    job = train(package, [], [], [trait])  # a loader with processes would keep up on a busy machine
+    job.wait(lambda: last_to_say(job, "127.0.0.3 is slow"), "the leader's verdict")
+    assert not last_to_say(job, "127.0.0.1 is slow")
+    assert not last_to_say(job, "127.0.0.2 is slow")
+
+
+@pytest.mark.parametrize("package", ["lightning", pytest.param("transformers", marks=pytest.mark.exhaustive)])
+def test_sigterm_to_all_processes_of_a_node_leads_to_a_checkpoint(train, package):
+    job = train(package, ["loader"], ["loader"])
+    staying, leaving = job.nodes.values()
+    job.wait(lambda: steps_in(leaving, 0) > 1, "the first steps")
+    launcher = psutil.Process(leaving.process.pid)
+    for process in (*launcher.children(recursive=True), launcher):
+        process.terminate()
+    wait_for_world(job, 1, "a")
+
+    steps = [line["step"] for line in staying.progress("step")]
+    assert steps == list(range(1, len(steps) + 1))
+    assert job.statuses("b") == {"b": 143}
+    assert "all workers have saved" in staying.log()
+
+
+@pytest.mark.exhaustive
+def test_a_callback_ends_a_hang_before_the_first_step_and_warns_of_the_name_last(train):
+    job = train("lightning", ["short pause", "last.ckpt"], ["short pause", "never loads"], stall_timeout=1)
+    job.wait(lambda: last_to_say(job, "rank 1 on 127.0.0.2 is in collate (trainer.py:"), "the restart")
+    assert "save_last both write" in job.nodes["a"].log()
+    assert "save_last both write" not in job.nodes["b"].log()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.needs_torchx
+def test_the_command_of_the_page_for_torchx_trains_on_two_nodes(tmp_path):
+    command = re.search(r"^\$ (torchx run .*)", PAGE.read_text(), re.MULTILINE)[1]
+    command = command.replace("29400", str(free_port()))
+    (tmp_path / "train.py").write_text(TRAIN)
+    packages = TRAINERS.with_name("torchx")
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(packages / "bin"), os.environ["PATH"]])
+    environment = {**os.environ, "PATH": path, "PYTHONPATH": str(packages), "PET_LOCAL_ADDR": "127.0.0.1"}
+
+    shell = subprocess.Popen(["/bin/sh", "-c", command], cwd=tmp_path, env=environment, start_new_session=True)
+    try:
+        assert shell.wait(240) == 0
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGTERM)
+    assert {path.name for path in tmp_path.glob("rank-*")} == {"rank-0-of-2-in-round-1", "rank-1-of-2-in-round-1"}

@@ -1,0 +1,62 @@
+"""What several tests of the launcher need."""
+
+from __future__ import annotations
+
+import importlib.util
+import signal
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from importlib.machinery import ModuleSpec
+from typing import Any
+
+from tests.runtime.party import Party, Stores
+
+if importlib.util.find_spec("torch") is not None:
+    import torch.distributed as dist
+
+    from rdzv_core.torchrun.handler import TorchrunHandler
+
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+
+def called_from(module: str, call: Callable[[], Any]) -> Any:
+    """Call through a frame that says it is of this module."""
+    names = {"call": call, "__spec__": ModuleSpec(module, None)}
+    exec("answer = call()", names)
+    return names["answer"]
+
+
+def dressed(party: Party, *arguments: Any, **more: Any) -> TorchrunHandler:
+    return TorchrunHandler(party.guest(*arguments, **more).handler, "redis")
+
+
+def hash_stores() -> Stores:
+    """Rank 0's store without a network."""
+
+    class HashStores(Stores):
+        shared = dist.HashStore()
+
+        def connect(self, seat: Any, address: Any) -> Any:
+            return dist.PrefixStore(seat.round_id, self.shared)
+
+    return HashStores()
+
+
+@dataclass
+class Told:
+    """What a leave was told, and what torch's handler did after it."""
+
+    said: list[str] = field(default_factory=list)
+    kinds: list[str] = field(default_factory=list)
+
+    def __call__(self, sentence: str, kind: str) -> None:
+        self.said.append(sentence)
+        self.kinds.append(kind)
+
+
+def kill(number: int) -> None:
+    """Send the main thread a signal. One to the process may reach another thread, and later, when nobody handles it."""
+    signal.pthread_kill(threading.main_thread().ident, number)
+    time.sleep(0)  # a bytecode boundary, where Python runs the handler

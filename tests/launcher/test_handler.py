@@ -1,0 +1,121 @@
+"""The handler that torch's agent calls."""
+
+from __future__ import annotations
+
+import importlib.util
+import signal
+
+import pytest
+from rdzv_testing.suite import Waiting
+
+from tests.launcher.parts import dressed, hash_stores
+from tests.runtime.party import SOON, Party
+
+if importlib.util.find_spec("torch") is not None:
+    import torch.distributed as dist
+    from torch.distributed.elastic.multiprocessing import SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+    from torch.distributed.elastic.rendezvous import api as torch_api
+
+    from rdzv_core.torchrun import handler as torchrun_handler
+    from rdzv_core.torchrun.handler import TorchrunHandler, ending
+
+pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
+
+
+def failed_workers() -> Exception:
+    failure = ProcessFailure(local_rank=0, pid=1, exitcode=1, error_file="<none>")
+    return ChildFailedError("train.py", {0: failure})
+
+
+@pytest.mark.parametrize(
+    ("make", "outcome", "words"),
+    [
+        (lambda: None, "ended", "shutdown() was called"),
+        (failed_workers, "failed", "no restart was left"),
+        (KeyboardInterrupt, None, "interrupted"),
+        (lambda: SignalException("x", signal.SIGTERM), None, "interrupted"),
+        (lambda: SystemExit(143), None, "exits with status 143"),
+        (lambda: SystemExit(0), None, "exits with status 0"),
+        (lambda: torch_api.RendezvousClosedError("x"), None, "failed: RendezvousClosedError"),
+        (lambda: torch_api.RendezvousTimeoutError("x"), None, "failed: RendezvousTimeoutError"),
+        (AttributeError, None, "failed: AttributeError"),
+    ],
+)
+def test_the_exception_in_flight_is_the_reason_of_a_shutdown(make, outcome: str | None, words: str):
+    found, reason = ending(make())
+    assert found == outcome
+    assert words in reason
+
+
+def test_torch_gets_its_own_classes(party: Party):
+    handler = dressed(party, 1, 1, stores=hash_stores())
+    info = handler.next_rendezvous()
+    assert isinstance(handler, torch_api.RendezvousHandler)
+    assert isinstance(info, torch_api.RendezvousInfo)
+    assert isinstance(info.bootstrap_store_info, torch_api.RendezvousStoreInfo)
+    assert (info.rank, info.world_size) == (0, 1)
+    assert info.bootstrap_store_info.master_port == party.register.bootstrap.port
+    assert isinstance(info.store, dist.Store)
+    assert (handler.get_backend(), handler.get_run_id(), handler.use_agent_store) == ("redis", "job-7", True)
+    assert (handler.num_nodes_waiting(), handler.is_closed()) == (0, False)
+    handler.set_closed()
+    assert handler.is_closed()
+
+
+def test_torch_gets_its_own_errors(party: Party):
+    with pytest.raises(torch_api.RendezvousTimeoutError, match="did not complete"):
+        dressed(party, 2, 2, join=0.2).next_rendezvous()
+    party.store.cut()
+    cut_off = dressed(party, 1, 1, join=0.2, close_timeout=0.2)
+    for call in (cut_off.next_rendezvous, cut_off.set_closed, cut_off.is_closed):
+        with pytest.raises(torch_api.RendezvousConnectionError, match="could not be reached"):
+            call()
+
+
+def run_and_shut_down(handler: TorchrunHandler, error: BaseException | None) -> None:
+    """As torch's launcher does it."""
+    try:
+        handler.next_rendezvous()
+        if error is not None:
+            raise error
+    finally:
+        assert handler.shutdown() is True
+
+
+@pytest.mark.parametrize(
+    ("make", "outcome"),
+    [
+        (lambda: None, "ended"),
+        (failed_workers, "failed"),
+        (KeyboardInterrupt, None),
+        (lambda: SystemExit(143), None),
+        (lambda: RuntimeError("of the launcher"), None),
+    ],
+)
+def test_a_shutdown_closes_the_run_only_if_its_reason_ends_the_job(party: Party, make, outcome: str | None):
+    handler, error = dressed(party, 1, 1, stores=hash_stores()), make()
+    if error is None:
+        run_and_shut_down(handler, error)
+    else:
+        with pytest.raises(type(error)):
+            run_and_shut_down(handler, error)
+    closed = party.register.closed
+    assert (closed.outcome if closed else None) == outcome
+    assert not party.records
+
+
+def test_a_shutdown_never_raises(party: Party, caplog, monkeypatch: pytest.MonkeyPatch):
+    handler = dressed(party, 1, 1, stores=hash_stores())
+    handler.next_rendezvous()
+    monkeypatch.setattr(handler._handler, "end", lambda *args, **kwargs: 1 / 0)
+    assert handler.shutdown() is False
+    assert "the others notice after the keep-alive TTL" in caplog.text
+
+
+def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(party: Party, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(torchrun_handler, "SHUTDOWN_SECONDS", 0.2)
+    handler = dressed(party, 1, 1, stores=hash_stores(), close_timeout=600.0)
+    handler.next_rendezvous()
+    party.store.cut()
+    assert Waiting(handler.shutdown).result(within=SOON) is False

@@ -1,0 +1,204 @@
+"""What a launcher does at a signal."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import signal
+import threading
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from rdzv_testing.suite import Waiting, eventually, together
+
+from tests.launcher.parts import SIGNALS, Told, dressed, hash_stores, kill
+from tests.runtime.party import SOON, Party
+
+if importlib.util.find_spec("torch") is not None:
+    from torch.distributed.elastic.multiprocessing import SignalException
+    from torch.distributed.elastic.multiprocessing import api as torch_processes
+
+    from rdzv_core.torchrun.handler import TorchrunHandler
+    from rdzv_core.torchrun.supervisor.signals import LeaveSignals
+
+pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
+def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(told: Told, number: signal.Signals):
+    """torch has no handlers yet: without ours the process would die without a word to anybody."""
+    with pytest.raises(SystemExit) as seen, LeaveSignals(told).handle_unhandled():
+        kill(number)
+    assert seen.value.code == 128 + number
+    assert told.said == [f"its launcher got {number.name}"]
+    assert signal.getsignal(number) is signal.SIG_DFL, "as it was before"
+
+
+def test_in_the_first_wait_ctrl_c_stays_a_keyboard_interrupt(told: Told):
+    """torch calls shutdown() for it, which leaves."""
+    with LeaveSignals(told).handle_unhandled():
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+def test_in_the_first_wait_handlers_of_others_stay(told: Told):
+    def mine(*_: Any) -> None: ...
+
+    signal.signal(signal.SIGTERM, mine)
+    with LeaveSignals(told).handle_unhandled():
+        assert signal.getsignal(signal.SIGTERM) is mine
+        assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
+
+
+def test_after_the_first_wait_a_handler_that_came_in_between_stays(told: Told):
+    def mine(*_: Any) -> None: ...
+
+    with LeaveSignals(told).handle_unhandled():
+        signal.signal(signal.SIGTERM, mine)
+    assert signal.getsignal(signal.SIGTERM) is mine
+
+
+def test_between_the_first_wait_and_torchs_own_handlers_a_signal_is_still_a_leave(told: Told):
+    signals = LeaveSignals(told)
+    with signals.handle_unhandled():
+        pass
+    with pytest.raises(SystemExit) as seen:
+        kill(signal.SIGTERM)
+    assert (seen.value.code, told.said) == (143, ["its launcher got SIGTERM"])
+    signals.restore()
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    as_torch_installs_them()
+    signals.restore()
+    assert signal.getsignal(signal.SIGTERM) is torch_processes._terminate_process_handler
+
+
+def test_the_signals_are_those_that_torch_was_told(told: Told, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGHUP, SIGNONSENSE,SIGUSR1")
+    before = signal.getsignal(signal.SIGUSR1)
+    signals = LeaveSignals(told)
+    with signals.handle_unhandled():
+        assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+        assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
+        assert signal.getsignal(signal.SIGUSR1) is not before
+    signals.restore()
+    assert signal.getsignal(signal.SIGUSR1) is before
+
+
+def as_torch_installs_them() -> None:
+    """torch does so whenever it starts workers."""
+    for number in SIGNALS:
+        signal.signal(number, torch_processes._terminate_process_handler)
+
+
+@pytest.mark.parametrize("number", SIGNALS)
+def test_a_wrapped_signal_is_a_leave_and_then_torchs(told: Told, number: signal.Signals):
+    as_torch_installs_them()
+    LeaveSignals(told).wrap()
+    with pytest.raises(SignalException) as seen:
+        kill(number)
+    assert seen.value.sigval == number
+    assert told.kinds == ["preempted" if number == signal.SIGTERM else "other"]
+    assert told.said == [f"its launcher got {number.name}"]
+
+
+def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(told: Told, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGUSR1")
+    monkeypatch.setattr(threading, "Timer", timer := Mock())
+    before = signal.signal(signal.SIGUSR1, torch_processes._terminate_process_handler)
+    LeaveSignals(told).wrap()
+    with pytest.raises(SignalException):
+        kill(signal.SIGUSR1)
+    signal.signal(signal.SIGUSR1, before)
+    assert told.said == []
+    _, later, arguments = timer.call_args.args
+    later(*arguments)
+    assert told.said == ["its launcher got SIGUSR1"]
+
+
+def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(party: Party, monkeypatch):
+    times = [0.0, 0.002, 5.0]
+    handler = TorchrunHandler(party.guest(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
+    monkeypatch.setattr(handler, "_state_of_workers", lambda: "HEALTHY")
+    assert [handler._take_sigterm() for _ in range(2)] == [True, True]
+    with pytest.raises(SignalException):
+        handler._take_sigterm()
+
+
+def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(told: Told):
+    signals = LeaveSignals(told)
+    as_torch_installs_them()
+    signals.wrap()
+    first = signal.getsignal(signal.SIGTERM)
+    signals.wrap()
+    assert signal.getsignal(signal.SIGTERM) is first
+    as_torch_installs_them()
+    signals.wrap()
+    second = signal.getsignal(signal.SIGTERM)
+    assert second is not first
+    with pytest.raises(SignalException):
+        kill(signal.SIGTERM)
+    assert len(told.said) == 1
+
+
+def test_handlers_of_others_are_not_wrapped(told: Told):
+    def mine(*_: Any) -> None: ...
+
+    signal.signal(signal.SIGTERM, mine)
+    LeaveSignals(told).wrap()
+    assert signal.getsignal(signal.SIGTERM) is mine
+    assert signal.getsignal(signal.SIGHUP) is signal.SIG_DFL
+
+
+def test_only_the_main_thread_touches_signals(told: Told):
+    as_torch_installs_them()
+    signals = LeaveSignals(told)
+
+    def elsewhere() -> Any:
+        signals.wrap()
+        with signals.handle_unhandled():
+            return signal.getsignal(signal.SIGTERM)
+
+    (handler,) = together([elsewhere])
+    assert handler is torch_processes._terminate_process_handler
+
+
+def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(told: Told, monkeypatch: pytest.MonkeyPatch):
+    as_torch_installs_them()
+    signals = LeaveSignals(told)
+    signals.wrap()
+    wrapped = signal.getsignal(signal.SIGTERM)
+    parent = os.getpid()
+    monkeypatch.setattr(os, "getpid", lambda: parent + 1)
+    with pytest.raises(SignalException):
+        wrapped(signal.SIGTERM, None)
+    signal.signal(signal.SIGHUP, torch_processes._terminate_process_handler)
+    signals.wrap()
+    monkeypatch.undo()
+    assert told.said == []
+    assert signal.getsignal(signal.SIGHUP) is torch_processes._terminate_process_handler
+
+
+def test_the_handler_wraps_when_the_main_thread_passes_by(party: Party, told: Told):
+    handler = dressed(party, 1, 1, stores=hash_stores())
+    handler.next_rendezvous()
+    as_torch_installs_them()
+    assert handler.num_nodes_waiting() == 0
+    with pytest.raises(SignalException):
+        kill(signal.SIGTERM)
+    eventually("the record is withdrawn", lambda: not party.records, within=SOON)
+    assert party.register.closed is None
+
+
+def test_a_signal_in_the_first_wait_withdraws_the_node(party: Party, told: Told):
+    handler = dressed(party, 2, 2)
+
+    def once_it_waits() -> None:
+        eventually("its record is there", lambda: party.records, within=SOON)
+        kill(signal.SIGTERM)
+
+    killer = Waiting(once_it_waits)
+    with pytest.raises(SystemExit) as seen:
+        handler.next_rendezvous()
+    killer.result(within=SOON)
+    assert seen.value.code == 143
+    eventually("the record is withdrawn", lambda: not party.records, within=SOON)

@@ -1,0 +1,125 @@
+"""How a launcher goes on, told in ``tables/supervise.txt``. ``make accept`` writes the answers anew.
+
+A stanza is one round. Each of its lines gives the time and the facts that have changed, and the line after ``->`` has
+the orders that follow, up to the first that waits or ends the round:
+
+    limits exit_timeout=5               fields of ``Limits``
+    at 0: work=FAILED restarts_left=1   fields of ``Facts`` and of ``News``; ``restart=LOSS`` also sets ``waiting``
+    at 2: gone                          no worker and no process is left
+    next round follows_loss             asks what the restart has cost
+"""
+
+from __future__ import annotations
+
+import math
+from ast import literal_eval
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from rdzv_core.dynamic.machine.news import News
+from rdzv_core.dynamic.machine.register import Outlook, Restart
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.torchrun.rules import supervise as orders
+from rdzv_core.torchrun.rules.supervise import Facts, Limits, State, Work, costs_restart, supervise
+from tests.generated import is_accepting
+from tests.machine.script import Stanza, stanzas
+
+TABLE = Path(__file__).parent / "tables" / "supervise.txt"
+LAST = (orders.GoOn, orders.Wait, orders.Rejoin, orders.Exit)
+NAMED = {**Work.__members__, **Restart.__members__, **Outlook.__members__, "away": RendezvousConnectionError("away")}
+
+
+def read(words: list[str]) -> dict[str, Any]:
+    pairs = (word.partition("=") for word in words)
+    return {name: NAMED[text] if text in NAMED else literal_eval(text or "True") for name, _, text in pairs}
+
+
+def changed(facts: Facts, now: float, changes: dict[str, Any]) -> Facts:
+    if changes.pop("gone", False):
+        changes |= {"has_workers": False, "has_processes": False}
+    if "restart" in changes:
+        changes["waiting"] = int(changes["restart"] is not None)
+    news = {name: changes.pop(name) for name in News.__struct_fields__ if name in changes}
+    return replace(facts, now=now, news=replace(facts.news, **news), **changes)
+
+
+def describe(order: orders.Order) -> str:
+    match order:
+        case orders.Wait(until=until):
+            return "Wait" if until == math.inf else f"Wait until {until:g}"
+        case orders.ReportEnd(work=work, is_final=is_final):
+            return f"Report {work.name}{', final' * is_final}"
+        case orders.Exit(ending=ending, status=status):
+            return f"Exit with {status} ({ending.name})"
+    return type(order).__name__
+
+
+def follow(state: State, facts: Facts, limits: Limits) -> tuple[State, list[orders.Order]]:
+    given: list[orders.Order] = []
+    while not given or not isinstance(given[-1], LAST):
+        state, order = supervise(state, facts, limits)
+        given.append(order)
+        assert len(given) < 10, "it spins"
+    return state, given
+
+
+def play(stanza: Stanza) -> Iterator[str]:
+    state, facts, limits = State(), Facts(now=0, restarts_left=1), Limits()
+    for line in (line for line in stanza.lines if not line.startswith("->")):
+        yield line
+        verb, *words = line.split()
+        if verb == "limits":
+            limits = replace(limits, **read(words))
+        elif verb == "next":
+            yield f"-> it costs {'a' if costs_restart(state, follows_loss=len(words) > 1) else 'no'} restart"
+        else:
+            facts = changed(facts, float(words[0].rstrip(":")), read(words[1:]))
+            state, given = follow(state, facts, limits)
+            yield "-> " + "; ".join(map(describe, given))
+
+
+if is_accepting():
+    TABLE.write_text("\n".join("\n  ".join([stanza.title, *play(stanza)]) + "\n" for stanza in stanzas(TABLE)))
+
+
+@pytest.mark.parametrize("stanza", [pytest.param(stanza, id=stanza.title) for stanza in stanzas(TABLE)])
+def test_how_a_launcher_goes_on(stanza: Stanza):
+    assert list(play(stanza)) == list(stanza.lines)
+
+
+CHANGES = st.fixed_dictionaries(
+    {},
+    optional={
+        "work": st.sampled_from([Work.FINISHED, Work.FAILED]),
+        "restart": st.sampled_from([None, *Restart]),
+        "outlook": st.sampled_from(Outlook),
+        "outcome": st.sampled_from(["success", "failed", "closed", "ended"]),
+        "restarts_left": st.integers(0, 1),
+        "sigterm_at": st.just(0.0),
+        "wrote_at": st.floats(0, 100),
+        "store_error": st.just(NAMED["away"]),
+        **dict.fromkeys(("gone", "is_planned", "has_notice", "has_ranks", "hosts_store"), st.booleans()),
+    },
+)
+
+
+@given(st.lists(st.tuples(st.floats(0, 40), CHANGES), max_size=8))
+def test_whatever_happens_status_0_needs_a_success_and_no_process_goes_into_the_next_round(moments):
+    state, facts, said = State(), Facts(now=0), []
+    for seconds, changes in moments:
+        facts = changed(facts, facts.now + seconds, dict(changes))
+        state, given = follow(state, facts, Limits(finish_timeout=60))
+        said += map(type, given)
+        last = given[-1]
+        assert not isinstance(last, orders.Wait) or last.until > facts.now
+        assert not isinstance(last, orders.Exit) or last.status or facts.news.outcome == "success"
+        assert not isinstance(last, orders.Rejoin) or (orders.Terminate in said and not facts.has_processes)
+        if isinstance(last, orders.Rejoin | orders.Exit):
+            break
+    assert all(said.count(kind) <= 1 for kind in (orders.Terminate, orders.Kill, orders.ReportEnd))

@@ -1,0 +1,85 @@
+"""Our errors, as torch's agent gets them."""
+
+from __future__ import annotations
+
+import importlib.util
+
+import pytest
+
+from rdzv_core import errors
+from tests.launcher.parts import called_from
+
+if importlib.util.find_spec("torch") is not None:
+    from torch.distributed.elastic.rendezvous import api as torch_api
+
+    from rdzv_core.torchrun.private_torch.agent import under_the_launcher
+    from rdzv_core.torchrun.private_torch.torch_errors import as_torch_error, torch_errors
+
+pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
+
+
+KINDS = [
+    "RendezvousError",
+    "RendezvousClosedError",
+    "RendezvousTimeoutError",
+    "RendezvousConnectionError",
+    "RendezvousStateError",
+    "RendezvousGracefulExitError",
+]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_error_of_ours_is_torchs_of_the_same_name_and_text(kind: str):
+    ours = getattr(errors, kind)("What happened.", story=("  12:00  joined",))
+    theirs = as_torch_error(ours)
+    assert type(theirs) is getattr(torch_api, kind)
+    assert str(theirs) == str(ours) == "What happened."
+
+
+def test_an_error_that_torch_does_not_know_is_its_base():
+    class Strange(errors.RendezvousError):
+        pass
+
+    assert type(as_torch_error(Strange("?"))) is torch_api.RendezvousError
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_only_torchs_error_is_seen(kind: str):
+    with pytest.raises(getattr(torch_api, kind)) as seen, torch_errors():
+        raise getattr(errors, kind)("What happened.")
+    assert seen.value.__suppress_context__
+
+
+@pytest.mark.parametrize("other", [ValueError("x"), KeyboardInterrupt(), SystemExit(3)])
+def test_what_is_not_of_the_rendezvous_passes(other: BaseException):
+    with pytest.raises(type(other)) as seen, torch_errors():
+        raise other
+    assert seen.value is other
+
+
+@pytest.mark.parametrize(
+    ("module", "launcher"),
+    [
+        ("torch.distributed.run", True),
+        ("torch.distributed.launcher.api", False),
+        ("run", False),
+    ],
+)
+def test_the_launcher_is_known_by_its_module(module: str, launcher: bool):
+    assert called_from(module, under_the_launcher) is launcher
+
+
+def spare() -> None:
+    with torch_errors():
+        raise errors.RendezvousGracefulExitError("This node was a spare.")
+
+
+def test_a_spare_ends_torchrun_with_status_0():
+    with pytest.raises(SystemExit) as seen:
+        called_from("torch.distributed.run", spare)
+    assert seen.value.code == 0
+
+
+def test_a_spare_does_not_end_a_program_that_uses_torchs_agent_itself():
+    with pytest.raises(torch_api.RendezvousGracefulExitError, match="was a spare"):
+        spare()
