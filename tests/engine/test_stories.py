@@ -105,6 +105,9 @@ class Play:
     def lose_worker(self, node: Puppet, why: str) -> None:
         node.tell(WorkersEnded(None, read_failure(why)))
 
+    def lose_all_workers(self, node: Puppet, why: str) -> None:
+        node.tell(WorkersEnded(None, read_failure(why), stopped=True))
+
     def finish(self, node: Puppet) -> None:
         node.tell(Finish())
 

@@ -191,9 +191,12 @@ def test_workers_that_never_save_do_not_hold_a_node(make, ended_by):
     leaving.signal(signal.SIGTERM)
     wait_until_all_say(job, "its launcher got SIGTERM")
     if ended_by == "second sigterm":
+        job.let_pass(1.5)  # an earlier one counts as an echo of the first
         leaving.signal(signal.SIGTERM)
+        job.statuses("b")
+        rdzv(job.endpoint, job.backend, "restart", job.run_id, "--yes")  # the other node would keep its time
     wait_for_world(job, 1, "a")
-    assert job.statuses("b") == {"b": 143 if ended_by == "time" else 1}
+    assert job.statuses("b") == {"b": 143}
 
 
 def test_a_round_takes_whole_domains_and_a_spare_takes_the_rank_of_its_neighbour(make):

@@ -102,6 +102,7 @@ CHANGES = st.fixed_dictionaries(
         "outcome": st.sampled_from(["success", "failed", "closed", "ended"]),
         "restarts_left": st.integers(0, 1),
         "sigterm_at": st.just(0.0),
+        "notice_ends_at": st.floats(0, 100),
         "wrote_at": st.floats(0, 100),
         "store_error": st.just(NAMED["away"]),
         **dict.fromkeys(("gone", "is_planned", "has_notice", "has_ranks", "hosts_store"), st.booleans()),
@@ -120,6 +121,8 @@ def test_whatever_happens_status_0_needs_a_success_and_no_process_goes_into_the_
         assert not isinstance(last, orders.Wait) or last.until > facts.now
         assert not isinstance(last, orders.Exit) or last.status or facts.news.outcome == "success"
         assert not isinstance(last, orders.Rejoin) or (orders.Terminate in said and not facts.has_processes)
+        if facts.has_notice and facts.now >= facts.notice_ends_at + orders.LEADER_SECONDS and not facts.news.outcome:
+            assert not isinstance(last, orders.GoOn)
         if isinstance(last, orders.Rejoin | orders.Exit):
             break
     assert all(said.count(kind) <= 1 for kind in (orders.Terminate, orders.Kill, orders.ReportEnd))

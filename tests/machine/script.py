@@ -12,6 +12,8 @@ A stanza is a title and indented lines. Lines set the scene, each until another 
     round 3: a, b once excused          its members have a fixed size and no restarts; one has left after SIGTERM
     live: a left=3, b done              the roster, in order of arrival
     live: a rejoins, b final stopped    launchers of today: done; failed with no restart left, and all is reported
+    round 1: a, b notice=60             a member has given notice
+    live: a saved, b leaves=60          its workers have saved; it gives notice
     live: a vouches=1                   it has heard that rank 1 lives, but cannot reach the store
     withdrawn: c                        tombstones
     seen done: c                        the leader has seen these report that they have finished
@@ -32,12 +34,12 @@ from pathlib import Path
 from rdzv_core.dynamic.machine.decide import Decision, Fresh, Timers, decide
 from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, Claim, Record
 from rdzv_core.dynamic.machine.register import ONLY_ONCE, Bootstrap, Closed, Exclusion, Outlook, Register
-from rdzv_core.dynamic.machine.report import Evidence, Report
+from rdzv_core.dynamic.machine.report import Evidence, Notice, Report
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import View
 
 FLAGS = {"steady", "done", "new", "rejoins", "failed", "victim", "final", "stopped", "once"}
-FLAGS |= {"rollcall", "closed", "excused", "planned", "restart"}
+FLAGS |= {"rollcall", "closed", "excused", "planned", "restart", "saved"}
 LEADER = "leader"
 AT = "2026-11-30 12:00:00 UTC"
 
@@ -133,6 +135,8 @@ class Scene:
             self.register = replace(self.register, closed=closed)
         if drained := changes.pop("drained", None):
             self.register = replace(self.register, drained={drained: Exclusion(reason="it is faulty")})
+        if seconds := changes.pop("notice", None):
+            self.register = replace(self.register, notice=Notice(seconds=float(seconds), reason="a host leaves"))
         if other := changes.pop("rules", None):
             self.register = replace(self.register, rules=rules(other))
         if changes.pop("once", None):
@@ -186,7 +190,8 @@ def record(text: str, default: Rules) -> Record:
         failure=("it lost a peer" if "victim" in changes else "it crashed") if has_failed else "",
         evidence=Evidence.LOST_PEER if "victim" in changes else Evidence.OWN_ERROR,
         vouches=(int(changes["vouches"]),) if "vouches" in changes else (),
-        **{name: name in changes for name in ("final", "stopped", "rejoins")},
+        notice=Notice(seconds=float(changes["leaves"]), reason="it is preempted") if "leaves" in changes else None,
+        **{name: name in changes for name in ("final", "stopped", "rejoins", "saved")},
     )
     has_report = report != Report(round=1)
     attributes = {"job": JOB_ATTRIBUTE, "command": COMMAND_ATTRIBUTE, "once": ONCE_ATTRIBUTE}
@@ -227,7 +232,9 @@ def told(decision: Decision, before: Register | None) -> str:
         return f"rollcall{again}: {after.reason}"
     if before is not None and after.done != before.done:
         return f"listed as finished{again}: bits {after.done}"
-    counts = f"waiting={after.waiting} lost={after.lost}"
+    if after.notice is not None and not after.disturbed:
+        return f"notice of {after.notice.seconds:g} s: {after.reason}"
+    counts = "restart " * (after.restart and after.notice is not None) + f"waiting={after.waiting} lost={after.lost}"
     outlook = "" if after.outlook is Outlook.READY else f" {after.outlook.value}"
     return f"told {counts}{outlook}{again}: {after.reason}".removesuffix(": ")
 

@@ -6,8 +6,8 @@ import pytest
 
 from rdzv_core.dynamic.machine.overview import overview
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Closed, Register
-from rdzv_core.dynamic.machine.report import Report, Stall
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, Register
+from rdzv_core.dynamic.machine.report import Notice, Report, Stall
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View
 
@@ -53,6 +53,17 @@ def view(*records: Record, **more: object) -> View:
             view(record("a"), record("b"), record("x"), reason=""),
             "running",
             "Round 4 runs on 3 nodes. Not heard of any more: c. Waiting for a place: gpu-x.",
+        ),
+        (
+            view(
+                record("a"),
+                record("b", last_round=4),
+                notice=Notice(seconds=25, reason="gpu-c leaves"),
+                bootstrap=Bootstrap(addr="gpu-a", port=1),
+            ),
+            "running",
+            "Round 4 runs on 3 nodes. Not heard of any more: c. Waiting for a place: gpu-b. Its workers have 25 s to "
+            "save: gpu-c leaves.",
         ),
         (
             view(record("a"), record("b", last_round=4), lost=1, reason="lost: gpu-c (rank 2)"),

@@ -147,8 +147,13 @@ class Agent:
         if crew is self.crew and self.joined is not None and self.state == "running":
             self.node.post(WorkersStalled(Stall(rank=self.joined.seat.rank, step=step, seconds=STALL_TIMEOUT)))
 
+    @property
+    def may_still_save(self) -> bool:
+        """Its workers run, and have not saved in this round."""
+        return self.state == "running" and self._work is Work.RUNNING and self.saved_in is not self.crew
+
     def _saved(self, crew: Crew | None) -> None:
-        if crew is self.crew and self.state == "running":
+        if crew is self.crew and self.state == "running" and self._work is not Work.FAILED:
             self.saved_in = crew
             self.node.post(WorkersSaved())
 
@@ -170,12 +175,14 @@ class Agent:
         """All that the supervisor's order depends on, but for the time."""
         session, crew = self.node.session, self.crew
         workers = self._work, self._has_processes, crew, crew is not None and crew.open
-        return workers, session.follower.news, self._has_notice, session.failure, self._sigterm_at
+        return workers, session.follower.news, self._notice_ends_at, session.failure, self._sigterm_at
 
     @property
-    def _has_notice(self) -> bool:
+    def _notice_ends_at(self) -> float:
+        """On the clock of the agenda; infinite without a notice."""
         workers = self.node.session.follower.workers
-        return workers.notice is not None or workers.own_notice is not None
+        deadlines = [notice.deadline for notice in (workers.notice, workers.own_notice) if notice is not None]
+        return self.node.clock.virtual(min(deadlines, default=math.inf))
 
     def _wake(self, at: float) -> None:
         if at == self._wake_at:
@@ -190,10 +197,11 @@ class Agent:
         while self._is_supervised:
             self._seen = self._sight()
             self._memory, order = supervisor.supervise(self._memory, self._facts(now), self._limits)
-            if isinstance(order, supervisor.Wait) and order.until < math.inf and order.until != self._wake_at:
-                self._wake_at = order.until
-                self.world.agenda.at(order.until, self.node.happen, self._wake, order.until)
             if isinstance(order, supervisor.GoOn | supervisor.Wait):
+                until = order.until if isinstance(order, supervisor.Wait) else self._notice_ends_at
+                if now < until < math.inf and until != self._wake_at:
+                    self._wake_at = until
+                    self.world.agenda.at(until, self.node.happen, self._wake, until)
                 break
             self._carry_out(order)
         self._looking = False
@@ -213,7 +221,8 @@ class Agent:
             has_processes=self._has_processes,
             wrote_at=now if is_slow else -math.inf,
             restarts_left=self._restarts_left,
-            has_notice=self._has_notice,
+            has_notice=self._notice_ends_at < math.inf,
+            notice_ends_at=self._notice_ends_at,
             sigterm_at=self._sigterm_at,
             store_error=session.failure,
             hosts_store=self.joined is not None and self.joined.seat.rank == 0,

@@ -152,6 +152,20 @@ def _strike_node(world: World, node: Node, fault: Fault) -> None:
             node.agent.crew.hang(node.agent)
         case GiveNotice():
             node.happen(node.post, Notice(seconds=fault.seconds, reason="it is preempted"))
+            if fault.then != "stays" and fault.after < fault.seconds:
+                world.agenda.after(fault.after, _go_early, world, node, fault)
+
+
+def _go_early(world: World, node: Node, notice: GiveNotice) -> None:
+    if not node.alive:
+        return
+    world.laws.disturb()
+    if notice.then == "dies":
+        _crash(world, node, orphans=False, back_after=None, place=node.place)
+    elif notice.then == "loses power":
+        _strike_node(world, node, PowerOff(at=world.agenda.now, node=node.place))
+    elif node.agent.crew is not None:
+        node.agent.crew.fail(node.agent)
 
 
 def _spoil(world: World, fault: Fault) -> None:

@@ -429,6 +429,13 @@ MUTATIONS = {
         kinds=("GiveNotice",),
         laws=frozenset({"fair"}),
     ),
+    "a failure or a loss ends a notice": Mutation(
+        rule="19",
+        says="the others keep their time to save",
+        changes=lambda: (constant(deciding, "has_time_to_save", lambda *_: False),),
+        kinds=("GiveNotice",),
+        laws=frozenset({"fair"}),
+    ),
     "a stale token wins": Mutation(
         rule="level 1",
         says="a stale token never wins",

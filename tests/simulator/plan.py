@@ -297,9 +297,11 @@ class BadHost(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GiveNotice(Fault):
-    """The node must leave within ``seconds``."""
+    """The node must leave within ``seconds``. It may go early: ``then`` it fails, dies or loses power."""
 
     node: int
+    then: str = "stays"
+    after: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv_core.events import Event, HostDrained, HostSilent, MembersLost, NodeFailed, RoundDisturbed, RoundStalled
+from rdzv_core.torchrun.rules.supervise import LEADER_SECONDS
 from tests.simulator.journal import Broken
 from tests.simulator.plan import STALL_TIMEOUT, BadHost, Fault, GiveNotice, HangWorkers, Partition, PowerOff
 
@@ -52,7 +53,8 @@ class Verdicts:
             self.world.agenda.after(STALL_TIMEOUT + 1.0, self._has_ended, crew, "hang")
         elif isinstance(fault, GiveNotice):
             self._warned = crew
-            self.world.agenda.after(fault.seconds + 1.0, self._has_ended, crew, "have had their notice")
+            late = 0.0 if fault.then == "stays" else LEADER_SECONDS  # it may have been the leader
+            self.world.agenda.after(fault.seconds + late + 1.0, self._has_ended, crew, "have had their notice")
 
     def _has_help(self, crew: Crew, cut: Partition) -> bool:
         """One member loses only its store, for less than ``store_outage_timeout``."""
@@ -95,8 +97,8 @@ class Verdicts:
             case RoundDisturbed(reason=reason), GiveNotice() as notice:
                 agent = world.by_id[event.node_id].agent
                 leader_knew = "leaves" in reason or world.agenda.now > notice.at + 0.1
-                is_early = leader_knew and world.agenda.now < notice.end and agent.state == "running"
-                if is_early and agent.crew is self._warned and agent.saved_in is not agent.crew:
+                is_early = leader_knew and world.agenda.now < notice.end
+                if is_early and agent.crew is self._warned and agent.may_still_save:
                     raise Broken("fair", f"{event.node_id} must stop before it has saved, and there is time left")
 
     def _blamed(self, host: str, place: int) -> None:

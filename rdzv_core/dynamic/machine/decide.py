@@ -7,7 +7,7 @@ no clock: ``now`` is the leader's monotonic time.
 
 If several rules apply, this order decides: a closed run stays closed; during a hold (rule 13) nothing is written; if
 the job has an outcome, the run ends, even if other nodes wait; a round forms if it may; only then are members
-told to restart; bad nodes and notices come last.
+told to restart, unless they have time to save after a notice; bad nodes and the end of a notice come last.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from rdzv_core.dynamic.machine.register import (
 )
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import Standing, View, next_life, stand
-from rdzv_core.dynamic.machine.verdicts import intervention, settle_round
+from rdzv_core.dynamic.machine.verdicts import has_time_to_save, intervention, settle_round
 from rdzv_core.text import some
 
 HOLD_INTERVALS = 2.0
@@ -160,7 +160,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     completion = _complete(view, standing, rules, policy, replace(timers, ending_since=None), now, fresh)
     if completion.register is not None:
         return completion
-    told = _tell(view, standing, rules, policy, fresh)
+    told = None if has_time_to_save(view, standing) else _tell(view, standing, rules, policy, fresh)
     if told is not None:
         return replace(completion, register=told, why=told.reason or "the round need not restart any more")
     wake_at = _earliest(completion.wake_at, overstay_at if standing.inside else None)

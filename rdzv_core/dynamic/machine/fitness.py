@@ -30,9 +30,9 @@ NAMED_CAUSES = 5
 
 
 def cause_of_end(view: View, policy: Policy) -> Cause | None:
-    """Why the register's round has ended; None if a member was lost, or if it did not fail."""
+    """Why the register's round has ended; None after a loss or a notice, or if it did not fail."""
     register = view.register
-    if register is None or view.gone or not view.reporting:
+    if register is None or register.notice or view.gone or not view.reporting:
         return None
     members = view.unfinished
     cause = stall_cause(members, register.round) or failure_cause(members, register.round)

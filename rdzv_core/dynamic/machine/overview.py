@@ -13,6 +13,7 @@ from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_b
 from rdzv_core.dynamic.machine.register import Closed, Outlook, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View, next_life, stand
+from rdzv_core.dynamic.machine.verdicts import has_time_to_save
 from rdzv_core.text import count_nodes, some
 
 GAVE_UP = "gave up"
@@ -111,7 +112,7 @@ def _with_nodes(view: View) -> Overview:
         return Overview(state="waiting", sentence=_awaited(waiting, _rules(view)), nodes=nodes)
     troubles = _troubles(view, register)
     nodes = tuple(replace(n, trouble=t[0], reason=t[1]) if (t := troubles.get(n.node_id)) else n for n in nodes)
-    if not register.disturbed and not standing.broken:
+    if has_time_to_save(view, standing) or not (register.disturbed or standing.broken):
         sentence = f"Round {register.round} runs on {count_nodes(register.world)}."
         silent = [node.host or node.node_id for node in nodes if node.state == "lost"]
         if standing.cut_off:

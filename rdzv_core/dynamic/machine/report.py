@@ -122,7 +122,7 @@ class Report:
     final: bool = False
     """It has no restart left for this failure, and stays in the round until the leader has judged it."""
     stopped: bool = False
-    """Its workers have ended, and it has nothing more to report before that verdict."""
+    """Its workers have ended, and it has nothing more to report before that verdict, or to save after a notice."""
     rejoins: bool = False
     """Its workers have finished, and it joins the next round if there is one."""
     step: int | None = None

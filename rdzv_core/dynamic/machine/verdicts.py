@@ -15,6 +15,7 @@ from rdzv_core.dynamic.machine.fitness import (
     rank_of,
     stragglers,
 )
+from rdzv_core.dynamic.machine.outcome import describe_loss, losses_to_tell
 from rdzv_core.dynamic.machine.placement import choose
 from rdzv_core.dynamic.machine.record import Record, common_minor
 from rdzv_core.dynamic.machine.register import MOST_NAMES, DrainKind, Exclusion, Ledger, Register, Restart
@@ -38,10 +39,21 @@ class Intervention:
     """With a delay: the delay starts again when this changes."""
 
 
+def has_time_to_save(view: View, standing: Standing) -> bool:
+    """Whether a notice runs. Then no failure or loss restarts the round: only :func:`intervention` does."""
+    register = view.register
+    if register is None or register.disturbed or register.bootstrap is None or not standing.inside:
+        return False
+    # One signal may give the notice and end the workers, so the leader may see both in one report.
+    return register.notice is not None or any(r.report_on(register.round).notice for r in standing.inside if not r.done)
+
+
 def intervention(view: View, standing: Standing, policy: Policy) -> Intervention | None:
-    """What to do about a round whose live members are all in it; None if it may go on."""
+    """What to do about a round whose members were not told to restart; None if it may go on."""
     register, members = view.register, standing.inside
-    if register is None or register.disturbed or standing.returned or not members:
+    if register is None or register.disturbed or not members:
+        return None
+    if standing.returned and not has_time_to_save(view, standing):
         return None
     if register.notice is None and not [record for record in members if record.report.round == register.round]:
         return None  # the usual case: no member has anything to report
@@ -58,14 +70,26 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
                 return Intervention(register=_restarted(register, members, reason))
             notice = Notice(seconds=notice.seconds, reason=reason)
             return Intervention(register=replace(register, notice=notice, reason=reason))
-    if notice := register.notice:
-        unsaved = sum(not record.report_on(register.round).saved for record in working)
-        how = f"nodes that have not saved in time: {unsaved}" if unsaved else "all workers have saved"
-        restarted = _restarted(register, members, f"{notice.reason}; {how}")
-        return Intervention(register=restarted, delay=notice.seconds if unsaved else 0.0, about="notice")
+    if register.notice is not None:
+        return _end_notice(register, register.notice, view, standing, policy)
     if policy.drain_stragglers and len(working) == len(members):
         return _drain_slowest(register, view, standing, policy)
     return None
+
+
+def _end_notice(register: Register, notice: Notice, view: View, standing: Standing, policy: Policy) -> Intervention:
+    """Restart when no member that is still in the round can save any more, or when the time is over."""
+    reports = [record.report_on(register.round) for record in standing.inside if not record.done]
+    unsaved = sum(not (report.saved or report.stopped) for report in reports)
+    lost = losses_to_tell(standing, register.rules, policy)
+    if unsaved:
+        how = f"nodes that have not saved in time: {unsaved}"
+    else:
+        how = "all workers have saved or ended" if standing.broken else "all workers have saved"
+    reason = "; ".join([notice.reason, *([describe_loss(view, standing)] if lost else []), how])
+    restarted = _restarted(register, standing.inside, reason)
+    restarted = replace(restarted, lost=lost, planned=restarted.planned and not standing.broken)
+    return Intervention(register=restarted, delay=notice.seconds if unsaved else 0.0, about="notice")
 
 
 def _drain_slowest(register: Register, view: View, standing: Standing, policy: Policy) -> Intervention | None:

@@ -11,6 +11,8 @@ no next round will come, or none can yet   ``exit_timeout`` to end by themselves
 the next round waits for them              SIGTERM, and SIGKILL after ``kill_timeout``; later if they write files
 a planned restart                          SIGTERM on all nodes together, and SIGKILL after ``shutdown_timeout``
 ========================================== ==========================================================================
+
+During a notice, no worker is stopped because another has failed: it may be saving.
 """
 
 from __future__ import annotations
@@ -31,6 +33,9 @@ LONGEST_SAVE = 300.0
 
 SIGNAL_SECONDS = 0.5
 """A scheduler that signals all processes may reach the launcher so long after a worker."""
+
+LEADER_SECONDS = 2.0
+"""Seconds after the end of a notice that a launcher waits for the leader's restart. A new leader counts anew."""
 
 UNKILLABLE_SECONDS = 20.0
 """Seconds after SIGKILL in which a process must end. One with much pinned memory needs several."""
@@ -85,6 +90,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     """False if the workers were started with ranks that are only assumed."""
     has_notice: bool = False
     """This node or another has given notice."""
+    notice_ends_at: float = math.inf
+    """When the time to save is over."""
     sigterm_at: float | None = None
     """When this launcher got the SIGTERM that it outlives, with ``leave_notice``."""
     store_error: RendezvousError | None = None
@@ -144,7 +151,7 @@ class ReportEnd(Struct, frozen=True, kw_only=True):
 
 
 class ReportStop(Struct, frozen=True):
-    """Tell the leader that this node has no more evidence to add."""
+    """Tell the leader that this node has no more evidence to add, and nothing more to save."""
 
 
 class Gather(Struct, frozen=True):
@@ -187,8 +194,8 @@ def supervise(state: State, facts: Facts, limits: Limits) -> Step:
     if state.work is Work.FINISHED:
         return _after_finish(state, facts, limits)
     if not _must_stop(state, facts, limits):
-        order = GoOn() if state.work is Work.RUNNING else Wait()
-        return replace(state, patient_since=None, has_gathered=False), order
+        state = replace(state, patient_since=None, has_gathered=False)
+        return _let_save(state, facts) if _is_in_notice(facts, limits) else (state, GoOn())
     return _stop(state, facts, limits)
 
 
@@ -206,13 +213,15 @@ def costs_restart(state: State, *, follows_loss: bool) -> bool:
 def _judge(state: State, facts: Facts, limits: Limits) -> Step:
     ended_at = facts.now if state.ended_at is None else state.ended_at
     state = replace(state, ended_at=ended_at)
+    # The SIGTERM that has ended a worker may still become this node's notice.
+    may_get_notice = limits.leave_notice and facts.sigterm_at is None and facts.now < ended_at + SIGNAL_SECONDS
+    if may_get_notice and (facts.work is not Work.FAILED or facts.died_of_sigterm):
+        return state, Wait(until=ended_at + SIGNAL_SECONDS)
     if facts.work is Work.FAILED:
         is_charged = not _is_excused(facts)
         is_final = is_charged and facts.restarts_left <= 0
         failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
         return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    if limits.leave_notice and facts.sigterm_at is None and facts.now < ended_at + SIGNAL_SECONDS:
-        return state, Wait(until=ended_at + SIGNAL_SECONDS)
     has_finished = facts.has_ranks and facts.sigterm_at is None and not facts.has_notice
     work = Work.FINISHED if has_finished else Work.GAVE_UP
     return replace(state, work=work, patient_since=None), ReportEnd(work=work)
@@ -260,15 +269,35 @@ def _is_needed_again(news: News) -> bool:
     return news.restart is not None and not is_for_newcomer and news.outlook is not Outlook.FAILING
 
 
+# --- a notice runs -------------------------------------------------------------------------------------------
+
+
+def _is_in_notice(facts: Facts, limits: Limits) -> bool:
+    return facts.has_notice and facts.news.outcome is None and limits.can_restart
+
+
+def _let_save(state: State, facts: Facts) -> Step:
+    """Stay in the round, also without workers: others may be saving, and may need this node's store for that."""
+    if state.work is Work.FAILED and not facts.has_workers and not state.has_reported_stop:
+        return replace(state, has_reported_stop=True), ReportStop()
+    if facts.now >= facts.notice_ends_at:
+        why = f"The time to save is over. The workers are stopped within {LEADER_SECONDS:g} s."
+        return state, Wait(until=facts.notice_ends_at + LEADER_SECONDS, why=why)
+    if state.work is Work.RUNNING:
+        return state, GoOn()
+    why = "A worker has failed during a notice. The others run until they have saved, or until the notice is over."
+    return state, Wait(until=facts.notice_ends_at, why=why if state.work is Work.FAILED else "")
+
+
 # --- the workers must stop -----------------------------------------------------------------------------------
 
 
 def _must_stop(state: State, facts: Facts, limits: Limits) -> bool:
-    if facts.news.waiting or facts.store_error is not None or not facts.has_ranks or state.work is Work.FAILED:
+    if facts.news.waiting or facts.store_error is not None or not facts.has_ranks:
         return True
-    # Workers that have given up at a notice wait for the others, which are saving.
-    is_awaited = facts.has_notice and facts.news.outcome is None and limits.can_restart
-    return state.work is Work.GAVE_UP and not is_awaited
+    if _is_in_notice(facts, limits):
+        return facts.now >= facts.notice_ends_at + LEADER_SECONDS
+    return state.work is not Work.RUNNING
 
 
 def _stop(state: State, facts: Facts, limits: Limits) -> Step:
@@ -278,7 +307,9 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
     if is_planned and news.is_planned and not state.has_gathered:
         return replace(state, has_gathered=True), Gather()
     if is_planned and news.restart is not Restart.STALL:
-        return _terminate(state, facts, limits.shutdown_timeout)
+        # After a notice in which a peer has gone, the workers may hang in a collective. They have had their time.
+        has_lost_peer = facts.has_notice and not state.has_gathered and facts.sigterm_at is None
+        return _terminate(state, facts, limits.kill_timeout if has_lost_peer else limits.shutdown_timeout)
     since = facts.now if state.patient_since is None else state.patient_since
     wait = Wait(until=since)
     if is_ending or (news.outlook is Outlook.SHORT and facts.sigterm_at is None and facts.has_ranks):

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from functools import partial
@@ -142,7 +143,8 @@ class Supervision:
             news=(news := self._handler.news),
             restarts_left=restarts_left,
             has_ranks=self._store.has_ranks,
-            has_notice=self._handler.notice is not None,
+            has_notice=(notice := self._handler.notice) is not None,
+            notice_ends_at=math.inf if notice is None else notice.deadline,
             sigterm_at=self._sigterm_at(),
             store_error=self.store_error,
             hosts_store=self._store.rank == 0,
