@@ -84,7 +84,9 @@ class RendezvousHandlerRegistry:
             RuntimeError: The backend's handler has another name.
         """
         creator = self._creator(params.backend)
-        with declare(self._hooks.options() if self._hooks is not None else ()):
+        options = self._hooks.options() if self._hooks is not None else ()
+        joins = getattr(params, "joins", True)  # torch's parameters lack it
+        with declare(options, unneeded=() if joins else options) as left_out:
             handler = creator(params)
         name = handler.get_backend()
         if name != params.backend:
@@ -93,7 +95,8 @@ class RendezvousHandlerRegistry:
                 f"must return '{params.backend}'."
             )
         if self._hooks is not None and isinstance(handler, RendezvousHandler):  # torch's own handlers have no observe()
-            handler.observe(self._hooks.observers(params.run_id, params.config))
+            with declare(options, unneeded=left_out if joins else options):
+                handler.observe(self._hooks.observers(params.run_id, params.config))
         return handler
 
     def _installed(self) -> set[str]:

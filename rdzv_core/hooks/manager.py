@@ -16,12 +16,14 @@ from typing import Any
 
 import pluggy
 
+from rdzv_core._old.options import BEFORE_HOOKS
+from rdzv_core._old.overrides import Extensible, gained
 from rdzv_core.api import Candidate, JoinedRound, Observers, Placed
 from rdzv_core.discovery import HOOKS, Discovery
 from rdzv_core.events import Event
 from rdzv_core.hooks import specs
 from rdzv_core.hooks.background import Background
-from rdzv_core.options import HANDLER_OPTIONS, Option, OptionValues
+from rdzv_core.options import Option, OptionValues
 from rdzv_core.options.plugins import shares_name
 from rdzv_core.options.reading import read_declared
 from rdzv_core.text import clean, is_on
@@ -36,7 +38,7 @@ ATTRIBUTES_LIMIT = 1024
 """The largest attributes of a node, in bytes: leaders read those of all nodes."""
 
 
-class Hooks:
+class Hooks(Extensible):
     """The hooks of this process. The first call loads the plugins. Thread-safe.
 
     Args:
@@ -69,12 +71,13 @@ class Hooks:
             for option in answer if isinstance(answer, list | tuple) else filter(None, [answer]):
                 if not isinstance(option, Option):
                     self._warn_once(plugin, f"returned {option!r} from rdzv_options; expected a list of Option")
-                elif shares_name(option, (*HANDLER_OPTIONS, *found)):
+                elif BEFORE_HOOKS.intersection((option.name, *option.aliases)) or shares_name(option, found):
                     self._warn_once(plugin, f"cannot declare the option '{option.name}': that name is taken")
                 else:
                     found.append(option)
         return tuple(found)
 
+    @gained("config")
     def observers(self, run_id: str, config: Mapping[str, Any] | None = None) -> Observers:
         """Return the callbacks for a handler of ``run_id``.
 
@@ -101,6 +104,7 @@ class Hooks:
         """Wait up to ``timeout`` seconds until the hooks have handled all events. Return whether they have."""
         return self._events.drain(timeout)
 
+    @gained("options")
     def node_attributes(self, *, options: OptionValues | None = None) -> dict[str, str]:
         """Return the attributes of this node from all plugins, without invalid ones, which are logged."""
         merged: dict[str, str] = {}
@@ -113,10 +117,12 @@ class Hooks:
                 log.warning("Hook plugin '%s' returned %r from rdzv_node_attributes; expected a dict.", plugin, answer)
         return merged
 
+    @gained("options")
     def veto(self, run_id: str, node_id: str, *, options: OptionValues | None = None) -> str | None:
         """Return the first plugin's reason why this node must not join, or None."""
         return self._first_objection("rdzv_before_join", run_id=run_id, node_id=node_id, options=self._or_read(options))
 
+    @gained("options")
     def veto_round(
         self, run_id: str, node_id: str, joined: JoinedRound, *, options: OptionValues | None = None
     ) -> str | None:
@@ -139,6 +145,7 @@ class Hooks:
         objections = (_objection(plugin, call, arguments) for plugin, call in self._each(hook))
         return next((objection for objection in objections if objection is not None), None)
 
+    @gained("options")
     def place(
         self,
         run_id: str,

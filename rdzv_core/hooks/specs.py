@@ -47,8 +47,9 @@ class Member:
 def rdzv_options() -> Sequence[Option]:  # type: ignore[empty-body]
     """Return the options of this plugin. Users set them as those of the handler, such as in ``--rdzv-conf``.
 
-    Called when a handler is created. Other hooks get the values as ``options``. An option whose name the handler or
-    another plugin has is left out, with a warning. An exception is logged.
+    Called when a handler is created. Other hooks get the values as ``options``. An option hides a newer one of the
+    handler. It is left out, with a warning, if another plugin has its name, or if the handler had it in 0.1.5. An
+    exception is logged.
     """
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rdzv_core.options.option import Derived, Option
-from rdzv_core.options.plugins import WARM_WORKERS
+from rdzv_core.options.plugins import WARM_WORKERS, mark_as_core
 from rdzv_core.options.reading import OptionValues
 
 PLACEMENTS = ("sorted", "natural", "stable", "hint", "domain")
@@ -323,6 +323,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
 )
 """The options that all backends have."""
+mark_as_core(HANDLER_OPTIONS)
 
 
 def join_timeout_of(values: OptionValues) -> float:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rdzv_core.options.option import Derived, Option, environment_name
-from rdzv_core.options.plugins import add_to
+from rdzv_core.options.plugins import add_to, hide, is_needed, is_of_core
 from rdzv_core.text import clean, clean_secret, decode_percent, show
 
 OF_TORCHS_BACKENDS = frozenset(
@@ -58,6 +58,10 @@ class OptionValues(Mapping[str, Any]):
         self.sources = dict(sources)
         self.warnings = tuple(warnings)
         self._values = dict(values)
+        self._hidden: OptionValues | None = None
+        """The core's options whose names an extension has; see :func:`for_handler`."""
+        self._hiding: OptionValues | None = None
+        """The reverse, in the values of a handler; see :func:`for_plugins`."""
 
     def __getitem__(self, name: str) -> Any:
         return self._values[name]
@@ -74,8 +78,15 @@ class OptionValues(Mapping[str, Any]):
     def only(self, options: Sequence[Option]) -> OptionValues:
         """Return the values of these options alone."""
         names = {option.name for option in options}
-        values = {name: value for name, value in self._values.items() if name in names}
-        return OptionValues(options, values, {name: self.sources[name] for name in names})
+        is_hidden = any(option.name in (self._hidden or ()) and is_of_core(option) for option in options)
+        whole = for_handler(self) if is_hidden else self
+        values = {name: value for name, value in whole.items() if name in names}
+        return self._with(options, values, {name: whole.sources[name] for name in names})
+
+    def _with(self, options: Sequence[Option], values: Mapping[str, Any], sources: Mapping[str, str]) -> OptionValues:
+        other = OptionValues(options, values, sources)
+        other._hidden, other._hiding = self._hidden, self._hiding
+        return other
 
     def with_query(self, query: Mapping[str, str], where: object) -> OptionValues:
         """Add the options in the query of the endpoint ``where``; they win over the environment alone.
@@ -99,7 +110,7 @@ class OptionValues(Mapping[str, Any]):
         if problems:
             server = str(where).partition("?")[0]  # a misspelt option may have a secret
             raise OptionError([f"{problem} It is in the query of the endpoint '{server}'." for problem in problems])
-        return OptionValues(self.options, values, sources)
+        return self._with(self.options, values, sources)
 
 
 def read_options(
@@ -109,6 +120,9 @@ def read_options(
 ) -> OptionValues:
     """Read the options of all ``groups`` from one configuration and the environment.
 
+    An option of a backend or plugin hides a newer one of the handler that has its name. It gets the key in ``config``
+    and the ``RDZV_`` variable, and the handler uses its default.
+
     Args:
         groups: The declared options: the handler's, the backend's. Those of hook plugins come with the handler's.
         config: What the user gave, as in ``RendezvousParameters.config``; None counts as not set.
@@ -116,9 +130,10 @@ def read_options(
 
     Raises:
         OptionError: Options are unknown or have wrong values; lists all faults.
-        ValueError: Two groups declare the same name.
+        ValueError: Two groups declare the same name, and neither may hide the other.
     """
-    options = add_to([option for group in groups for option in group])
+    declared, hidden = hide(add_to([option for group in groups for option in group]))
+    options = [option for option in declared if option not in hidden]
     names = _names(options)
     given = _unquoted(config or {})
     environment = {clean(name): value for name, value in (environ or {}).items() if clean(value)}
@@ -129,16 +144,48 @@ def read_options(
     warnings += [f"This backend ignores the option '{key}'." for key in ignored]
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
-    for option in options:
+    hidden_values: dict[str, Any] = {}
+    hidden_sources: dict[str, str] = {}
+    for option in declared:
+        earlier = {**values, **hidden_values} if is_of_core(option) else {**hidden_values, **values}
+        if option in hidden:
+            foreign = {name: environment[name] for name in option.also_from if name in environment}
+            hidden_values[option.name], hidden_sources[option.name] = _find(option, {}, foreign, earlier, warnings)
+            continue
         try:
-            values[option.name], sources[option.name] = _find(option, given, environment, values, warnings)
+            values[option.name], sources[option.name] = _find(option, given, environment, earlier, warnings)
         except ValueError as error:
-            problems.append(str(error))
-            values[option.name] = _default(option, values)  # defaults that depend on it need a value
+            if is_needed(option):
+                problems.append(str(error))
+            else:
+                warnings.append(f"{error} A node would fail; this process uses the default.")
+            values[option.name], sources[option.name] = _default(option, earlier), "default"  # others may depend on it
         _note_overruled(option, given, sources, warnings)
     if problems:
         raise OptionError(problems)
-    return OptionValues(options, values, sources, warnings)
+    found = OptionValues(options, values, sources, warnings)
+    found._hidden = OptionValues(hidden, hidden_values, hidden_sources)
+    return found
+
+
+def for_handler(values: OptionValues) -> OptionValues:
+    """Return the values that the core uses: its own options take the place of those that hide them."""
+    if not (hidden := values._hidden):
+        return values
+    found = _overlay(values, hidden)
+    hiding = [option for option in values.options if option.name in hidden and not is_of_core(option)]
+    found._hiding = values.only(hiding)
+    return found
+
+
+def for_plugins(values: OptionValues) -> OptionValues:
+    """Return the values of a handler as hook plugins see them: their options hide those of the core."""
+    return _overlay(values, values._hiding) if values._hiding else values
+
+
+def _overlay(values: OptionValues, top: OptionValues) -> OptionValues:
+    options = [*(option for option in values.options if option.name not in top), *top.options]
+    return OptionValues(options, {**values, **top}, values.sources | top.sources, values.warnings)
 
 
 def read_declared(options: Sequence[Option], config: Mapping[str, Any], environ: Mapping[str, str]) -> OptionValues:

@@ -9,6 +9,7 @@ from typing import Any
 
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.discovery import PluginError
+from rdzv_core.discovery.extras import Installation
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean
@@ -16,6 +17,7 @@ from rdzv_core.text import clean
 PATH = re.compile(r"[/~]|\.\.?(/|$)")
 FILE = "file"
 """The backend that declares this scheme also gets the endpoints that are paths."""
+EXTRA_FOR_PATHS = "folder"
 
 
 @contextmanager
@@ -52,16 +54,20 @@ def find_backend(endpoint: str) -> str:
     """Return the name of the backend of a URL or a path; empty if the endpoint does not tell it.
 
     Raises:
-        ValueError: Several backends declare its scheme.
+        ValueError: Several backends declare its scheme, or the plugin for paths is missing.
     """
     scheme, is_url, _ = endpoint.partition("://")
-    if is_url:
-        if scheme.lower() == FILE and FILE in registry.names():  # a backend of that name keeps its URLs
-            return FILE
+    if is_url and scheme.lower() != FILE:
         return registry.backend_of(scheme.lower())
-    if PATH.match(endpoint) and (backend := registry.backend_of(FILE)) in registry.names():
+    if is_url and FILE in registry.names():  # a backend of that name keeps its URLs
+        return FILE
+    if not is_url and not PATH.match(endpoint):
+        return ""
+    if (backend := registry.backend_of(FILE)) in registry.names():
         return backend
-    return ""
+    if hint := Installation.read().hint(EXTRA_FOR_PATHS):
+        raise PluginError(f"The endpoint is a path, and the plugin for folders is not installed. {hint}")
+    return backend if is_url else ""
 
 
 def _backend_of(endpoint: str) -> str:

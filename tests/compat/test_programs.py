@@ -6,12 +6,14 @@ import ast
 import json
 import re
 import sys
+from importlib import import_module
 from inspect import Parameter, Signature
 from pathlib import Path
 
 import pytest
 from rdzv_testing.compat import RENAMED_LAWS
 
+from rdzv_core._old.overrides import gained_by
 from tests.compat.releases import FIRST, MARKS, RELEASES, run
 
 pytestmark = MARKS
@@ -24,6 +26,14 @@ NOT_PROMISED = re.compile(
     | entry:(?!create_handler_for_torchrun)  # the only documented name of a module without __all__
     | events:\w+\.template$  # the text of a log line
     | conformance:\w+\.(open_backend|fails_without_a_store|ends|holds_for)$  # only pytest and the laws call these
+    """,
+    re.VERBOSE,
+)
+MAY_GAIN = re.compile(
+    r"""
+    :RendezvousStoreInfo\.build$  # we never call it on a subclass
+    | :FaultProxy\.lose_replies$  # only a newer class passes the new argument
+    | conformance:\w+\.fails_in_time$  # a helper of the laws, which no guide shows
     """,
     re.VERBOSE,
 )
@@ -47,6 +57,16 @@ def takes_the_same_calls(old: list, new: list) -> bool:
     return True
 
 
+def unmarked_parameters(name: str, old: list, new: list) -> set[str]:
+    """The new parameters of a method that an override with the old ones would get."""
+    module, _, path = name.partition(":")
+    owner, _, method = path.partition(".")
+    added = {p[0] for p in new} - {p[0] for p in old}
+    if not (method and added) or MAY_GAIN.search(name):
+        return set()
+    return added - set(gained_by(getattr(import_module(module), owner), method))
+
+
 @pytest.fixture(scope="module")
 def today(tmp_path_factory) -> dict:
     return json.loads(run(sys.executable, DESCRIBE, cwd=tmp_path_factory.mktemp("today")))
@@ -67,6 +87,8 @@ def test_each_public_name_is_still_there_and_takes_the_same_arguments(release, c
             continue
         elif None not in (parameters, today[name]) and not takes_the_same_calls(parameters, today[name]):
             faults.append(f"takes other arguments: {name}")
+        elif None not in (parameters, today[name]) and (added := unmarked_parameters(name, parameters, today[name])):
+            faults.append(f"breaks overrides with {sorted(added)}: {name}")
     assert not faults, "\n".join(faults)
 
 

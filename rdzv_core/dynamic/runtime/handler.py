@@ -20,6 +20,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from rdzv_core._old.overrides import Extensible, gained
 from rdzv_core.api import (
     Candidate,
     JoinedRound,
@@ -74,7 +75,7 @@ from rdzv_core.options import (
     read_options,
 )
 from rdzv_core.options.option import LONGEST
-from rdzv_core.options.reading import set_for_launcher
+from rdzv_core.options.reading import for_handler, set_for_launcher
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -102,7 +103,7 @@ class _Default(int):
 _INTERVAL, _ATTEMPTS = _Default(5), _Default(3)
 
 
-class DynamicRendezvousHandler(RendezvousHandler):
+class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     """A node's handler in an elastic run. Build it with :meth:`from_backend` or :func:`create_handler`.
 
     One instance is one node: it has an id of its own, and threads that start with the first call and end with
@@ -183,6 +184,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         )
 
     @classmethod
+    @gained("node_id")
     def with_options(
         cls,
         values: OptionValues,
@@ -201,6 +203,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         run_id, local_addr = read_run_id(run_id), read_local_addr(local_addr)
         if not run_id:
             raise ValueError("The run id must be a non-empty string.")
+        values = for_handler(values)
         runner = build_runner(
             values,
             backend,
@@ -248,6 +251,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """The id of the run."""
         return self._settings.run_id
 
+    @gained("timeout")
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
         """Go to the barrier, and return when a round has completed with this node.
 
@@ -291,6 +295,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         timeout = self._settings.timeout.heartbeat.total_seconds()
         return bool(self._ask(partial(Look, timeout), timeout))
 
+    @gained("reason")
     def set_closed(self, reason: str = "set_closed() was called") -> None:
         """Close the run for everybody, whatever round it is in. The others are told the ``reason``."""
         timeout = self.options["close_timeout"]
@@ -336,6 +341,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """Say before the first join that a launcher follows the options that need one. Otherwise the join warns."""
         self._unfollowed.clear()
 
+    @gained("close", "kind")
     def end(
         self, outcome: str, reason: str, *, close: bool = True, timeout: float | None = None, kind: LeaveKind = "other"
     ) -> bool:
@@ -358,6 +364,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
                 well = False
         return self.leave(reason, timeout, kind=kind) and well
 
+    @gained("kind")
     def leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> bool:
         """Withdraw this node, and end the session; the run goes on. Returns whether the store was told in time."""
         if not self._runner.started or not self._runner.is_in_this_process:
@@ -368,6 +375,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._runner.stores.close()
         return ended and self._session.has_withdrawn
 
+    @gained("kind")
     def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> None:
         """Ask the session to leave, and return at once. Safe in a signal handler."""
         self._runner.post(Leave(reason, timeout, kind))
@@ -377,6 +385,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         self._joined_well = False
         self._runner.post(Abandon())
 
+    @gained("count", "rejoins")
     def finish(self, count: int = 1, *, rejoins: bool = False) -> None:
         """Tell the others that this node's workers have finished by themselves; then wait for the :attr:`outcome`.
 
@@ -405,6 +414,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """All that this node knows about its round without asking, as of one moment. For rdzv-core's own launcher."""
         return self._session.follower.news
 
+    @gained("advanced")
     def report_end(self, step: int | None, failure: str = "", *, advanced: bool = False) -> None:
         """Before the next join: say how far the workers got, and why they failed; no reason if they were stopped.
 
@@ -416,6 +426,7 @@ class DynamicRendezvousHandler(RendezvousHandler):
         """As :meth:`report_end`, with all that rdzv-core's own launcher knows."""
         self._runner.post(ended)
 
+    @gained("silent")
     def report_stall(self, stall: Stall | None, *, silent: bool = False) -> None:
         """Say that the workers do not progress; None when they do again, or are ``silent`` about their progress.
 
@@ -595,7 +606,7 @@ def open_handler(
         params: Run, numbers of nodes, local address, and options.
         connect: Gets the values of the backend's options. Returns the backend, and the endpoint of its store, by which
             this node finds its own address; None if the store has no address.
-        options: The backend's options, besides those of every handler.
+        options: The backend's options, besides those of every handler. Each hides a newer one of the same name.
         store: See :meth:`DynamicRendezvousHandler.from_backend`.
         kind: The class of the handler.
         defaults: Values for options of the handler that the user has not set, such as ``rank_hint``.
