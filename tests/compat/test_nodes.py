@@ -126,7 +126,7 @@ def test_both_releases_read_what_the_other_writes_to_a_level_1_register(start, j
 
 
 @pytest.mark.parametrize("store", ["c10d", "c10d in a file", exhaustive("redis"), exhaustive("etcd")])
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", [*RELEASES[:2], *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_a_job_starts_again_on_what_killed_nodes_of_a_release_left(start, job, commit):
     job.worker = "alone"
     old = start(job, commit)
@@ -179,7 +179,7 @@ def test_a_job_runs_with_earlier_plugins_on_the_core_of_today(start, job, commit
 
 
 @pytest.mark.parametrize("store", ["redis"])
-@pytest.mark.parametrize("commit", RELEASES[1:])
+@pytest.mark.parametrize("commit", [RELEASES[1], *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_an_earlier_dashboard_has_its_commands_on_the_core_of_today(start, release, job, commit):
     job.worker = "alone"
     node = start(job, TODAY)
