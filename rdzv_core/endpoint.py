@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NoReturn
 from urllib.parse import quote, urlencode
 
-from rdzv_core.text import clean, decode_percent, mask_secrets, show, unexpanded
+from rdzv_core.text import clean, decode_percent, mask_passwords, mask_secrets, show, unexpanded
 
 __all__ = [
     "Address",
@@ -109,7 +109,7 @@ class Endpoint:
         return self._text(quote(self.password, safe="") if self.password is not None else None)
 
     def __str__(self) -> str:
-        return mask_secrets(self._text(_MASK if self.password else None))
+        return mask_passwords(self._text(_MASK if self.password else None))
 
     def __repr__(self) -> str:
         return f"Endpoint({str(self)!r})"
@@ -266,7 +266,7 @@ class _Reader:
         path = slash + path
         if "@" in path or "@" in query:
             self._refuse("an '@' comes after a '/' or '?'; in a password write %40, %2F and %3F for them.")
-        if mask_secrets(path) != path:
+        if mask_passwords(path) != path:
             self._refuse("its path contains an option; options follow a '?'.")
         who, at, where = authority.rpartition("@")
         user, password = self._userinfo(who) if at else (None, None)
@@ -317,7 +317,7 @@ class _Reader:
                 self._refuse("its query has a value without a name.")
             if key in found:
                 self._refuse(f"its query names {self._part(key)} twice.")
-            if mask_secrets(f"?{part}") != f"?{part}":
+            if mask_passwords(f"?{part}") != f"?{part}":
                 self._refuse_quotes(value)
             found[key] = self._decoded(value, "query")
         return tuple(found.items())

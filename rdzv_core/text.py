@@ -24,6 +24,8 @@ from pathlib import Path
 from unicodedata import category
 from urllib.parse import unquote
 
+from rdzv_core.tokens import MASK, mask_tokens
+
 __all__ = [
     "clean",
     "clean_secret",
@@ -56,7 +58,6 @@ _NUMBER = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[+-]?[0-9]+)?"
 _AMOUNT = re.compile(rf"(?<![0-9])({_NUMBER})\s*([a-z]+)\s*")
 _VARIABLE = re.compile(r"\$?\{\{[^{]*?\}\}|\$\{[^{]+?\}|\$\([^(]+?\)|\$[A-Za-z_]\w*|%[A-Z_]{3,}%")
 
-_MASK = "***"
 # No pattern may search far ahead again and again: the text may be a worker's error with thousands of URLs.
 _AFTER_SCHEME = re.compile(r"(?<=://)\S+")
 _USER_AND_PASSWORD = re.compile(r"(?P<user>[^:/?#@\s]*):[^:/?#@\s]+")
@@ -229,6 +230,11 @@ def _is_quoted(text: str) -> bool:
 
 
 def mask_secrets(text: str) -> str:
+    """Replace passwords, tokens and keys: in URLs, assignments, dictionaries, headers and command lines."""
+    return mask_tokens(mask_passwords(text))
+
+
+def mask_passwords(text: str) -> str:
     """Replace passwords in URLs, and the values of keys such as ``password``.
 
     A user without a password may be a password, and so may a port that is no number. If a URL has several ``@``,
@@ -236,7 +242,7 @@ def mask_secrets(text: str) -> str:
     """
     text = _AFTER_SCHEME.sub(_mask_userinfo, text)
     for secret in (_PASSWORD_AS_PORT, _SECRET_IN_QUERY, _SECRET_ASSIGNED):
-        text = secret.sub(rf"\g<key>{_MASK}", text)
+        text = secret.sub(rf"\g<key>{MASK}", text)
     return text
 
 
@@ -245,4 +251,4 @@ def _mask_userinfo(found: re.Match[str]) -> str:
     if not at:
         return rest
     both = _USER_AND_PASSWORD.fullmatch(userinfo)
-    return f"{both['user']}:{_MASK}@{rest}" if both else f"{_MASK}@{rest}"
+    return f"{both['user']}:{MASK}@{rest}" if both else f"{MASK}@{rest}"

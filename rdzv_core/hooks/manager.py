@@ -26,7 +26,7 @@ from rdzv_core.hooks.background import Background
 from rdzv_core.options import Option, OptionValues
 from rdzv_core.options.plugins import shares_name
 from rdzv_core.options.reading import read_declared
-from rdzv_core.text import clean, is_on
+from rdzv_core.text import clean, is_on, mask_secrets
 
 __all__ = ["Hooks"]
 
@@ -177,7 +177,7 @@ class Hooks(Extensible):
                 order = hook(run_id=run_id, members=shown, options=self._or_read(options))
                 placed = _checked(order, [m.node_id for m in shown])
             except BaseException as error:  # a SystemExit too needs an answer
-                placed = Placed(failure=f"It raised {type(error).__name__}: {error}")
+                placed = Placed(failure=mask_secrets(f"It raised {type(error).__name__}: {error}"))
             self._placing.release()  # first: the next round may follow the answer at once
             answers.put(placed)
 

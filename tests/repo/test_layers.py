@@ -12,7 +12,7 @@ import pytest
 from tests.repo.public import CONTRACT, CORE, FILES, NAMES
 
 PARTS = (
-    ("_old",),
+    ("_old", "tokens"),
     CONTRACT,
     ("kit", "worker"),
     ("dynamic.machine", "dynamic.wire"),
@@ -32,7 +32,7 @@ PARTS = (
 
 WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal", "select", "queue"}
 PURE = {
-    ("text", "errors", "dynamic.machine", "dynamic.wire", "torchrun.rules"): WORLD | {"random", "logging"},
+    ("text", "tokens", "errors", "dynamic.machine", "dynamic.wire", "torchrun.rules"): WORLD | {"random", "logging"},
     ("endpoint", "options", "events", "backend"): WORLD | {"random"},
     ("dynamic.engine",): WORLD | {"logging", "datetime"},  # it is given a seeded Random
 }

@@ -35,6 +35,7 @@ from rdzv_core.dynamic.machine.report import (
 )
 from rdzv_core.errors import visible
 from rdzv_core.events import NoticeReceived
+from rdzv_core.text import mask_secrets
 
 MOST_GROUPS = 16
 """A position has the counts of so many groups."""
@@ -142,8 +143,11 @@ def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Rep
 
 
 def storable(text: str, size: int = LONGEST_TEXT) -> str:
-    """Make a text fit into a report: a record that cannot be written would take its node out of the run."""
-    return shortened(visible(" ".join(text.split())), size)
+    """Make a text fit into a report: a record that cannot be written would take its node out of the run.
+
+    Secrets are masked first, because half of one is not recognised.
+    """
+    return shortened(visible(mask_secrets(" ".join(text.split()))), size)
 
 
 def _storable_stall(stall: Stall) -> Stall:

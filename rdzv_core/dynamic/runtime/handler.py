@@ -76,6 +76,7 @@ from rdzv_core.options import (
 )
 from rdzv_core.options.option import LONGEST
 from rdzv_core.options.reading import for_handler, set_for_launcher
+from rdzv_core.text import mask_secrets
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -299,7 +300,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     def set_closed(self, reason: str = "set_closed() was called") -> None:
         """Close the run for everybody, whatever round it is in. The others are told the ``reason``."""
         timeout = self.options["close_timeout"]
-        self._ask(partial(Close, "closed", reason, False, timeout), timeout)
+        self._ask(partial(Close, "closed", mask_secrets(reason), False, timeout), timeout)
 
     def num_nodes_waiting(self) -> int:
         """The number of waiting and lost nodes. If it is not 0, the round must restart.
@@ -359,7 +360,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             close = self.outcome is not None
         if close:
             try:
-                self._ask(partial(Close, outcome, reason, True, timeout), timeout)
+                self._ask(partial(Close, outcome, mask_secrets(reason), True, timeout), timeout)
             except RendezvousError:
                 well = False
         return self.leave(reason, timeout, kind=kind) and well
@@ -378,7 +379,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     @gained("kind")
     def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> None:
         """Ask the session to leave, and return at once. Safe in a signal handler."""
-        self._runner.post(Leave(reason, timeout, kind))
+        self._runner.post(Leave(mask_secrets(reason), timeout, kind))
 
     def abandon(self) -> None:
         """Give back the seat that this node has or waits for: its user was interrupted, and will not take it."""
@@ -466,7 +467,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         seconds = min(max(0.0, seconds), LONGEST)
         own = Deadline(f"this node leaves: {reason}", time.monotonic() + seconds)
         self._own_notice = _earlier(self._own_notice, own)  # the session may be waiting for a store that is away
-        self._runner.post(Notice(seconds=seconds, reason=reason))
+        self._runner.post(Notice(seconds=seconds, reason=mask_secrets(reason)))
 
     @property
     def notice(self) -> Deadline | None:
@@ -573,7 +574,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     def _obey_veto(self, veto: str | None) -> None:
         if veto is None:
             return
-        reporter = self._session.reporter
+        veto, reporter = mask_secrets(str(veto)), self._session.reporter
         self._runner.start()  # so that leaving completes the history, which lists this node
         self.abandon()  # so that the others do not wait for it
         addr = socket.gethostname()
