@@ -1,6 +1,6 @@
 """What kind of error has ended a worker (rule 18).
 
-Only phrases that CUDA, NCCL, gloo or torch are known to print belong in the table, each with a test. A common word
+Only phrases that libraries such as CUDA, NCCL or torch print belong in the table, each with a test. A common word
 does not: CUDA has errors about a "peer" too, and so has any program that reads its data from a server.
 """
 
@@ -76,7 +76,11 @@ SIGNS = (
             "Failed to CUDA malloc",
             "CUBLAS_STATUS_ALLOC_FAILED",
             "CUSOLVER_STATUS_ALLOC_FAILED",
+            "CUDNN_STATUS_ALLOC_FAILED",
+            "HIP error: out of memory",
             "DefaultCPUAllocator: can't allocate memory",
+            "[Errno 12] ",  # ENOMEM; the words after it depend on the C library and the language
+            "Cannot allocate memory (12)",  # the same, from torch's mmap
         ),
     ),
     Sign(
@@ -95,12 +99,16 @@ SIGNS = (
             "collective operation timed out",
             "watchdog detected operation timeout",
             "NCCL operation timed out",
+            "NCCL timeout in:",
             "NCCL communicator was aborted",
             "remote process exited or there was a network error",
             "ncclRemoteError",
             "unhandled system error",  # the local adapter, or a peer that has gone: NCCL does not say which
             "ncclSystemError",
             "Connection closed by remote peer",
+            "Socket recv failed while polling",
+            "DeepEP error: CPU recv timeout",
+            "DeepEP error: timeout (dispatch CPU)",
             "retrieving ncclUniqueId",
             "gloo/transport",
             "Gloo connectFullMesh failed",
