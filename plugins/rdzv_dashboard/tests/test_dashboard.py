@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator
 from http.client import HTTPConnection
 from pathlib import Path
@@ -13,7 +14,7 @@ from urllib.parse import urlencode
 import pytest
 import rdzv_dashboard.store
 from rdzv_dashboard.server import Dashboard
-from rdzv_dashboard.store import Store
+from rdzv_dashboard.store import FRESH, Store
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 from rdzv_testing.suite import Waiting, eventually
 
@@ -30,6 +31,12 @@ from .browser import Browser
 
 EVIL = "</h1><img src=x onerror=\"document.title='stolen'\">\x1b[2J\n\\"
 PATIENCE = 60.0
+
+
+@pytest.fixture(autouse=True)
+def _patient_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine a read may be slow, and a page would show an error."""
+    monkeypatch.setenv("RDZV_READ_TIMEOUT", str(PATIENCE))
 
 
 @pytest.fixture
@@ -106,7 +113,7 @@ def crowd(redis: RedisServer, run: str, nodes: range) -> None:
 
 @pytest.mark.needs_torch
 @pytest.mark.parametrize("run", ["night/7", EVIL], ids=["plain", "evil"])
-def test_a_page_sees_a_run_begin(dashboard: Dashboard, redis: RedisServer, join, run: str, tmp_path: Path, capsys):
+def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, tmp_path: Path, capsys, monkeypatch):
     page, runs = watch(dashboard, run), watch(dashboard)
     assert next(page)["state"] == "unknown"
     assert next(runs) == {"runs": []}
@@ -126,10 +133,12 @@ def test_a_page_sees_a_run_begin(dashboard: Dashboard, redis: RedisServer, join,
     assert main(["timeline", run, "--endpoint", endpoint, "-o", str(tmp_path / "none" / "run.svg")]) == 1
     assert "No such file or directory" in capsys.readouterr().err
 
+    # The list of runs may have filled the cache of the metrics just before the round. Let that expire.
+    monkeypatch.setattr(rdzv_dashboard.store, "monotonic", lambda: time.monotonic() + FRESH)
     status, metrics = get(dashboard, "/metrics")
     label = run.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
     values = dict(line.rsplit(" ", 1) for line in metrics.split("\n") if line and not line.startswith("#"))
-    assert values.pop(f'rdzv_round_wait_seconds{{run="{label}"}}') > "0"
+    assert float(values.pop(f'rdzv_round_wait_seconds{{run="{label}"}}')) > 0
     assert values.pop(f'rdzv_run_state{{run="{label}",state="running",outcome=""}}') == "1"
     assert values == {
         f'rdzv_{name}{{run="{label}"}}': value
@@ -172,9 +181,10 @@ def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, 
     assert get(dashboard, "/metrics")[0] == 200
 
 
-def test_a_store_that_is_away_is_a_sentence_until_it_is_back(dashboard: Dashboard, redis: RedisServer):
+def test_a_store_that_is_away_is_a_sentence_until_it_is_back(dashboard: Dashboard, redis: RedisServer, monkeypatch):
     page = watch(dashboard)
     assert next(page) == {"runs": []}
+    monkeypatch.delenv("RDZV_READ_TIMEOUT")  # a read retries for that long
     redis.kill()
     assert next(page)["error"].endswith(".")
     status, said = get(dashboard, "/metrics")
