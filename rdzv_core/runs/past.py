@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 
 import msgspec
 
@@ -23,6 +24,7 @@ from rdzv_core.events import (
     MembersLost,
     NodeFailed,
     ProgressResumed,
+    RoundCompleted,
     RoundDecided,
     RoundStalled,
     RunClosed,
@@ -42,7 +44,7 @@ def read_history(backend: CoordinationBackend) -> Iterator[Event]:
 def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
     """Read events from JSON; leave out other things, and events that are not in a history."""
     seen: set[tuple[str, int]] = set()
-    for event in _decode(entries):
+    for event in _put_decisions_first(_decode(entries)):
         if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
             seen.clear()
         elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged):  # several nodes write it
@@ -50,6 +52,20 @@ def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
                 continue
             seen.add((event.name, event.round))
         yield event
+
+
+def _put_decisions_first(events: Iterable[Event]) -> Iterator[Event]:
+    """Put the decision of each round before its completion. Two nodes write them, and the leader may be the slower."""
+    groups: list[list[Event]] = []
+    completions: dict[tuple[int, str], list[Event]] = {}
+    for event in events:
+        if isinstance(event, RoundDecided) and (group := completions.pop((event.round, event.round_id), None)):
+            group.insert(0, event)
+            continue
+        groups.append([event])
+        if isinstance(event, RoundCompleted):
+            completions[event.round, event.round_id] = groups[-1]
+    return chain.from_iterable(groups)
 
 
 def _decode(entries: Iterable[bytes]) -> Iterator[Event]:

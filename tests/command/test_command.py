@@ -47,7 +47,7 @@ def join(endpoint: str) -> Iterator:
 
 
 @pytest.mark.needs_torch
-def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytest.CaptureFixture[str]):
+def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytest.CaptureFixture[str], monkeypatch):
     def rdzv(*arguments: str) -> tuple[int, str]:
         capsys.readouterr()
         status = main([arguments[0], "--endpoint", endpoint, *arguments[1:]])
@@ -55,6 +55,16 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
 
     def shown() -> dict:
         return json.loads(rdzv("show", RUN, "--json")[1])
+
+    def await_history(entries: int) -> list[dict]:
+        """Nodes write the history in the background."""
+        return eventually(
+            f"the history has {entries} entries",
+            lambda: json.loads(rdzv("history", RUN, "--json")[1] or "[]"),
+            until=lambda events: len(events) >= entries,
+        )
+
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.history.CLOSE_SECONDS", 60.0)
 
     assert rdzv("show", RUN) == (1, f"Run '{RUN}': No node has joined a run of this name.\n")
     first = join()
@@ -64,6 +74,7 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
 
     second = join()
     assert {first.result(within=60).rank, second.result(within=60).rank} == {0, 1}
+    await_history(2)
     eventually("they run", lambda: shown()["state"] == "running")
     assert [(node["rank"], node["state"]) for node in shown()["nodes"]] == [(0, "running"), (1, "running")]
     if endpoint.startswith("c10d"):  # torch's client can list keys only while it blocks the whole process
@@ -80,6 +91,7 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
     assert "ran `rdzv restart`" in shown()["sentence"]
     rejoins = [Waiting(handler.next_rendezvous) for handler in join.handlers]
     assert {rejoin.result(within=60).rank for rejoin in rejoins} == {0, 1}
+    await_history(4)
 
     capsys.readouterr()
     assert main(["drain", RUN, "gpu-9", "--endpoint", endpoint, "--yes"]) == 1
@@ -94,6 +106,7 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
     rejoins = [Waiting(handler.next_rendezvous) for handler in join.handlers if handler is not drained]
     rejoins.append(join())
     assert {rejoin.result(within=60).rank for rejoin in rejoins} == {0, 1}
+    await_history(6)
     assert "Kept out: 127.0.0.1." in shown()["sentence"]
     assert [(node["state"], node["node_id"]) for node in shown()["kept_out"]] == [("drained", last["node_id"])]
     assert rdzv("drain", RUN, last["node_id"], "--undo")[0] == 0
@@ -108,8 +121,8 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
 
     for handler in join.handlers:
         handler.leave("the run is closed")
-    eventually("the history is complete", lambda: "closed run" in rdzv("history", RUN)[1])
-    events = json.loads(rdzv("history", RUN, "--json")[1])
+    events = await_history(7)
+    assert "closed run" in rdzv("history", RUN)[1]
     kinds = [event["event"] for event in events]
     assert kinds == ["round_decided", "round_completed"] * 3 + ["run_closed"]
     assert events[0]["joined"] == ["127.0.0.1", "127.0.0.1"]

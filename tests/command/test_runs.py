@@ -12,7 +12,7 @@ from rdzv_core.dynamic.engine.lists import publish
 from rdzv_core.dynamic.machine.register import Page, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.wire import encode_register
-from rdzv_core.events import Event, JoinGivenUp, JoinVetoed, MembersLost, RoundDecided, RunClosed
+from rdzv_core.events import Event, JoinGivenUp, JoinVetoed, MembersLost, RoundCompleted, RoundDecided, RunClosed
 from rdzv_core.runs import look, read_history, sentences
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
@@ -110,6 +110,14 @@ def test_the_age_of_the_register_tells_since_when_a_run_is_lost(monkeypatch: pyt
     monkeypatch.setattr(MemoryBackend, "expires_in", lambda _: FIRST.keep - 600)
     monkeypatch.setattr("time.time", lambda: 3600.0)
     assert look(backend).sentence == "All nodes are lost since 1970-01-01 00:50 UTC: gpu-1, gpu-2."
+
+
+def test_a_round_is_decided_before_it_is_complete_even_if_the_leader_writes_late():
+    first = RoundCompleted(**ABOUT, round=1, round_id="r1", rank=0, world=2, waited=0.1)
+    second = RoundCompleted(**ABOUT, round=2, round_id="r2", rank=0, world=1, waited=0.1)
+    in_order = [FIRST, first, LOSS, SECOND, second, END]
+    for stored in (in_order, [first, FIRST, LOSS, second, END, SECOND]):
+        assert list(read_history(remembering(*stored))) == in_order
 
 
 def test_the_history_names_the_host_of_each_node_once():
