@@ -281,9 +281,9 @@ def test_a_placement_that_hangs_is_left_to_itself_and_not_asked_twice():
     hooks = hooks_of(a=plugin(rdzv_place=rdzv_place))
     assert hooks.place("job-7", MEMBERS, {}, deadline=0.05).failure == "It took longer than 0.05 s."
     assert "still runs" in (hooks.place("job-7", MEMBERS, {}, deadline=0.05).failure or "")
-    assert asked == [1]
     go_on.set()
     assert hooks._placing.acquire(timeout=SOON)
+    assert asked == [1]
     hooks._placing.release()
     assert hooks.place("job-7", MEMBERS, {}, SOON).order == ("n1", "n2")
 

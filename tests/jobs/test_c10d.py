@@ -159,7 +159,7 @@ def test_a_host_that_hangs_is_replaced_and_joins_again_when_it_goes_on(c10d_job,
     job.wait(lambda: work_in_one_round([job.nodes[name] for name in others(job, victim)]), "a round of the others")
     victim.signal(signal.SIGCONT)
     job.wait(lambda: work_in_one_round([*job.nodes.values()]), "a round of all three")
-    assert "stops hosting the one at" in victim.log()
+    job.wait(lambda: "stops hosting the one at" in victim.log(), "the end of the first store")
     end.touch()
     job.expect_to_end_well()
 

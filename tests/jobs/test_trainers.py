@@ -71,7 +71,7 @@ def train(make_job, endpoint, tmp_path, forks, fork_server):
 def test_a_callback_allows_long_pauses_and_shows_a_hang(train, package):
     job = train(package, ["long pauses"], ["long pauses", "hangs"], stall_timeout=5)
     job.wait(lambda: last_to_say(job, "has stalled"), "the restart after the hang")
-    assert "stopped at step 13" in job.nodes["a"].log()
+    job.wait(lambda: "stopped at step 13" in job.nodes["a"].log(), "the step on the first node")
     assert last_to_say(job, "rank 1 on 127.0.0.2 is in compute (trainer.py:")
     assert last_to_say(job, "rank 0 on 127.0.0.1 waits in backward")
 
@@ -135,7 +135,7 @@ def test_sigterm_to_all_processes_of_a_node_leads_to_a_checkpoint(train, package
 def test_a_callback_ends_a_hang_before_the_first_step_and_warns_of_the_name_last(train):
     job = train("lightning", ["short pause", "last.ckpt"], ["short pause", "never loads"], stall_timeout=1)
     job.wait(lambda: last_to_say(job, "rank 1 on 127.0.0.2 is in collate (trainer.py:"), "the restart")
-    assert "save_last both write" in job.nodes["a"].log()
+    job.wait(lambda: "save_last both write" in job.nodes["a"].log(), "the warning")
     assert "save_last both write" not in job.nodes["b"].log()
 
 

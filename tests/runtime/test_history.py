@@ -16,6 +16,11 @@ ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "memory", "at": "noon"}
 CLOSED = RunClosed(**ABOUT, by="n1", outcome="success", reason="done")
 
 
+@pytest.fixture(autouse=True)
+def _close_waits_for_the_writer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.history.CLOSE_SECONDS", 60.0)
+
+
 @pytest.fixture
 def backend() -> MemoryBackend:
     return MemoryBackend(MemoryStore(), "job-7")

@@ -57,7 +57,7 @@ def test_a_job_bears_a_store_that_has_lost_everything(party: Party):
     after = party.register
     assert (after.life, after.round_id, after.bootstrap) == (before.life, before.round_id, before.bootstrap)
     assert [guest.handler.num_nodes_waiting() for guest in guests] == [0, 0]
-    assert any(isinstance(event, RegisterRepublished) for guest in guests for event in guest.events)
+    party.until("a node reports it", lambda: any(isinstance(e, RegisterRepublished) for g in guests for e in g.events))
 
 
 def test_beyond_the_outage_timeout_the_whole_story_is_told(party: Party):
@@ -258,4 +258,4 @@ def test_a_watcher_that_breaks_is_told_and_the_node_goes_on(party: Party, caplog
     assert {info.world_size for info in party.meet(*guests)} == {2}
     guests[0].handler.leave("gone")
     party.until("the other is told", lambda: guests[1].handler.num_nodes_waiting() == 1)
-    assert "The watcher of the register ended by a fault of its own" in caplog.text
+    party.until("it is logged", lambda: "The watcher of the register ended by a fault of its own" in caplog.text)

@@ -121,7 +121,7 @@ def test_a_node_that_was_cut_off_learns_that_it_was_superseded(party: Party):
     party.meet(guests[0])
     guests[1].line.cut = False
     party.until("the other learns it", lambda: guests[1].handler.num_nodes_waiting() == 1)
-    assert "superseded by round 2" in " ".join(guests[1].handler.story)
+    party.until("its story says why", lambda: "superseded by round 2" in " ".join(guests[1].handler.story))
 
 
 def test_a_leave_is_seen_at_once_and_closes_nothing(party: Party):

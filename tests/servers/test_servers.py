@@ -70,7 +70,7 @@ def test_what_is_spawned_dies_with_a_parent_that_is_killed(tmp_path):
     def gone():
         try:
             return Path(f"/proc/{pid}/stat").read_text().split()[2] in "ZX"
-        except FileNotFoundError:
+        except (FileNotFoundError, ProcessLookupError):  # the second if it goes between open and read
             return True
 
     eventually("it is gone", gone)

@@ -7,12 +7,12 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psutil
 import pytest
 from rdzv_etcd import EtcdServer, EtcdV3RendezvousBackend, server
+from rdzv_testing.suite import eventually
 
 from rdzv_core.errors import RendezvousConnectionError
 
@@ -160,7 +160,11 @@ def test_it_dies_with_a_parent_that_is_killed():
     finally:
         os.kill(parent.pid, signal.SIGKILL)
         parent.communicate()
-    deadline = time.monotonic() + 30
-    while psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
-        assert time.monotonic() < deadline, "the server outlives its parent"
-        time.sleep(0.02)
+
+    def is_gone() -> bool:
+        try:
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    eventually("the server is gone", is_gone)

@@ -230,7 +230,7 @@ def test_it_dies_with_a_parent_that_is_killed(valkey):
     def gone() -> bool:
         try:
             return Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
-        except FileNotFoundError:
+        except (FileNotFoundError, ProcessLookupError):  # the second if it goes between open and read
             return True
 
     eventually("the process is gone", gone)
