@@ -48,7 +48,12 @@ def test_a_case_is_right(case, tmp_path, fork_server):
     result = play(case, scene)
     assert result.is_right, f"{result.seen}\n{scene.job.story()}"
     assert result.seconds > 0
-    assert DETAILS.get(case.name, "") in table("", [result])
+    if case.name in DETAILS:
+        assert DETAILS[case.name] in table("", [result])
+
+
+def test_each_detail_belongs_to_a_case():
+    assert DETAILS.keys() <= {case.name for case in CASES[1:]}
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -120,21 +121,27 @@ def test_every_answer_has_a_case():
     assert given_ == {kind.__name__ for kind in module.Answer.__subclasses__()}
 
 
-@given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())
-def test_a_node_is_done_only_on_a_whole_round(node: Me, stored: Any, known: Any, looked: PageLookup):
-    answer = follow(node, stored, known, looked, now=0.0)
-    if isinstance(answer, Completed):
-        assert stored.closed is None
-        assert stored.lost == 0
-        assert answer.bootstrap is stored.bootstrap is not None
-        assert stored.rules == node.rules
-        assert stored.round > node.last_round
-        assert (answer.seat.round, answer.seat.round_id, answer.seat.world) == (
-            stored.round,
-            stored.round_id,
-            stored.world,
-        )
-        assert answer.seat.rank == looked.rank
+def test_a_node_is_done_only_on_a_whole_round():
+    """It tries all combinations: random scenes are almost never whole."""
+    traits = ("boot", "closed", "lost=1", "waiting=1", "rules=1:3", "life=new")
+    stored_ones = [register(" ".join(("r4", *chosen))) for chosen in product(*(("", trait) for trait in traits))]
+    completed = 0
+    for node, stored, known, looked in product(
+        map(me, ("joining", "joining left=3", "joining left=4", "in=4/r4")),
+        stored_ones,
+        map(register, ("-", "r3", "r4", "r5")),
+        map(page, ("unread", "missing 0", "waited=0", "rank=0", "rank=1")),
+    ):
+        answer = follow(node, stored, known, looked, now=0.0)
+        if isinstance(answer, Completed):
+            completed += 1
+            assert (stored.closed, stored.lost, stored.rules) == (None, 0, node.rules)
+            assert answer.bootstrap is stored.bootstrap is not None
+            assert stored.round > node.last_round
+            seat = answer.seat
+            assert (seat.round, seat.round_id, seat.world) == (stored.round, stored.round_id, stored.world)
+            assert seat.rank == looked.rank is not None
+    assert completed
 
 
 @given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())

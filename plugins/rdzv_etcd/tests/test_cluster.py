@@ -66,8 +66,8 @@ def round_of(waiting):
 
 def test_a_round_completes_soon_after_there_is_a_new_leader(cluster, nodes):
     """The etcd leader is killed before the last node announces itself."""
-    early = meet(nodes(3, 4, 4))
-    eventually("three at the barrier", lambda: all(w.blocks() for w in early))
+    early = meet(handlers := nodes(3, 4, 4))
+    eventually("three at the barrier", lambda: handlers[0].backend.count() == 3)
     cluster.leader().kill()
     late = meet(nodes(1, 4, 4))
     cluster.leader()

@@ -86,9 +86,11 @@ def test_no_server_listens(opened, endpoint, one_try):
     assert not error.maybe_applied
 
 
-def test_half_of_the_endpoints_are_dead(opened, etcd35):
-    backend = opened(f"127.0.0.1:1,{etcd35.endpoint},127.0.0.1:2")
-    assert backend.set_state(b"state", "no token") is None or backend.get_state()
+def test_half_of_the_endpoints_are_dead(opened, etcd35, run_id):
+    backend = opened(f"127.0.0.1:1,{etcd35.endpoint},127.0.0.1:2", run_id)
+    _, token, is_written = backend.set_state(b"state")
+    assert is_written
+    assert backend.get_state() == (b"state", token)
 
 
 def test_a_server_that_is_not_etcd(opened):

@@ -298,7 +298,7 @@ def test_a_run_outlives_an_evicted_key(backend, raw, run_id, evicted):
     others = [("n3", b"dead by now")] if known else []
     answer = backend.roster(seen.version).onto(seen)
     assert [(e.node_id, e.record) for e in answer.records] == [("n1", b"again"), *others]
-    assert all(raw.pttl(key) > 0 for key in keys_of(raw, run_id))
+    assert min(raw.pttl(key) for key in keys_of(raw, run_id)) > 0
 
 
 def test_a_lost_register_is_reported_once(backend, connect, valkey, raw, run_id):

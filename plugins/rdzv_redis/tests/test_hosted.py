@@ -92,7 +92,7 @@ def test_without_channels_a_node_polls_and_says_so_once(hosted, admin, connect, 
     assert backend.set_state(b"state")[2]
     backend.announce("n2", 1, b"record", LONG)
     assert all(wait.result() for wait in waits)
-    assert all(admin.pttl(key) > 0 for key in admin.scan_iter())
+    assert min(admin.pttl(key) for key in admin.scan_iter()) > 0
     lack = f"cannot {'publish' if rule == '-publish' else 'subscribe'} ("
     (warning,) = caplog.messages
     assert "This node polls" in warning
