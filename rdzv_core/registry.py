@@ -12,7 +12,7 @@ from rdzv_core.api import RendezvousHandler, RendezvousHandlerCreator, Rendezvou
 from rdzv_core.discovery import BACKENDS, SCHEMES, TORCHRUN, Discovery, PluginError
 from rdzv_core.discovery.compat import EXTRAS
 from rdzv_core.discovery.extras import Installation
-from rdzv_core.hooks.manager import Hooks
+from rdzv_core.hooks.manager import Hooks, declared_options
 from rdzv_core.options.plugins import declare
 from rdzv_core.text import show
 
@@ -84,7 +84,7 @@ class RendezvousHandlerRegistry:
             RuntimeError: The backend's handler has another name.
         """
         creator = self._creator(params.backend)
-        options = self._hooks.options() if self._hooks is not None else ()
+        options = declared_options(self._hooks)
         joins = getattr(params, "joins", True)  # torch's parameters lack it
         with declare(options, unneeded=() if joins else options) as left_out:
             handler = creator(params)

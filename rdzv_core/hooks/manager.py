@@ -131,7 +131,7 @@ class Hooks(Extensible):
         return self._first_objection("rdzv_after_join", run_id=run_id, node_id=node_id, joined=joined, options=options)
 
     def _read(self, config: Mapping[str, Any] | None) -> OptionValues:
-        return read_declared(self.options(), config or {}, self._environ)
+        return read_declared(declared_options(self), config or {}, self._environ)
 
     def _or_read(self, options: OptionValues | None) -> OptionValues:
         return self._read(None) if options is None else options
@@ -297,3 +297,10 @@ def _after_call(
 ) -> None:
     error = outcome.exception
     log.warning("Hook %s = %s", hook, f"{type(error).__name__}: {error}" if error else repr(outcome.get_result()))
+
+
+def declared_options(hooks: Hooks | None) -> tuple[Option, ...]:
+    """Return the options of the plugins. A subclass from before :meth:`Hooks.options` may use that name for a value."""
+    if hooks is None:
+        return ()
+    return hooks.options() if inspect.ismethod(hooks.options) else Hooks.options(hooks)

@@ -156,6 +156,12 @@ def test_a_subclass_of_hooks_is_called_and_the_plugins_still_get_their_options(h
     assert hooks.node_attributes()["depth"] == "1"
 
 
+def test_a_subclass_of_hooks_may_have_a_value_named_options():
+    hooks = Hooks(hooks_of(site=plugin(rdzv_options=lambda: [DEPTH]))._discovery, environ={})
+    hooks.options = {"rack": "r1"}
+    assert hooks.observers("job").attributes == {}
+
+
 class OldHandler(DynamicRendezvousHandler):
     """The oldest signature of each method."""
 

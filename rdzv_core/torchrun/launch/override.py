@@ -13,6 +13,7 @@ from typing import Any
 
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.endpoint import mask_endpoint
+from rdzv_core.hooks.manager import declared_options
 from rdzv_core.options import HANDLER_OPTIONS, OptionError, environment_name
 from rdzv_core.options.reading import OF_TORCHS_BACKENDS
 from rdzv_core.registry import rendezvous_handler_registry as registry
@@ -169,7 +170,7 @@ def _read_max_restarts(variables: Mapping[str, str]) -> int | None:
 
 def _choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: bool) -> dict[str, Any]:
     """Keep the typed options that still mean something. The user cannot edit them, so a variable wins over each."""
-    options = (*HANDLER_OPTIONS, *(registry.hooks.options() if registry.hooks else ()))
+    options = (*HANDLER_OPTIONS, *declared_options(registry.hooks))
     known = {name for option in options for name in (option.name, *option.aliases)}
     known |= _OF_TORCHS_STORE if has_own_store else set()
     if unknown := sorted(params.config.keys() - known - _OF_TORCHS_STORE - OF_TORCHS_BACKENDS):
