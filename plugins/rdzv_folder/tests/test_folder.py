@@ -801,10 +801,18 @@ def test_a_poll_is_one_listing_for_any_number_of_nodes(client, folder, clock, mo
     token = writer.set_state(b"state")[1]
     version = reader.roster().version
     reader.wait_state(token, 0)
-    opened, real = [], os.open
+    opened, real, listdir = [], os.open, os.listdir
     monkeypatch.setattr(os, "open", lambda path, *rest, **more: opened.append(Path(path)) or real(path, *rest, **more))
+    monkeypatch.setattr(os, "listdir", lambda path: opened.append(Path(str(path))) or listdir(path))
     assert (reader.roster(version), reader.wait_state(token, 0), reader.count()) == (None, None, 20)
     assert [path.name for path in opened if folder in path.parents] == ["node", "run", "node"]
+
+
+def test_a_watch_asks_once_about_values_that_stay_the_same(client):
+    backend, asked = client(), []
+    backend.announce("a", 1, b"record", 3600)
+    backend.watch_values("node.", asked.append, 0.2)
+    assert len(asked) == 1
 
 
 def test_the_folder_does_not_grow(client, folder):

@@ -101,17 +101,18 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     ) -> Mapping[str, Stored]:
         """List the group of ``prefix`` until there is news."""
         access, pace, group = self._access.get(), self._pace.get(), group_of(prefix)
-        deadline = time.monotonic() + timeout
+        deadline, refused = time.monotonic() + timeout, None
         while True:
             mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
             values = mirror.refresh(names, prefix, partial(access.map, access.cells.read))
-            if is_news(values):
+            if values != refused and is_news(values):
                 if timeout:
                     pace.hurry()
                 return values
             if time.monotonic() >= deadline:
                 return values
+            refused = values
             pace.pause(min(deadline, mirror.expires_at))
 
     def forget(self) -> None:

@@ -167,9 +167,9 @@ class Files:
         return self._list(path)
 
     def _list(self, path: str) -> list[str]:
+        if not self.mount.is_nfs:
+            return os.listdir(path)
         with _opened(path) as folder:
-            if not self.mount.is_nfs:
-                return os.listdir(folder)
             # NFS keeps a listing while the time stamp is the same. It can miss a second change within one tick.
             found, now = os.fstat(folder), time.monotonic()
             stamp = found.st_ino, found.st_ctime_ns
