@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from rdzv_core.dynamic.engine.orders import WorkersEnded
+from rdzv_core.dynamic.engine.orders import (
+    WorkerNews,
+    WorkersCounted,
+    WorkersEnded,
+    WorkersPaced,
+    WorkersSaved,
+    WorkersStalled,
+)
 from rdzv_core.dynamic.machine.kinds import ABORT_STATUSES, Raised, judge_abort, judge_exception, judge_status
 from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
 from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE
@@ -28,7 +35,12 @@ __all__ = [
     "Standstill",
     "Trouble",
     "WorkerFailure",
+    "WorkerNews",
+    "WorkersCounted",
     "WorkersEnded",
+    "WorkersPaced",
+    "WorkersSaved",
+    "WorkersStalled",
     "closed_error",
     "judge_abort",
     "judge_exception",

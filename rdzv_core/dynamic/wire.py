@@ -76,6 +76,7 @@ _STORED_EVIDENCE = {
     Evidence.LOST_PEER: (0, ""),
     Evidence.WAITED: (0, "waited"),
     Evidence.ABORTED: (1, "aborted"),
+    Evidence.HIDDEN: (1, "hidden"),
     Evidence.UNEXPLAINED: (1, ""),
     Evidence.OWN_ERROR: (2, ""),
     Evidence.PROGRAM: (2, "program"),
@@ -151,6 +152,7 @@ class _Ledger(_Form):
     gave_up: bool = False
     drain: _Drain | None = None
     slow_ranks: Annotated[list[_Count], msgspec.Meta(max_length=MOST_NAMES)] = []
+    hang: _Word = ""
 
 
 class _Register(_Form):
@@ -229,11 +231,16 @@ class _Position(_Form):
     works: bool = False
     state: _Line = ""
     begun: dict[_Word, _Count] = {}
+    loads: bool = False
+    exited: bool = False
+    sign: _Line = ""
 
 
 class _Standstill(_Form):
     seconds: _Elapsed
     positions: list[_Position]
+    moves: bool = False
+    overdue: bool = False
 
 
 class _Report(_Form):
@@ -257,6 +264,7 @@ class _Report(_Form):
     advanced: bool = False
     vouches: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MOST_VOUCHED)] = ()
     standstill: _Standstill | None = None
+    just_ended: bool = False
 
 
 _STORED_DEFAULTS = msgspec.structs.asdict(_Report())

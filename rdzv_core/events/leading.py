@@ -120,7 +120,7 @@ class NodeSlow(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RanksWaiting(Event):
-    """Ranks have waited in a collective for ``hang_timeout``. The round goes on, because another rank works."""
+    """Ranks have not moved for ``hang_timeout``. The ``reason`` says where they are, and why the round goes on."""
 
     level = logging.WARNING
     template = "Round {round} of run '{run_id}' is delayed: {reason}"

@@ -205,8 +205,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="duration",
         unit="s",
         above=0,
-        sentence="How long ranks may wait in a collective, while no rank shows a sign of work, before the round "
-        "restarts. It works with any program.",
+        sentence="How long ranks may wait for each other or for a DataLoader, while no rank shows a sign of work, "
+        "before the round restarts. It works with any program.",
     ),
     Option(
         name="stall_timeout",
@@ -216,7 +216,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         sentence="How long no worker may call `worker.progress()` before the round restarts. `auto`: a multiple of the "
-        "usual time between steps.",
+        "usual time between steps. With `hang_timeout`, it also limits a program without such calls that has no "
+        "collective for so long.",
     ),
     Option(
         name="drain_bad_nodes",

@@ -1,9 +1,18 @@
-"""Adapts our handler to torchrun. ``docs/inside-torch.md`` lists what torchrun does, and what we do about it.
+"""The launcher: all that rdzv-core does inside torchrun. ``docs/inside-torch.md`` lists what torch does there.
 
-Nothing here decides when workers stop, restart or count as failed hosts. That is split like this:
+``entry`` and ``building`` make the ``handler`` that torch calls. Each folder imports only from those below it:
 
-* ``torchrun/rules/supervise.py`` decides how a launcher goes on; ``supervision`` asks it, and carries its orders out.
-* ``group`` knows the processes of the workers and how they have ended; ``processes`` and ``writes`` look at ``/proc``.
-* ``workers`` reads what the workers say through ``rdzv_core.worker``; ``steps`` and ``stacks`` make reports of that.
-* The leader judges the reports of all nodes: ``outcome``, ``verdicts`` and ``fitness`` in ``dynamic/machine/``.
+================= =====================================================================================================
+``supervisor``    carries out the rules: stops the workers, takes signals, counts restarts, and leaves the run
+``sampling``      keeps the signs of each worker, and shows them to the watchers
+``watchers``      one for each question: notices, hangs, stalls, pace, downtime, resumes; they read no clock and no file
+``launch``        the arguments, variables and plugins of a launch, and ``RDZV_OVERRIDE``
+``barriers``      where launchers wait for each other, in the store of rank 0
+``private_torch`` what we use of torch beyond its public interface
+``rules``         pure: the record of signs, how a launcher goes on, and its exit status
+``proc``          what Linux tells about the launcher's descendants
+================= =====================================================================================================
+
+The launcher reaches the engine only through ``dynamic/door.py``. The leader judges the reports of all nodes, in
+``dynamic/machine/``.
 """

@@ -12,7 +12,7 @@ import threading
 from functools import cache, partial
 from time import monotonic, sleep
 
-from rdzv_core.worker import evidence
+from rdzv_core.worker import evidence, notes
 from rdzv_core.worker.board import (
     AT,
     CALLS,
@@ -45,14 +45,15 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
 
     Args:
         step: The number of the step, best counted over the whole job. None keeps the last one.
-        pause: Seconds that may pass until the next call, if that is more than ``stall_timeout``. For a checkpoint or
-            an evaluation.
+        pause: Seconds that may pass until the next call, if that is more than ``stall_timeout`` or ``hang_timeout``.
+            For a checkpoint or an evaluation.
         work: Seconds of this step in which the worker did not wait for others. It shows which node is slow.
     """
     slot = _slot()
     if slot is None:
         return
-    slot[AT] = monotonic()  # before PAUSE: the launcher must not see the end of a pause with the time of its start
+    slot[AT] = now = monotonic()  # first: the launcher must not see the end of a pause with the time of its start
+    _note()[notes.PAUSED_UNTIL] = pause and now + pause
     slot[PAUSE] = pause
     if step is not None:
         if not 0 <= slot[STEP] <= step:
@@ -61,6 +62,19 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
     if not pause:
         slot[WORK] = work
         slot[CALLS] += 1.0
+
+
+def _pause_steps(seconds: float) -> None:
+    """For our callbacks: allow so many seconds until the next step. ``hang_timeout`` still applies meanwhile."""
+    if (slot := _slot()) is not None:
+        slot[AT] = monotonic()
+        slot[PAUSE] = seconds
+
+
+def _expect_steps() -> None:
+    """For our callbacks: say that steps will be reported, so that ``stall_timeout`` does not limit the start."""
+    if _slot() is not None:
+        _note()[notes.HAS_CALLBACK] = 1.0
 
 
 def notice() -> Notice | None:
@@ -108,6 +122,13 @@ def _board() -> Board | None:
     return find_board()
 
 
+@cache
+def _note() -> memoryview[float]:
+    note = notes.find_slot(int(os.environ["RANK"]))
+    note[notes.IS_WRITTEN] = 1.0
+    return note
+
+
 def attach() -> None:
     """Do what the import does in a worker. For a process that has become a worker after that import."""
     _slot()
@@ -119,8 +140,9 @@ def _slot() -> memoryview[float] | None:
     if board is None or not rank.isdecimal():
         return None
     slot, samples = board.slot(int(rank)), find_samples()
+    evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
     # A shell wrapper may start other Pythons too. The one that trains is the one that joins a process group.
-    may_only_help = samples is not None and samples.request.enters_workers and samples.request.launcher != os.getppid()
+    may_only_help = samples is not None and samples.request.enters_workers and not _is_first(samples.request.launcher)
     if not may_only_help and not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
         _claim(slot)
     if samples is not None:
@@ -128,6 +150,11 @@ def _slot() -> memoryview[float] | None:
 
         watch.start(samples, int(rank), partial(_claim, slot))
     return slot
+
+
+def _is_first(launcher: int) -> bool:
+    """Whether the launcher has started this process itself. It is also the parent of the workers' orphans."""
+    return os.getppid() == launcher and os.getsid(0) in (os.getpid(), os.getsid(launcher))
 
 
 def _claim(slot: memoryview[float]) -> None:
@@ -144,7 +171,13 @@ def _note_raised(slot: memoryview[float]) -> None:
         slot[PAUSE] = RAISED
 
 
+def _note_sigterm(slot: memoryview[float], note: memoryview[float]) -> None:
+    if slot[PID] == os.getpid():  # a pool ends its own processes with SIGTERM
+        note[notes.GOT_SIGTERM] = 1.0
+
+
 def _forget_launcher() -> None:
+    _note.cache_clear()
     _board.cache_clear()
     _slot.cache_clear()
 

@@ -7,16 +7,22 @@ spoil the capture of a CUDA graph.
 from __future__ import annotations
 
 import json
+import os
 import sys
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 PYTHON_MODULE, NATIVE_MODULE = "torch.distributed.distributed_c10d", "torch._C._distributed_c10d"
 DUMP, DUMP_NCCL = "_dump_fr_trace_json", "_dump_nccl_trace_json"
 """The functions that read the flight recorders. The second is for the NCCL backend before torch 2.16."""
+
+GRAPHS_MODULE = "torch.cuda.graphs"
+
+BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
+"""The first that is set counts."""
 
 _LONGEST_NAME = 8
 
@@ -80,13 +86,50 @@ def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly
         own = [counter for counter in counters if counter.backend == backend]
         if backend == "nccl":  # its entries would ask the GPU
             numbers = {status.enqueued for status in unequal if status.backend == backend}
-            own = [counter for counter in own if counter.begun in numbers] or own
+            own = [counter for counter in own if counter.begun in numbers]
         elif exactly and (dump := _recorder(backend)):
             entries = json.loads(dump(True, True)).get("entries", ())
             groups = {entry["process_group"][0] for entry in entries if not entry["retired"]}
             own = [counter for counter in own if counter.group in groups]
         pending += own
     return pending
+
+
+def has_open_transfer(counters: Iterable[Counter], statuses: Iterable[Status]) -> bool:
+    """Return whether a ``send`` or ``recv`` of NCCL may not be complete. Its number is not that of a collective.
+
+    Transfers often complete out of order, which looks the same.
+    """
+    numbers = {counter.begun for counter in counters if counter.backend == "nccl"}
+    unequal = (status for status in statuses if status.backend == "nccl" and status.enqueued != status.completed)
+    return any(status.enqueued not in numbers for status in unequal)
+
+
+def waits_blocking(counters: Iterable[Counter]) -> bool:
+    """Return whether NCCL is in use without its watchdog, which is what keeps the statuses."""
+    value = next((os.environ[name] for name in BLOCKING_VARIABLES if name in os.environ), "")
+    return value.lower() in ("1", "y", "yes", "t", "true") and any(counter.backend == "nccl" for counter in counters)
+
+
+class Replays:
+    """Counts the replays of CUDA graphs. torch does not count the collectives in them."""
+
+    def __init__(self) -> None:
+        self._count, self._is_counting = 0, False
+
+    def count(self) -> int:
+        """Return the replays since the first call after torch was imported."""
+        graph = getattr(sys.modules.get(GRAPHS_MODULE), "CUDAGraph", None)
+        if graph is not None and not self._is_counting:
+            replay, self._is_counting = graph.replay, True
+
+            @wraps(replay)
+            def _count_replay(*args: Any, **kwargs: Any) -> Any:
+                self._count += 1
+                return replay(*args, **kwargs)
+
+            graph.replay = _count_replay
+        return self._count
 
 
 def _recorder(backend: str) -> Callable[[bool, bool], bytes] | None:

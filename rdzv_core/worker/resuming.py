@@ -7,7 +7,7 @@ import os
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from rdzv_core.worker.remarks import Remark, post
+from rdzv_core.worker.notes import ResumeWarning, post
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ def announce(change: Change, left_out: dict[str, int]) -> None:
     if text and os.environ.get("LOCAL_RANK", "0") == "0":
         logger.warning("RendezvousCallback: %s", text)
     if text or total:
-        post(Remark(text or f"Earlier resumes of this training have left out about {total:,} samples.", total))
+        post(ResumeWarning(text or f"Earlier resumes of this training have left out about {total:,} samples.", total))
 
 
 def length(thing: Any) -> int:

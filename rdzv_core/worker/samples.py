@@ -11,6 +11,8 @@ import mmap
 import os
 import struct
 import zlib
+from collections.abc import Sequence
+from enum import IntEnum
 from typing import NamedTuple
 
 from rdzv_core.worker.board import find_memory, share_memory
@@ -36,13 +38,43 @@ class Request(NamedTuple):
     """It lets each Python that it starts import ``rdzv_core.worker``."""
 
 
+class Stage(IntEnum):
+    """How far a process has got. A worker may have several Pythons, and the one that has got furthest is sampled."""
+
+    STARTED = 0
+    HAS_TORCH = 1
+    JOINED = 2
+    """It has joined a process group."""
+
+
+class Awaited(IntEnum):
+    """Whom the main thread of a worker waits for, if it waits."""
+
+    UNKNOWN = 0
+    PEERS = 1
+    """In a collective, a transfer or the store, or while a group is set up or ended."""
+    LOADER = 2
+    TASK = 3
+    """A thread, a future, a pool or a child process of its own."""
+    EXIT = 4
+    """Python ends, so this sample is the last. A group that still exists is ended now."""
+
+
+class Gap(IntEnum):
+    """Something that a program does, and that torch's counters do not show."""
+
+    BLOCKING_WAIT = 0
+    CUDA_GRAPHS = 1
+    TRANSFERS = 2
+
+
 class Sample(NamedTuple):
     """What the thread in a worker has seen last. Times are those of ``time.monotonic()``."""
 
     pid: int
     at: float
     counted_at: float
-    """When it began its last collective, or saw one complete."""
+    """When it began its last collective, saw one complete, or replayed a CUDA graph."""
     moved_at: float
     """When its main thread last moved through the program."""
     begun: dict[str, int]
@@ -54,7 +86,15 @@ class Sample(NamedTuple):
     stack: str = ""
     """That of the main thread, as ``faulthandler`` writes it; empty while the counts change."""
     traffic: int = 0
-    """Bytes on its TCP connections, as of its last look."""
+    """Only workers before 0.1.9 set it."""
+    stage: int = Stage.JOINED
+    awaited: int = Awaited.UNKNOWN
+    polls: bool = False
+    """Its main thread seems to be in a loop that only polls."""
+    threads: Sequence[int] = ()
+    """The kernel's ids of its Python threads."""
+    gaps: Sequence[int] = ()
+    """Each :class:`Gap` that it has shown so far."""
 
 
 class Samples:

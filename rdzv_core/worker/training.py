@@ -63,6 +63,7 @@ class Training:
     def __init__(self, pause: float, notice_every: int) -> None:
         if not (pause > 0 and notice_every >= 0):
             raise ValueError(f"pause must be above 0 and notice_every at least 0, not {pause} and {notice_every}.")
+        worker._expect_steps()
         self._pause = pause
         self._notice_every = notice_every
         self._is_running = self._all_take_part = self._checks_evaluation = False
@@ -77,6 +78,7 @@ class Training:
         Others may have none, or that of release 0.1.2, whose only collective is the one after a step.
         """
         if worker._slot() is not None:  # the first call lets a fork of the launcher offer its stacks
+            worker._expect_steps()
             time_loaders(torch.utils.data)
         if store := _store():
             self._key = f"rdzv/callbacks/{next(_trainings)}"
@@ -89,7 +91,7 @@ class Training:
         its batch late, and seem slow itself.
         """
         if not self._is_running:  # another worker may hang before its first batch
-            worker.progress(pause=self._pause)
+            worker._pause_steps(self._pause)
         elif self._all_take_part and self._is_due(step):
             workers = dist.get_world_size() if _has_peers() else 1
             self._loading.end(workers, lambda number: _sum_of_all([number], device).item())
@@ -109,12 +111,12 @@ class Training:
         """Something begins that may take longer than a step."""
         self._loading.skip()
         if self._is_running:
-            worker.progress(pause=self._pause)
+            worker._pause_steps(self._pause)
 
     def end(self) -> None:
         """The loop has ended."""
         self._is_running = False
-        worker.progress(pause=math.inf)
+        worker._pause_steps(math.inf)
 
     def must_save(self, step: int, device: Any) -> bool:
         """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""

@@ -133,10 +133,15 @@ class Play:
         place = Place(rank=node.session.follower.stage.seat.rank, where=where, waits=where == "all_reduce")
         self.stall(node, step=0, seconds=0, places=(place,))
 
-    def stand(self, node: Puppet, where: str, begun: int, seconds: float = 60, works: bool = False) -> None:
+    def stand(self, node: Puppet, where: str, begun: int, seconds: float = 60, overdue: int = 0, **facts: Any) -> None:
         rank, waits = node.session.follower.stage.seat.rank, where == "backward"
-        position = Position(rank=rank, where=where, waits=waits, works=bool(works), begun={"0g": begun})
-        node.tell(WorkersCounted(Standstill(seconds=seconds, positions=(position,))))
+        flags = {name: bool(flag) for name, flag in facts.items()}
+        sign = "process 7 (python) writes" if flags.get("works") else ""
+        position = Position(rank=rank, where=where, waits=waits, begun={"0g": begun}, sign=sign, **flags)
+        node.tell(WorkersCounted(Standstill(seconds=seconds, positions=(position,), overdue=bool(overdue))))
+
+    def end_workers(self, node: Puppet) -> None:
+        node.tell(WorkersStalled(None, just_ended=True))
 
     def count_on(self, node: Puppet) -> None:
         node.tell(WorkersCounted(None))

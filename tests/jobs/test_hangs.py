@@ -72,6 +72,16 @@ def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
     ((host, reason),) = stalls(job)
     assert host == "127.0.0.3"
     assert reason.startswith(f"rank 2 on 127.0.0.3 is {place}")
+    assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == (deed == "waits_for_its_loader")
+
+
+def test_an_endless_loop_is_reported_with_its_sign_and_ends_at_the_hard_limit(run):
+    job = run("evaluates", conf={**STEADY, "hang_timeout": TIMEOUT, "stall_timeout": 3 * TIMEOUT})
+    job.expect_to_end_well()
+    ((host, reason),) = stalls(job)
+    assert (host, reason.partition(" (")[0]) == ("127.0.0.3", "rank 2 on 127.0.0.3 is in evaluates")
+    assert len(re.findall(r"is delayed: .* rank 2 may be at work: process \d+ .*runs Python code", logs(job))) == 1
+    assert "which is the limit of stall_timeout" in logs(job)
 
 
 def test_a_hang_before_the_first_collective_names_one_of_several_workers_of_a_host(run):
@@ -111,7 +121,7 @@ def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):
 
 def test_a_rank_that_exits_right_after_its_long_work_leaves_no_hang_behind(run, tmp_path):
     job = run("evaluates", "--lingers=3")
-    job.wait(lambda: "is delayed" in logs(job), "the leader's warning")
+    job.wait(lambda: "it works in evaluates" in logs(job), "the leader's warning")
     (tmp_path / "evaluates").touch()
     job.expect_to_end_well()
     assert not stalls(job)

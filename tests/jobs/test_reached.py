@@ -6,63 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.torchrun.watchers.furthest_step import KEY, Furthest, Reached
-from rdzv_core.worker.board import RECOUNTED, Slot
 from tests.jobs.launcher import CONF, MakeJob
 from tests.jobs.looking import history, rdzv
-
-
-def said(*steps: int) -> Slot:
-    """The slot of a worker that has reported these steps."""
-    first = steps[0] if list(steps) == sorted(steps) else RECOUNTED
-    return Slot(at=1, step=steps[-1], calls=len(steps), first=first)
-
-
-FAR, NO_STEPS = said(*range(1, 51)), Slot(at=1, calls=500)
-
-
-@pytest.mark.parametrize(
-    ("earlier", "now", "first"),
-    [
-        pytest.param([FAR], said(1, 2), 1, id="from step 1"),
-        pytest.param([FAR], said(*range(900)), 0, id="already beyond the old step at the first look"),
-        pytest.param([FAR, Slot(), said(1, 2, 3)], said(1, 2), 1, id="after short rounds"),
-        pytest.param([said(0, 100, 200)], said(0, 100), 0, id="a report in each hundred steps"),
-        pytest.param([FAR], said(0, 0, 0, 1), 0, id="several reports in a step"),
-        pytest.param([FAR], said(41, 42), None, id="from a checkpoint"),
-        pytest.param([FAR], said(0), None, id="the checkpoint may still be loaded"),
-        pytest.param([FAR], said(0, 41, 42), None, id="step 0 before the checkpoint is loaded"),
-        pytest.param([FAR, said(0, 51, 52)], said(0, 51, 52), None, id="the same twice"),
-        pytest.param([said(*range(1, 20))], said(1, 2), None, id="a few steps"),
-        pytest.param([said(*range(50), *range(30)), FAR], said(0, 1), None, id="steps of each epoch"),
-        pytest.param([FAR], said(48, 49, 0, 1), None, id="a new epoch before the first look"),
-        pytest.param([NO_STEPS], said(0, 1), None, id="no steps before"),
-        pytest.param([FAR], NO_STEPS, None, id="no steps now"),
-        pytest.param([Slot(step=float("inf"))], said(0, 1), None, id="no number"),
-    ],
-)
-def test_which_rounds_have_started_over(earlier: list[Slot], now: Slot, first: int | None):
-    reached = Reached()
-    for number, slot in enumerate(earlier, 1):
-        reached.end(number, [slot, Slot()])
-    assert reached.first_step_again(9, [Slot(), now]) == first
-    assert reached.first_step_again(9, [Slot(), now]) is None
-
-
-@pytest.mark.needs_torch
-@pytest.mark.parametrize("steps", [(0, 30, 50), (50, 30, 0), (30, 50, 50)])
-def test_the_members_agree_on_the_furthest_step(steps: tuple[int, ...]):
-    import torch.distributed as dist
-
-    store, members = dist.HashStore(), [Reached() for _ in steps]
-    store.set(KEY, "what no release writes")
-    for member, step in zip(members, steps, strict=True):
-        member.furthest = Furthest(step=step, round=1) if step else Furthest()
-        member.offer(store)
-    for member in members:
-        member.learn(store)
-    assert {member.furthest for member in members} == {Furthest(step=50, round=1)}
-
 
 FORGETS = """
 import os, sys, time

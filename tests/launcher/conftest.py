@@ -1,13 +1,23 @@
 from __future__ import annotations
 
 import signal
+import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
 
 import pytest
 from rdzv_testing.suite import eventually
 
+from rdzv_core.torchrun.proc import processes, stacks
+from rdzv_core.torchrun.proc.orphans import Orphans
+from rdzv_core.torchrun.sampling.memory import SharedMemory
 from tests.launcher.parts import SIGNALS, Told
+from tests.launcher.puppets import Puppet, await_state
+from tests.launcher.scenes import OPTIONS
 from tests.runtime.party import SOON, Party
 
 
@@ -39,3 +49,47 @@ def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[Told]:
     yield Told()
     for number, handler in before.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture
+def puppet(tmp_path: Path) -> Iterator[Callable[..., Puppet]]:
+    """Starts a :class:`Puppet`."""
+    if sys.platform != "linux":
+        pytest.skip("needs /proc")
+    with ExitStack() as stack:
+        yield partial(Puppet, stack, tmp_path)
+
+
+@pytest.fixture
+def orphans() -> Iterator[Orphans]:
+    """This process adopts orphans during the test, as a launcher does."""
+    with closing(Orphans(owns_process=False)) as orphans:
+        yield orphans
+
+
+@pytest.fixture
+def whole_stacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request for stacks returns when they are written. On a busy machine, the launcher may read only a part."""
+    send = processes.send
+
+    def send_and_wait(pid: int, started: int, *numbers: int) -> None:
+        send(pid, started, *numbers)
+        if numbers[0] > signal.SIGRTMIN and processes.odd_state(pid) != processes.STOPPED:
+            await_state(pid, "S")
+
+    monkeypatch.setattr(processes, "send", send_and_wait)
+    monkeypatch.setattr(stacks, "PATIENCE", 60.0)
+
+
+@pytest.fixture
+def share(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., SharedMemory]]:
+    """Creates the memory for two workers of the run ``job``, with these options. This process can write as one."""
+    if sys.platform != "linux":
+        pytest.skip("needs /proc")
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    with ExitStack() as stack:
+
+        def share(**options: Any) -> SharedMemory:
+            return stack.enter_context(closing(SharedMemory("job", 2, OPTIONS | options)))
+
+        yield share

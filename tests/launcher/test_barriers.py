@@ -31,8 +31,7 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.rendezvous import api as torch_api
     from torch.distributed.elastic.utils import store as torch_store
 
-    from rdzv_core.torchrun import handler as torchrun_handler
-    from rdzv_core.torchrun.barriers import arrival
+    from rdzv_core.torchrun.barriers import arrival, joining
     from rdzv_core.torchrun.barriers import exit_barrier as tallies
     from rdzv_core.torchrun.barriers.arrival import all_arrive
     from rdzv_core.torchrun.barriers.exit_barrier import Tally
@@ -255,7 +254,7 @@ def test_a_finished_node_that_loses_the_store_knows_no_outcome(party: Party, mon
     stores = hash_stores()
     first, _ = handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
     together([handler.next_rendezvous for handler in handlers])
-    monkeypatch.setattr(first, "_state_of_workers", lambda: "SUCCEEDED")
+    monkeypatch.setattr(type(first._rounds), "state_of_workers", "SUCCEEDED")
     monkeypatch.setattr(first._handler, "num_nodes_waiting", Mock(side_effect=errors.RendezvousConnectionError("away")))
     with pytest.raises(SystemExit, match="75"):
         called_from("torch.distributed.run", first.shutdown)
@@ -420,7 +419,7 @@ def test_all_tries_share_one_join_timeout_but_the_time_as_a_spare_does_not_count
         return RendezvousInfo(dist.HashStore(), 0, 2, None)
 
     monkeypatch.setattr(ours, "next_rendezvous", next_rendezvous)
-    monkeypatch.setattr(torchrun_handler, "all_arrive", lambda *_: False)
+    monkeypatch.setattr(joining, "all_arrive", lambda *_: False)
     with pytest.raises(torch_api.RendezvousTimeoutError, match=r"In 600 s, .* no round .* host-b is walled in"):
         handler.next_rendezvous()
     assert asked == timeouts

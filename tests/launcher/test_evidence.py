@@ -1,100 +1,105 @@
-"""What a launcher learns from real workers that hang or fail, and how it kills them."""
+"""What a real worker leaves for its launcher when it ends, and that its program notices nothing of that."""
 
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
-from contextlib import ExitStack, closing
 
 import pytest
 
-from rdzv_core.torchrun.proc import processes, stacks
-from rdzv_core.torchrun.supervisor.worker_failures import recorded_exceptions
-from rdzv_core.worker.board import RECOUNTED, LauncherBoard
+from rdzv_core.dynamic.door import Evidence
+from rdzv_core.torchrun.supervisor.worker_failures import describe_failure, recorded_exceptions
+from rdzv_core.worker.board import RAISED, RECOUNTED, Slot
+from rdzv_core.worker.notes import Note
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-
-
-@pytest.fixture
-def board():
-    with closing(LauncherBoard("job", workers=1)) as board:
-        yield board
+IMPORT = "import rdzv_core.worker\n"
+CAUGHT = "try: raise ValueError('no step')\nexcept ValueError as error: "
 
 
 @pytest.fixture
-def start(board, tmp_path):
-    with ExitStack() as stack:
+def run(share, tmp_path):
+    """Runs a program as a worker. Returns its status, and what it has said."""
+    memory = share()
 
-        def start(program: str, *wrapper: str) -> subprocess.Popen[bytes]:
-            (tmp_path / "train.py").write_text(program)
-            variables = {"TORCHELASTIC_RUN_ID": "job", "RANK": "0", "TORCHELASTIC_ERROR_FILE": "error.json"}
-            command, environment = [*wrapper, sys.executable, "-u", "train.py"], os.environ | variables
-            process = subprocess.Popen(
-                command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, start_new_session=True
-            )
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            return process
+    def run(program: str) -> tuple[int, Slot, Note]:
+        (tmp_path / "train.py").write_text(f"import os, signal, sys\n{program}")
+        environment = os.environ | {"RANK": "0", "TORCHELASTIC_ERROR_FILE": "error.json"}
+        status = subprocess.call([sys.executable, "train.py"], cwd=tmp_path, env=environment, timeout=60)
+        slot, note = memory.slots(0)
+        return status, Slot(*slot), Note(*note)
 
-        yield start
+    return run
 
 
-def test_a_worker_that_holds_the_gil_gives_its_stacks_and_keeps_its_own_signals(start, monkeypatch):
-    monkeypatch.setattr(stacks, "PATIENCE", 60.0)
-    process = start("""import ctypes, os, signal, threading
-signal.signal(signal.SIGRTMAX - 5, lambda *_: os._exit(7))
-import rdzv_core.worker
-threading.Thread(target=threading.Event().wait).start()
-def load():
-    while True: print(); ctypes.PyDLL(None).sleep(1)
-load()""")
-    process.stdout.readline()
-    found = stacks.collect({13: process.pid})[13]
-    assert "threading.py" in found
-    assert stacks.place_of(13, found).where == "load (train.py:6)"
-    process.send_signal(signal.SIGRTMAX - 5)
-    assert process.wait(60) == 7
+@pytest.fixture
+def error_file(tmp_path) -> str:
+    return str(tmp_path / "error.json")
 
 
-def test_a_process_that_offers_no_stacks_gets_no_signal(start):
-    process = start("import time; print(); time.sleep(600)")
-    process.stdout.readline()
-    assert stacks.collect({0: process.pid, 1: 0}) == {0: "", 1: ""}
-    process.terminate()
-    assert process.wait(60) == -signal.SIGTERM
+def test_an_uncaught_exception_is_recorded(run, error_file, capfd):
+    status, slot, _ = run(IMPORT + "raise ValueError('no step') from OSError('no disk')")
+    chain = recorded_exceptions(error_file)
+    assert (chain[0].lines, chain[-1].lines) == (("ValueError: no step",), ("OSError: no disk",))
+    assert (status, slot.pause) == (1, RAISED)
+    assert "ValueError: no step" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("program", [IMPORT + "{}", "{}\n" + IMPORT], ids=["after the import", "before it"])
+def test_also_if_the_program_has_its_own_hook(run, error_file, capfd, program):
+    _, slot, _ = run(program.format("sys.excepthook = lambda *_: print('own hook')") + "\nraise ValueError('no step')")
+    assert recorded_exceptions(error_file)[0].lines == ("ValueError: no step",)
+    assert (slot.pause, capfd.readouterr().out) == (RAISED, "own hook\n")
 
 
 @pytest.mark.parametrize(
-    ("frames", "function", "waits"),
+    ("program", "status", "is_recorded"),
     [
-        (["site-packages/torch/distributed/distributed_c10d.py all_reduce"], "all_reduce", True),
-        (["site-packages/torch/autograd/graph.py _run", "site-packages/torch/_tensor.py backward"], "backward", True),
-        (["queue.py get", "site-packages/torch/utils/data/dataloader.py __next__"], "__next__", False),
-        ([], "main", True),
+        pytest.param(CAUGHT + "sys.exit(1)", 1, True, id="as Hydra does"),
+        pytest.param(CAUGHT + "sys.exit(0)", 0, False, id="an exit with 0"),
+        pytest.param(CAUGHT + "pass\nsys.exit(1)", 1, False, id="an exit after the block"),
+        pytest.param(
+            "def test():\n  try: raise ValueError('no step')\n"
+            "  except ValueError as error: sys.last_value, sys.last_traceback = error, error.__traceback__\ntest()",
+            0,
+            False,
+            id="as pytest does",
+        ),
+        pytest.param(CAUGHT + "sys.excepthook(*sys.exc_info())", 0, True, id="it calls the hook and goes on"),
     ],
 )
-def test_a_place_is_a_public_function_and_a_line_of_the_program(tmp_path, frames, function, waits):
-    (tmp_path / "train.py").write_text("print(loss.item())\n")
-    lines = ['  File "/usr/lib/python3.11/{}", line 9 in {}\n'.format(*frame.split()) for frame in frames]
-    place = stacks.place_of(0, "".join(lines) + f'  File "{tmp_path}/train.py", line 1 in main\n')
-    assert (place.where, place.waits) == (f"{function} (train.py:1)", waits)
+def test_a_caught_exception_never_counts_as_uncaught(run, error_file, program, status, is_recorded):
+    found, slot, _ = run(IMPORT + program)
+    assert (found, slot.pause) == (status, 0)
+    assert ("ValueError: no step" in describe_failure(0, status, error_file).text) == is_recorded
 
 
-@pytest.mark.parametrize(
-    ("source", "waits"),
-    [("flag = torch.tensor(1, device=device)", True), ("total += float(loss)", True), ("print(next(rows))", False)],
-)
-def test_a_line_that_needs_the_gpu_may_wait_for_others(tmp_path, source, waits):
-    (tmp_path / "train.py").write_text(source)
-    assert stacks.place_of(0, f'  File "{tmp_path}/train.py", line 1 in main\n').waits == waits
+def test_an_exit_that_was_caught_leaves_no_error(run, error_file):
+    program = "def parse():\n try: 1 / 0\n except Exception: sys.exit(2)\ntry: parse()\nexcept SystemExit: pass"
+    assert run(IMPORT + program)[0] == 0
+    assert not os.path.exists(error_file)
 
 
-def test_an_uncaught_exception_is_recorded(start, tmp_path):
-    assert start("import rdzv_core.worker\nraise ValueError('no step') from OSError('no disk')").wait(60) == 1
-    chain = recorded_exceptions(str(tmp_path / "error.json"))
-    assert (chain[0].lines, chain[-1].lines) == (("ValueError: no step",), ("OSError: no disk",))
+@pytest.mark.parametrize(("cause", "evidence"), [("pass", Evidence.HIDDEN), ("raise", Evidence.OUT_OF_MEMORY)])
+def test_an_exception_that_only_asks_for_the_exit_is_not_the_cause(run, error_file, cause, evidence):
+    program = f"""
+class Exit(RuntimeError): exit_code = 1
+try:
+    try: raise MemoryError
+    except MemoryError: {cause.replace("raise", "raise Exit")}
+    raise Exit
+except Exit: sys.exit(1)"""
+    assert describe_failure(0, run(IMPORT + program)[0], error_file, records_exceptions=True).evidence is evidence
+
+
+def test_an_exit_that_hides_its_exception_blames_nobody(run, error_file):
+    status, slot, _ = run(IMPORT + CAUGHT + "raise SystemExit(1)")
+    assert describe_failure(0, status, error_file, records_exceptions=bool(slot.pid)).evidence is Evidence.HIDDEN
+
+
+def test_the_exception_of_a_fork_does_not_end_the_worker(run):
+    status, slot, _ = run(IMPORT + "if not os.fork(): raise ValueError('no step')\nos.wait()")
+    assert (status, slot.pause) == (0, 0)
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"message": "text"}', b'{"message": {"message": ""}}'])
@@ -103,15 +108,45 @@ def test_an_error_file_of_another_form_says_nothing(tmp_path, content):
     assert recorded_exceptions(str(tmp_path / "error.json")) == []
 
 
+HANDLE = "signal.signal(signal.SIGTERM, lambda *_: print('handled', flush=True))\n"
+TERMINATE = "signal.raise_signal(signal.SIGTERM)\n"
+
+
+@pytest.mark.parametrize(
+    ("program", "is_recorded"),
+    [
+        pytest.param(HANDLE + IMPORT + TERMINATE, True, id="set before the import"),
+        pytest.param(IMPORT + HANDLE + TERMINATE, True, id="set after it"),
+        pytest.param(IMPORT + HANDLE + f"if os.fork(): os.wait()\nelse: {TERMINATE}", False, id="in a fork"),
+        pytest.param((IMPORT + HANDLE + TERMINATE).replace("SIGTERM", "SIGUSR1"), False, id="another signal"),
+    ],
+)
+def test_sigterm_is_recorded_before_the_handler_of_the_program_runs(run, capfd, program, is_recorded):
+    status, _, note = run(program)
+    assert (status, note.got_sigterm, capfd.readouterr().out) == (0, is_recorded, "handled\n")
+
+
+def test_the_program_sees_only_its_own_handlers_and_the_default_one_still_ends_it(run):
+    status, _, _ = run(f"""signal.signal(signal.SIGTERM, print)
+{IMPORT}
+assert signal.getsignal(signal.SIGTERM) is print
+assert signal.signal(signal.SIGTERM, repr) is print
+assert signal.getsignal(signal.SIGTERM) is repr
+assert signal.signal(signal.SIGTERM, signal.SIG_DFL) is repr
+assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+{TERMINATE}""")
+    assert status == -15
+
+
+@pytest.mark.parametrize("before", ["", "vars(os).pop('memfd_create', None)"], ids=["usual", "without memfd"])
+def test_the_program_can_set_tmpdir_after_the_import(run, tmp_path, capfd, before):
+    _, slot, _ = run(
+        f"{before}\n{IMPORT}import tempfile; os.environ['TMPDIR'] = os.getcwd(); print(tempfile.gettempdir())"
+    )
+    assert slot.pid
+    assert capfd.readouterr().out == f"{tmp_path}\n"
+
+
 @pytest.mark.parametrize(("steps", "first"), [([0, 1], 0), ([5, 5, 6], 5), ([5, 6, 0, 7], RECOUNTED)])
-def test_the_board_shows_where_a_worker_began_or_that_it_counts_anew(start, board, steps, first):
-    start(f"from rdzv_core import worker\nfor step in {steps}: worker.progress(step)").wait(60)
-    assert board.read(0).first == first
-
-
-@pytest.mark.parametrize("wrapper", ["timeout 600", "setsid"])
-def test_a_kill_reaches_a_program_in_a_group_of_its_own(start, wrapper):
-    process = start("import time; print(); time.sleep(100)", "sh", "-c", f'{wrapper} "$@"; true', "sh")
-    process.stdout.readline()
-    processes.kill(process.pid)
-    assert process.communicate(timeout=60) == (b"", None)  # the program has closed the pipe too
+def test_the_board_shows_where_a_worker_began_or_that_it_counts_anew(run, steps, first):
+    assert run(f"from rdzv_core import worker\nfor step in {steps}: worker.progress(step)")[1].first == first

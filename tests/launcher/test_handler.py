@@ -17,8 +17,8 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
     from torch.distributed.elastic.rendezvous import api as torch_api
 
-    from rdzv_core.torchrun import handler as torchrun_handler
-    from rdzv_core.torchrun.handler import TorchrunHandler, ending
+    from rdzv_core.torchrun.handler import TorchrunHandler
+    from rdzv_core.torchrun.supervisor import leaving
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 
@@ -43,7 +43,7 @@ def failed_workers() -> Exception:
     ],
 )
 def test_the_exception_in_flight_is_the_reason_of_a_shutdown(make, outcome: str | None, words: str):
-    found, reason = ending(make())
+    found, reason = leaving.ending(make())
     assert found == outcome
     assert words in reason
 
@@ -114,7 +114,7 @@ def test_a_shutdown_never_raises(party: Party, caplog, monkeypatch: pytest.Monke
 
 
 def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(party: Party, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(torchrun_handler, "SHUTDOWN_SECONDS", 0.2)
+    monkeypatch.setattr(leaving, "SHUTDOWN_SECONDS", 0.2)
     handler = dressed(party, 1, 1, stores=hash_stores(), close_timeout=600.0)
     handler.next_rendezvous()
     party.store.cut()

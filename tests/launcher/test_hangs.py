@@ -1,143 +1,221 @@
-"""What a launcher makes of its workers' samples, and of their use of the machine. The clock is fake."""
+"""What a launcher tells the leader when its workers do not move."""
 
 from __future__ import annotations
 
-import os
+from collections.abc import Callable
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.proc.activity import Activity, Usage
-from rdzv_core.torchrun.watchers import hangs as counting
-from rdzv_core.worker.board import Slot
-from rdzv_core.worker.samples import LauncherSamples, Request, Sample
+from rdzv_core.dynamic.door import Place, Position, Restart, Standstill
+from rdzv_core.torchrun.rules.signs import Signs
+from rdzv_core.torchrun.watchers.hangs import FIRST_GROUP, Hangs
+from rdzv_core.torchrun.watchers.interface import Round
+from rdzv_core.worker.samples import Awaited, Gap
+from tests.launcher.scenes import begun, look, said, scene, unsaid
 
-TIMEOUT = 100.0
-
-
-@pytest.fixture
-def watch(monkeypatch):
-    """Watch one worker whose counts last changed at the time 1. Returns each report with its time."""
-    monkeypatch.setattr(counting, "read_usage", lambda _: Usage())
-
-    def watch(change=lambda sample: sample, *, slot=Slot(), state="", excused=0):  # noqa: B008
-        reports, now = [], 0
-
-        def read(_):
-            return change(Sample(os.getpid(), now, 1.0, 1.0, {"0g": 7, "1g": 2}, []))
-
-        counts = counting.Counting(TIMEOUT, read)
-        for now in range(1, 400, 5):
-            if now <= excused:
-                counts.excuse(now)
-            if counts.has_news({0: slot}, now, lambda _: state):
-                reports.append((now, counts.reported and counts.reported.positions[0]))
-        return reports
-
-    return watch
+TIMEOUT, LIMIT = 100.0, 300.0
+COUNTS = {"0g": 7, "1g": 2}
+STACK = '  File "/work/train.py", line 7 in main\n'
 
 
-def idle_from(reports):
-    return next((now for now, position in reports if position and not position.works), None)
+def still(**changes: Any) -> Signs:
+    """A worker whose counts last changed at the time 1."""
+    return replace(Signs(counted=1.0, has_joined=True, begun=COUNTS), **changes)
 
 
-def test_a_worker_is_reported_after_the_timeout_and_then_once_a_minute(watch):
-    assert [now for now, _ in watch()] == [101, 161, 221, 281, 341]
+def watch(signs_at: Callable[[float], Signs], **more: Any) -> dict[int, Standstill | None]:
+    """Watch one worker. Return the reports by their times."""
+    hangs = begun(Hangs, hang_timeout=TIMEOUT)
+    looks = {now: unsaid(look(hangs, now, signs_at(now), **more)) for now in range(1, 400, 5)}
+    return {now: actions[0].standstill for now, actions in looks.items() if actions}
 
 
-def test_a_worker_whose_counts_change_costs_no_report(watch):
-    assert watch(lambda sample: sample._replace(counted_at=sample.at)) == []
+def idle_from(reports: dict[int, Standstill | None]) -> int | None:
+    return next((now for now, report in reports.items() if report and not report.positions[0].works), None)
 
 
-def test_a_report_is_taken_back(watch):
-    reports = watch(lambda sample: sample._replace(counted_at=sample.at) if sample.at > 110 else sample)
-    assert reports[1:] == [(111, None)]
+def report(now: float, *workers: Signs, world: int = 2, **options: Any) -> Standstill | None:
+    hangs = begun(Hangs, **{"hang_timeout": TIMEOUT, **options})
+    return next((news.standstill for news in unsaid(look(hangs, now, *workers, round=Round(world=world)))), None)
 
 
-@pytest.mark.parametrize(
-    ("counted_at", "finished_at", "seconds"), [(None, 200, 0), (1, 150, 7), (150, 152, 5), (150, 200, 0)]
-)
-def test_a_node_that_finishes_just_after_a_standstill_waits_for_the_reports_of_the_others(
-    monkeypatch, counted_at, finished_at, seconds
-):
-    monkeypatch.setattr(counting, "read_usage", lambda _: Usage())
-    now = 0
-
-    def read(_):
-        has_moved = counted_at is None or now >= counted_at > 1
-        return Sample(os.getpid(), now, now if has_moved else 1.0, now, {"0g": 7}, [])
-
-    counts = counting.Counting(TIMEOUT, read)
-    for now in range(5, finished_at + 1, 5):
-        counts.has_news({0: Slot()}, now, lambda _: "")
-    assert counts.finish(finished_at) == seconds
-    assert counts.reported is None
+def test_a_worker_is_reported_after_the_timeout_and_then_once_a_minute():
+    assert list(watch(lambda _: still())) == [101, 161, 221, 281, 341]
 
 
-def test_a_worker_that_waits_reports_only_the_group_in_which_it_does(watch):
-    position = watch(lambda sample: sample._replace(pending=["1g"]))[0][1]
-    assert (position.waits, position.begun) == (True, {"1g": 2})
+@pytest.mark.parametrize("move", ["counted", "stepped"])
+def test_a_worker_that_moves_costs_no_report(move):
+    assert watch(lambda now: still(**{move: now})) == {}
 
 
-def test_an_old_sample_does_not_show_that_a_worker_waits(watch):
-    assert not watch(lambda sample: sample._replace(at=1.0, pending=["1g"]))[0][1].waits
+def test_without_the_option_nothing_is_reported():
+    assert report(1e9, still(), hang_timeout=None, stall_timeout=LIMIT) is None
 
 
-def test_the_timeout_counts_from_the_last_sign_of_work(watch):
-    assert idle_from(watch(lambda sample: sample._replace(moved_at=min(sample.at, 151)))) == 251
-    assert idle_from(watch(slot=Slot(at=1.0, pause=152))) == 251
-    assert idle_from(watch(excused=151)) == 251
+def test_a_report_is_taken_back():
+    assert list(watch(lambda now: still(counted=now if now > 110 else 1)).items())[1:] == [(111, None)]
+
+
+def test_the_time_of_a_worker_that_has_never_moved_counts_from_its_start():
+    assert idle_from(watch(lambda _: Signs(), round=Round(began=51))) == 151
 
 
 @pytest.mark.parametrize(
-    "change", [lambda _: None, lambda s: s._replace(is_readable=False), lambda s: s._replace(pid=2**22 + 1)]
-)
-def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch, change):
-    assert idle_from(watch(change)) is None
-    assert idle_from(watch(change, state=processes.STOPPED)) == 101
-
-
-@pytest.mark.parametrize(
-    ("usage", "works", "works_while_pending"),
+    ("signs", "position"),
     [
-        (lambda t: Usage(bytes=500 * t, faults=5 * t, cpu=0.02 * t), False, False),
-        (lambda t: Usage(bytes=60_000 * (t // 15)), False, False),
-        (lambda t: Usage(bytes=40_000 * t), True, False),
-        (lambda t: Usage(bytes=5e6 * t), True, True),
-        (lambda t: Usage(faults=1000 * t), True, False),
-        (lambda t: Usage(cpu=t), True, False),
-        (lambda _: Usage(runnable=frozenset([7])), True, False),
-        (lambda t: Usage(runnable=frozenset([7] * (t == 50))), False, False),
-        (lambda t: Usage(bytes=t, main_bytes=t), True, False),
-        (lambda t: Usage(disk_waits=t), True, True),
-        (lambda _: Usage(disk_waits=1), False, False),
-    ],
-    ids=[
-        "log",
-        "monitor",
-        "slow save",
-        "save",
-        "mapped file",
-        "child",
-        "starved",
-        "awake once",
-        "main thread",
-        "flush",
-        "dead disk",
+        pytest.param(still(stack=STACK), Position(rank=0, where="main (train.py:7)", begun=COUNTS), id="asleep"),
+        pytest.param(still(state="odd"), Position(rank=0, state="odd", begun=COUNTS), id="an odd state"),
+        pytest.param(
+            still(awaited=Awaited.PEERS, pending=("1g",)),
+            Position(rank=0, waits=True, begun={"1g": 2, FIRST_GROUP: 1}),
+            id="only the group in which it waits",
+        ),
+        pytest.param(still(pending=("1g",)), Position(rank=0, begun=COUNTS), id="an old sample shows no wait"),
+        pytest.param(still(awaited=Awaited.LOADER), Position(rank=0, loads=True, begun=COUNTS), id="a DataLoader"),
+        pytest.param(Signs(), Position(rank=0, begun={FIRST_GROUP: 0}), id="before the first group"),
+        pytest.param(Signs(awaited=Awaited.PEERS), Position(rank=0, waits=True, begun={FIRST_GROUP: 1}), id="in it"),
+        pytest.param(still(ended=2), Position(rank=0, exited=True, begun=COUNTS), id="exited"),
     ],
 )
-def test_which_use_of_the_machine_is_work(usage, works, works_while_pending):
-    for is_pending, expected in [(False, works), (True, works_while_pending)]:
-        activity = Activity(TIMEOUT / 4)
-        assert any([activity.shows_work(usage(t), t, is_pending=is_pending) for t in range(0, 100, 5)]) == expected  # noqa: C419
+def test_where_a_worker_is(signs, position):
+    assert report(200, signs).positions == (position,)
 
 
-def test_half_a_sample_is_none_and_a_huge_one_loses_its_stack():
-    samples, sample = LauncherSamples("run", 2, Request(1.0, 1, enters_workers=True)), Sample(1, 2, 3, 4, {"0g": 5}, [])
-    try:
-        samples.write(7, sample._replace(stack="x" * 10**6))
-        assert (samples.read(6), samples.read(7)) == (None, sample)
-        samples._memory[samples._memory.find(b"0g")] = 0
-        assert samples.read(7) is None
-    finally:
-        samples.close()
+@pytest.mark.parametrize(
+    ("sign", "text"),
+    [
+        ("ran", "process 7 runs Python code"),
+        ("computed", "process 7 computes"),
+        ("read", "process 7 reads"),
+        ("wrote", "process 7 writes"),
+        ("sent", "process 7 sends"),
+        ("unknown", "its launcher cannot watch it"),
+        ("paused_until", "it has announced a pause"),
+    ],
+)
+def test_a_worker_is_reported_with_its_sign_of_work_and_is_idle_a_timeout_after_the_last(sign, text):
+    reports = watch(lambda now: still(**{sign: min(now, 151)}, doers={sign: "process 7"}))
+    assert reports[101].positions[0].sign == text
+    assert idle_from(reports) == 251
+
+
+def test_the_pause_of_a_callback_hides_no_hang():
+    assert idle_from(watch(lambda _: still(stepped=1, step_paused_until=1800))) == 101
+
+
+def test_the_time_of_a_suspension_or_a_notice_does_not_count():
+    reports = watch(lambda _: still(), timers_reset=151)
+    assert (min(reports), idle_from(reports)) == (251, 251)
+
+
+def test_one_worker_alone_is_not_reported_while_it_works():
+    assert report(200, still(ran=150), world=1) is None
+    assert report(250, still(ran=150), world=1) is not None
+
+
+def test_a_report_says_for_how_long_ranks_wait_and_whether_others_move():
+    waits = still(counted=50, awaited=Awaited.PEERS)
+    assert [
+        (one.seconds, one.moves) for one in (report(200, still(), waits), report(200, still(), still(counted=199)))
+    ] == [(150, False), (199, True)]
+
+
+def test_the_end_of_the_last_worker_is_reported_at_once_and_not_repeated():
+    hangs = begun(Hangs, hang_timeout=TIMEOUT)
+    assert look(hangs, 10, still(), still(ended=9)) == []
+    (news,) = look(hangs, 10.01, still(ended=10.01), still(ended=9))
+    assert [position.exited for position in news.standstill.positions] == [True, True]
+    assert look(hangs, 90, still(ended=10.01), still(ended=9)) == []
+
+
+# --- stall_timeout for a program without steps ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("workers", "overdue_at"),
+    [
+        pytest.param([still()], 301, id="asleep"),
+        pytest.param([still(ran=300, computed=300, read=300, wrote=300, sent=300)], 301, id="whatever it does"),
+        pytest.param([still(), still(counted=50)], 350, id="the last move of any worker"),
+        pytest.param([still(), still(ended=50)], 350, id="the end of another worker"),
+        pytest.param([Signs()], 300, id="before its first collective"),
+        pytest.param([still(stepped=1, paused_until=500)], 500, id="a pause"),
+    ],
+)
+def test_stall_timeout_is_the_hard_limit(workers, overdue_at):
+    assert [report(now, *workers, stall_timeout=LIMIT).overdue for now in (overdue_at - 1, overdue_at)] == [False, True]
+
+
+def test_it_holds_also_if_it_is_shorter_than_hang_timeout():
+    assert report(30, still(), stall_timeout=30) is None
+    assert report(31, still(), stall_timeout=30).overdue
+
+
+@pytest.mark.parametrize(
+    ("signs", "more"),
+    [
+        pytest.param(still(), {"stall_timeout": None}, id="off"),
+        pytest.param(still(), {"stall_timeout": "auto"}, id="auto"),
+        pytest.param(still(), {"world": 1}, id="one worker"),
+        pytest.param(still(stepped=1, calls=1), {}, id="calls"),
+        pytest.param(still(has_callback=True), {}, id="a callback"),
+        pytest.param(still(stepped=1, paused_until=2e6), {}, id="a pause"),
+        pytest.param(still(unknown=1e6), {}, id="an unknown worker"),
+    ],
+)
+def test_these_have_no_hard_limit(signs, more):
+    assert not report(1e6, signs, still(), **{"stall_timeout": LIMIT, **more}).overdue
+
+
+def test_a_program_that_reported_steps_in_an_earlier_round_has_none_at_its_start():
+    hangs = begun(Hangs, hang_timeout=TIMEOUT, stall_timeout=LIMIT)
+    look(hangs, 1, still(stepped=1, calls=1))
+    hangs.begin(Round(number=2))
+    assert not look(hangs, 1e6, still())[0].standstill.overdue
+
+
+# --- the log -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("signs", "restart", "needs_stacks"),
+    [(still(), Restart.STALL, True), (still(), Restart.LOSS, False), (still(counted=199), Restart.STALL, False)],
+)
+def test_the_stacks_are_needed_when_a_reported_hang_ends_the_round(signs, restart, needs_stacks):
+    hangs = begun(Hangs, hang_timeout=TIMEOUT)
+    look(hangs, 200, signs)
+    assert hangs.needs_stacks(scene(200, signs, restart=restart)) == needs_stacks
+
+
+@pytest.mark.parametrize(("now", "remedy"), [(200, "raise hang_timeout"), (400, "raise stall_timeout")])
+def test_the_last_report_has_the_places_of_the_stacks_and_the_log_names_the_option(now, remedy):
+    hangs, workers = begun(Hangs, hang_timeout=TIMEOUT, stall_timeout=LIMIT), [still(stack=STACK)] * 2
+    look(hangs, now, *workers)
+    actions = list(hangs.explain(scene(now, *workers), {0: Place(rank=0, where="load (data.py:3)"), 1: Place(rank=1)}))
+    (news,) = unsaid(actions)
+    assert news.is_last
+    assert [position.where for position in news.standstill.positions] == ["load (data.py:3)", "main (train.py:7)"]
+    assert remedy in said(actions)
+
+
+@pytest.mark.parametrize(("signs", "reports"), [(still(), 1), (Signs(), 0), (still(blindness="no counters"), 0)])
+def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
+    assert len(list(begun(Hangs, stall_timeout=10).explain(scene(50, still(), signs), {}))) == reports
+
+
+@pytest.mark.parametrize(
+    ("signs", "warns_at", "word"),
+    [
+        (still(gaps=frozenset([Gap.BLOCKING_WAIT])), 1, "TORCH_NCCL_BLOCKING_WAIT"),
+        (still(gaps=frozenset([Gap.CUDA_GRAPHS])), 1, "CUDA graphs"),
+        (still(gaps=frozenset([Gap.TRANSFERS])), 1, "send and recv"),
+        (still(blindness="no counters"), 1, "newer torch"),
+        (still(blindness="no sample"), 101, "PYTHONPATH"),
+    ],
+)
+def test_what_cannot_be_counted_is_said_once(signs, warns_at, word):
+    hangs = begun(Hangs, hang_timeout=TIMEOUT)
+    lines = {now: said(look(hangs, now, signs, signs)).count(word) for now in (1, 100, 101, 200)}
+    assert {now: count for now, count in lines.items() if count} == {warns_at: 1}

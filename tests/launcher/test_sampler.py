@@ -1,33 +1,321 @@
-"""The thread that takes samples in a worker."""
+"""How a launcher keeps the signs of a real worker. The clock is fake, and most samples are written by the test."""
 
 from __future__ import annotations
 
-import mmap
-import os
-from types import SimpleNamespace
+import math
+import signal
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_core.worker import collectives, watch
-from rdzv_core.worker.samples import Samples
+from rdzv_core.torchrun.proc import processes
+from rdzv_core.torchrun.proc.activity import Thread
+from rdzv_core.torchrun.proc.traffic import Connections
+from rdzv_core.torchrun.rules.exits import BLOCKED_SECONDS, EXIT_SECONDS, FROZEN_SECONDS, hangs_at_exit
+from rdzv_core.torchrun.rules.signs import AGAINST_HANG, NEVER, Signs
+from rdzv_core.torchrun.sampling import sampler as sampling
+from rdzv_core.torchrun.sampling.sampler import WorkerSampler
+from rdzv_core.worker import board
+from rdzv_core.worker.samples import Awaited, Gap, Sample, Stage, find_samples
+from tests.launcher.puppets import SHELL, Puppet, await_state, end
+from tests.launcher.scenes import OPTIONS
+
+TIMEOUT = 100.0
 
 
-def test_a_sampler_that_has_crashed_says_that_its_counts_are_unknown(monkeypatch: pytest.MonkeyPatch):
-    """Its last good sample would grow old, and the launcher would take that for a hang."""
+class Watched:
+    """A worker and its sampler."""
 
-    def read_statuses(_: object) -> None:
-        raise KeyError("another torch has other names")
+    def __init__(self, worker: Puppet, sampler: WorkerSampler) -> None:
+        self.worker, self.sampler = worker, sampler
 
-    monkeypatch.setattr(collectives, "read_counters", lambda: [collectives.Counter("0", "gloo", 5)])
-    monkeypatch.setattr(collectives, "read_statuses", read_statuses)  # the second sample is the first to call it
-    monkeypatch.setattr(watch, "INTERVAL", 0.001)
-    monkeypatch.setattr(watch, "atexit", SimpleNamespace(register=lambda _: None))
-    samples = Samples(mmap.mmap(-1, 2**17))
+    def look(self, now: float) -> Signs:
+        self.sampler.look(now, Connections())
+        return self.sampler.signs
 
-    watch.start(samples, 0, on_join=lambda: None)
+    def sample(self, now: float, **changes: Any) -> Signs:
+        """Look after a sample whose counts last changed at the time 1."""
+        find_samples().write(0, Sample(self.worker.pid, now, 1.0, 1.0, {"0g": 7, "1g": 2}, [])._replace(**changes))
+        return self.look(now)
 
-    eventually("an unreadable sample", lambda: (last := samples.read(0)) and not last.is_readable, within=20)
-    sample = samples.read(0)
-    assert sample is not None
-    assert (sample.pid, sample.begun, sample.pending) == (os.getpid(), {}, [])
+    def say(self, place: int, value: float) -> None:
+        board.find_board().slot(0)[place] = value
+
+    def has_failed(self, now: float, error_file: str = "") -> bool:
+        self.look(now)
+        self.sampler.look_for_error(error_file, now, Connections())
+        return hangs_at_exit(self.sampler.signs, now)
+
+
+@pytest.fixture
+def watch(share, puppet) -> Callable[..., Watched]:
+    def watch(*wrapper: str, rank: int | None = None, hang_timeout: float | None = TIMEOUT) -> Watched:
+        memory = share(hang_timeout=hang_timeout)
+        worker = puppet(*wrapper, rank=rank)
+        return Watched(worker, WorkerSampler(0, worker.process.pid, memory, OPTIONS | {"hang_timeout": hang_timeout}))
+
+    return watch
+
+
+# --- what a worker says --------------------------------------------------------------------------------------
+
+
+def test_the_signs_have_what_a_worker_has_said(watch):
+    watched = watch(*SHELL, rank=0, hang_timeout=None)
+    assert (watched.look(0), watched.sampler.program) == (Signs(), watched.worker.pid)
+    watched.worker.do("worker.progress(5); worker.progress(6, work=0.5); worker.saved(); worker._expect_steps()")
+    signs = watched.look(0)
+    assert (signs.step, signs.first_step, signs.calls, signs.work, signs.has_callback) == (6, 5, 2, 0.5, True)
+    assert 0 < signs.stepped <= signs.saved
+    watched.worker.do("worker.progress(0)")
+    assert (watched.look(0).recounts, watched.look(0).first_step) == (True, None)
+
+
+def test_the_pause_of_a_callback_is_kept_apart_from_that_of_the_program(watch):
+    watched = watch(rank=0, hang_timeout=None)
+
+    def after(line: str) -> tuple[float, float]:
+        watched.worker.do(line)
+        signs = watched.look(0)
+        return signs.paused_until - signs.stepped, signs.step_paused_until - signs.stepped
+
+    assert after("worker._pause_steps(60)") == (NEVER, pytest.approx(60))
+    assert after("worker.progress(pause=600)") == pytest.approx((600, 600))
+    programs = watched.look(0).paused_until
+    assert (after("worker._pause_steps(60)")[1], watched.look(0).paused_until) == (pytest.approx(60), programs)
+    assert after("worker.progress()") == (NEVER, NEVER)
+
+
+def test_each_pause_of_an_earlier_release_is_one_of_the_program(watch):
+    watched = watch()
+    watched.say(board.AT, 10)
+    watched.say(board.PAUSE, 60)
+    assert watched.look(0).paused_until == 70
+
+
+@pytest.mark.parametrize("step", [math.nan, math.inf])
+def test_a_step_that_is_no_number_is_ignored(watch, step):
+    watched = watch()
+    watched.say(board.STEP, step)
+    assert (watched.look(0).step, watched.look(0).first_step) == (None, None)
+
+
+# --- its samples ---------------------------------------------------------------------------------------------
+
+
+def test_the_signs_have_what_a_sample_shows(watch):
+    signs = watch().sample(50, moved_at=40, pending=["1g"], stack="text", gaps=[Gap.TRANSFERS, 99])
+    assert (signs.counted, signs.ran, signs.begun, signs.pending) == (1, 40, {"0g": 7, "1g": 2}, ("1g",))
+    assert (signs.awaited, signs.stack, signs.gaps, signs.has_joined) == (Awaited.PEERS, "text", {Gap.TRANSFERS}, True)
+
+
+@pytest.mark.parametrize(
+    ("changes", "awaited"),
+    [
+        pytest.param({"awaited": Awaited.LOADER}, Awaited.LOADER, id="fresh"),
+        pytest.param({"awaited": Awaited.LOADER, "at": 1}, Awaited.UNKNOWN, id="old"),
+        pytest.param({"pending": ["1g"], "at": 1}, Awaited.UNKNOWN, id="old and pending"),
+        pytest.param({"awaited": Awaited.EXIT, "at": 1}, Awaited.PEERS, id="it ends its group at the exit"),
+        pytest.param({"awaited": Awaited.EXIT, "at": 1, "begun": {}}, Awaited.UNKNOWN, id="it has none"),
+        pytest.param({"awaited": 99}, Awaited.UNKNOWN, id="of a later release"),
+    ],
+)
+def test_whom_a_worker_waits_for(watch, changes, awaited):
+    assert watch().sample(50, **changes).awaited is awaited
+
+
+def test_half_a_sample_is_none_and_a_huge_one_loses_its_stack(share):
+    share(hang_timeout=TIMEOUT)
+    samples, sample = find_samples(), Sample(1, 2, 3, 4, {"0g": 5}, [], threads=[1], gaps=[])
+    samples.write(7, sample._replace(stack="x" * 10**6))
+    assert (samples.read(6), samples.read(7)) == (None, sample)
+    samples._memory[samples._memory.find(b"0g")] = 0
+    assert samples.read(7) is None
+
+
+@pytest.mark.parametrize(("changes", "blindness"), [(None, "no sample"), ({"is_readable": False}, "no counters")])
+def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch, changes, blindness):
+    watched = watch()
+    signs = watched.look(50) if changes is None else watched.sample(50, **changes)
+    assert (signs.blindness, signs.unknown) == (blindness, 50)
+    watched.worker.process.send_signal(signal.SIGSTOP)
+    await_state(watched.worker.pid, "T")
+    assert (watched.look(60).state, watched.look(60).unknown) == (processes.STOPPED, 50)
+
+
+@pytest.mark.parametrize(("stage", "blindness"), [(Stage.HAS_TORCH, "no sample"), (Stage.JOINED, None)])
+def test_a_python_with_another_below_it_may_be_a_wrapper_until_it_joins_a_group(watch, stage, blindness):
+    watched = watch(*SHELL)
+    assert watched.sample(50, stage=stage).blindness is None
+    watched.worker.fork()
+    assert watched.sample(60, stage=stage).blindness == blindness
+
+
+def test_the_sample_of_a_process_that_has_gone_says_nothing_about_the_program(watch):
+    watched = watch()
+    watched.say(board.PID, watched.worker.pid)
+    assert watched.sample(50, pid=2**22 + 1).unknown == 50
+
+
+def test_a_program_has_ended_before_its_shell_which_may_start_another(watch):
+    watched = watch()
+    first = watched.worker.fork()
+    assert watched.sample(50, pid=first).is_at_work
+    end(first)
+    assert [watched.look(now).ended for now in (60, 70)] == [60, 60]
+    assert watched.sample(80, pid=watched.worker.fork()).is_at_work
+
+
+def test_a_worker_that_has_exited_keeps_its_last_counts_and_waits_for_nobody(watch):
+    watched = watch()
+    watched.sample(50, pending=["1g"])
+    watched.sample(51, begun={"0g": 8})  # too soon for a look
+    watched.sampler.note_exit(52)
+    signs = watched.look(60)
+    assert (signs.has_exited, signs.ended, signs.begun, signs.awaited) == (True, 52, {"0g": 8}, Awaited.UNKNOWN)
+
+
+# --- what its processes do -----------------------------------------------------------------------------------
+
+
+def main(**uses: Any) -> tuple[int, str, dict[str, Any]]:
+    return 0, "python", uses
+
+
+def thread(name: str, **uses: Any) -> tuple[int, str, dict[str, Any]]:
+    return 1, name, uses
+
+
+PENDING, ALONE = {"pending": ["1g"]}, {"stage": Stage.HAS_TORCH, "begun": {}}
+
+
+@pytest.mark.parametrize(
+    ("user", "sample", "sign"),
+    [
+        pytest.param(main(), {}, None, id="nothing"),
+        pytest.param(thread("saver", wrote=40_000), {}, "wrote", id="a slow save"),
+        pytest.param(thread("saver", wrote=40_000), PENDING, None, id="too little for a rank that waits"),
+        pytest.param(thread("saver", wrote=5_000_000), PENDING, "wrote", id="enough for it"),
+        pytest.param(thread("pool", cpu=1), {}, "computed", id="a thread computes"),
+        pytest.param(thread("pool", cpu=1), PENDING, None, id="while its rank waits"),
+        pytest.param(thread("pt_autograd_0", cpu=1), {}, None, id="autograd spins"),
+        pytest.param(thread("pt_autograd_0", cpu=1), ALONE, "computed", id="it cannot before the first group"),
+        pytest.param(main(read=1), {}, "read", id="the main thread reads"),
+        pytest.param(main(read=1), {"polls": True}, None, id="it polls"),
+        pytest.param(thread("python", wakes=10), {"awaited": Awaited.TASK}, "computed", id="the thread of a task"),
+        pytest.param(thread("python", wakes=10), {}, None, id="a heartbeat"),
+    ],
+)
+def test_the_sample_decides_which_use_of_the_machine_is_work(watch, monkeypatch, user, sample, sign):
+    watched, (offset, name, rates) = watch(), user
+    pid = watched.worker.pid
+    for now in range(10, 100, 5):
+        threads = {pid + offset: Thread(pid, name, age=now - 9, **{use: rate * now for use, rate in rates.items()})}
+        monkeypatch.setattr(sampling, "read_threads", lambda _, threads=threads: threads)
+        signs = watched.sample(now, threads=[pid, pid + 1], **sample)
+    assert [name for name in AGAINST_HANG.signs if getattr(signs, name) > 1] == ([sign] if sign else [])
+    assert sign is None or signs.doers[sign].startswith(f"process {pid} (")
+
+
+def test_the_processes_of_a_worker_that_moves_are_not_read(watch, monkeypatch):
+    watched = watch()
+    monkeypatch.delattr(sampling, "read_threads")
+    assert [watched.sample(now, counted_at=now - 1).counted for now in (50, 60)] == [49, 59]
+
+
+def test_a_real_child_that_writes_works(watch):
+    watched = watch()
+    watched.worker.do("def write(*_): os.write(os.open(os.devnull, os.O_WRONLY), bytes(10**7))")
+    child = watched.worker.fork("first=lambda: signal.signal(signal.SIGUSR1, write)")
+    await_state(child, "S")
+    assert watched.sample(10).wrote == NEVER
+    processes.send(child, processes.stat(child).started, signal.SIGUSR1)
+    eventually("it has written", lambda: processes.read_io(child, b"wchar") > (10**7,))
+    signs = watched.sample(15)
+    assert (signs.wrote, signs.doers["wrote"].split()[1]) == (15, str(child))
+
+
+def test_a_loop_that_sleeps_between_its_writes_to_a_file_works(watch):
+    watched = watch()
+    watched.worker.do("file = open('model', 'wb', buffering=0)")
+    assert watched.sample(10, polls=True).wrote == NEVER
+    watched.worker.do("file.write(b'w')")
+    assert watched.sample(15, polls=True).wrote == 15
+
+
+def test_a_poll_does_not_work_because_another_thread_writes_a_heartbeat_to_a_file(watch):
+    watched = watch()
+    watched.worker.do("import threading; file = open('heartbeat', 'wb', buffering=0)")
+    watched.worker.do("def beat(*_): (one := threading.Thread(target=file.write, args=[b'w'])).start(); one.join()")
+    watched.worker.do("signal.signal(signal.SIGUSR1, beat)")  # do() itself makes the main thread write
+    watched.sample(10, polls=True)
+    before = processes.read_io(watched.worker.pid, b"wchar")
+    watched.worker.process.send_signal(signal.SIGUSR1)
+    eventually("it has written", lambda: processes.read_io(watched.worker.pid, b"wchar") > before)
+    assert watched.sample(15, polls=True).wrote == NEVER
+
+
+# --- after an exception --------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def error_file(tmp_path) -> str:
+    (tmp_path / "error.json").write_text("{}")
+    return str(tmp_path / "error.json")
+
+
+@pytest.mark.parametrize("error_file", ["", "/dev/null"])
+def test_a_worker_without_an_error_may_wait_for_ever(watch, error_file):
+    watched = watch(hang_timeout=None)
+    assert not any(watched.has_failed(now, error_file) for now in (0, 1e6))
+
+
+def test_after_an_uncaught_exception_a_worker_has_failed_unless_it_saves(watch):
+    watched = watch(hang_timeout=None)
+    watched.say(board.PID, watched.worker.pid)
+    watched.say(board.PAUSE, board.RAISED)
+    assert not watched.has_failed(0)
+    watched.worker.do("file = open('emergency', 'wb')")
+    assert not watched.has_failed(9)
+    watched.worker.do("file.close()")
+    assert [watched.has_failed(now) for now in (10, 9 + EXIT_SECONDS)] == [False, True]
+
+
+def test_the_shell_around_such_a_program_may_go_on(watch):
+    watched = watch(hang_timeout=None)
+    watched.say(board.PID, program := watched.worker.fork())
+    watched.say(board.PAUSE, board.RAISED)
+    assert not watched.has_failed(0)
+    end(program)
+    assert not watched.has_failed(1000)
+
+
+def test_after_an_error_file_alone_a_worker_has_failed_if_it_stands_still(watch, error_file):
+    watched = watch(*SHELL, hang_timeout=None)
+    assert [watched.has_failed(now, error_file) for now in (0, BLOCKED_SECONDS, FROZEN_SECONDS)] == [False, False, True]
+
+
+def test_sooner_if_it_waits_for_a_lock(watch, error_file):
+    watched = watch(hang_timeout=None)
+    watched.worker.tell("import _thread; lock = _thread.allocate_lock(); lock.acquire(); lock.acquire()")
+    eventually("it waits", lambda: processes.waits_for(watched.worker.pid) == "lock")
+    assert [watched.has_failed(now, error_file) for now in (0, BLOCKED_SECONDS)] == [False, True]
+
+
+def test_a_worker_that_has_gone_on_after_its_recorded_error_has_not_failed(watch, error_file):
+    watched = watch(hang_timeout=None)
+    assert not watched.has_failed(0, error_file)
+    watched.worker.do("pass")
+    assert not any(watched.has_failed(now, error_file) for now in (100, 1e6))
+
+
+@pytest.mark.parametrize(
+    "line", ["os.system('cat')", "os.execvp('sh', ['sh', '-c', 'cat; true'])"], ids=["python", "shell"]
+)
+def test_nor_has_one_that_waits_for_its_child(watch, error_file, line):
+    watched = watch(hang_timeout=None)
+    watched.worker.tell(line)
+    eventually("it waits", lambda: processes.waits_for(watched.worker.pid) == "child")
+    assert not any(watched.has_failed(now, error_file) for now in (0, 1000))

@@ -20,7 +20,8 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing import api as torch_processes
 
     from rdzv_core.torchrun.handler import TorchrunHandler
-    from rdzv_core.torchrun.supervisor.signals import LeaveSignals
+    from rdzv_core.torchrun.supervisor import signals as launcher_signals
+    from rdzv_core.torchrun.supervisor.signals import ECHO_SECONDS, LeaveSignals
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 
@@ -118,7 +119,7 @@ def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(told
 def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(party: Party, monkeypatch):
     times = [0.0, 0.002, 5.0]
     handler = TorchrunHandler(party.guest(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
-    monkeypatch.setattr(handler, "_state_of_workers", lambda: "HEALTHY")
+    monkeypatch.setattr(type(handler._rounds), "state_of_workers", "HEALTHY")
     assert [handler._take_sigterm() for _ in range(2)] == [True, True]
     with pytest.raises(SignalException):
         handler._take_sigterm()
@@ -138,6 +139,55 @@ def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(
     with pytest.raises(SignalException):
         kill(signal.SIGTERM)
     assert len(told.said) == 1
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    monkeypatch.setattr(launcher_signals, "monotonic", clock := Mock(return_value=0.0))
+    return clock
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("times", [1, 2])
+def test_a_signal_while_workers_start_takes_effect_once_when_all_have_started(told: Told, times: int):
+    with pytest.raises(SignalException), LeaveSignals(told).held_back():
+        as_torch_installs_them()
+        for _ in range(times):
+            kill(signal.SIGTERM)
+        told.said.append("all have started")
+    assert told.said == ["all have started", "its launcher got SIGTERM"]
+
+
+def test_a_later_second_signal_ends_a_start_that_hangs(told: Told, clock: Mock):
+    with pytest.raises(SignalException), LeaveSignals(told).held_back():
+        as_torch_installs_them()
+        kill(signal.SIGTERM)
+        clock.return_value = ECHO_SECONDS
+        kill(signal.SIGINT)
+        told.said.append("all have started")
+    assert told.said == ["its launcher got SIGINT"]
+
+
+@pytest.mark.parametrize("knows_torch", [True, False])
+def test_after_the_start_torchs_handlers_are_back_and_wrapped(told: Told, monkeypatch, knows_torch: bool):
+    torchs = torch_processes._terminate_process_handler
+    if not knows_torch:
+        monkeypatch.setattr(launcher_signals, "find_signal_handler", lambda: None)
+    with LeaveSignals(told).held_back():
+        as_torch_installs_them()
+    assert torch_processes._terminate_process_handler is torchs
+    with pytest.raises(SignalException):
+        kill(signal.SIGHUP)
+    assert told.said == ["its launcher got SIGHUP"]
+
+
+def test_a_worker_that_was_forked_during_the_start_holds_no_signal_back(told: Told, monkeypatch):
+    with LeaveSignals(told).held_back(), monkeypatch.context() as in_the_fork:
+        as_torch_installs_them()
+        in_the_fork.setattr(os, "getpid", Mock(return_value=os.getpid() + 1))
+        with pytest.raises(SignalException):
+            kill(signal.SIGTERM)
+    assert told.said == []
 
 
 def test_handlers_of_others_are_not_wrapped(told: Told):

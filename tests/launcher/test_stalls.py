@@ -1,62 +1,88 @@
-"""When the workers of a node count as stalled, and which pace they have."""
+"""When the workers of a node count as stalled."""
 
 from __future__ import annotations
 
 import math
+from copy import deepcopy
 from itertools import accumulate
+from typing import Any
 
 import pytest
 
-from rdzv_core.dynamic.machine.report import Stall
-from rdzv_core.torchrun.watchers.stalls import StepTimes, furthest_step
-from rdzv_core.worker.board import Slot
+from rdzv_core.dynamic.door import Place, Restart, Stall, WorkersStalled
+from rdzv_core.torchrun.rules.signs import Signs
+from rdzv_core.torchrun.watchers.interface import Round
+from rdzv_core.torchrun.watchers.stalls import Stalls
+from tests.launcher.scenes import begun, look, said, scene, unsaid
+
+HEALTHY, SILENT, JUST_ENDED = (
+    WorkersStalled(None),
+    WorkersStalled(None, silent=True),
+    WorkersStalled(None, just_ended=True),
+)
 
 
-def running(rank: int) -> str:
-    return ""
+def stepped(at: float, calls: int = 5, *, pause: float = 0.0, **more: Any) -> Signs:
+    pauses = dict.fromkeys(("paused_until", "step_paused_until"), at + pause) if pause else {}
+    return Signs(stepped=at, calls=calls, **pauses, **more)
 
 
-def after(timeout: float | str | None, *slots: Slot) -> StepTimes:
-    steps = StepTimes(timeout)
-    steps.see(dict(enumerate(slots)))
-    return steps
+def news(stalls: Stalls, now: float, *workers: Signs, **more: Any) -> WorkersStalled:
+    """What a watcher that has reported nothing would report now. It is left as it is."""
+    return next(iter(unsaid(look(deepcopy(stalls), now, *workers, **more))), HEALTHY)
 
 
-def walk(steps: StepTimes, seconds: list[float], work: float = 0.0) -> float:
-    """Let one worker make steps that take so long. Returns the time at the end."""
+def stalls_after(seconds: float, stalls: Stalls, *workers: Signs, **more: Any) -> bool:
+    early, late = (news(stalls, now, *workers, **more).stall for now in (seconds, seconds + 0.1))
+    return early is None and late is not None
+
+
+def walk(stalls: Stalls, seconds: list[float]) -> Signs:
+    """Let one worker make steps that take so long."""
     for calls, at in enumerate(accumulate(seconds, initial=1.0), 1):
-        steps.see({0: Slot(at=at, calls=calls, work=work)})
-    return at
+        look(stalls, at, signs := stepped(at, calls))
+    return signs
 
 
 @pytest.mark.parametrize(
-    ("timeout", "slots", "stalls_after"),
+    ("timeout", "workers", "end"),
     [
-        (10, [Slot(at=100, calls=5)], 110),
-        (10, [Slot(at=100, calls=5), Slot(at=107, calls=5), Slot()], 117),
-        (10, [Slot(at=100, calls=5), Slot(at=100, calls=5, pause=600)], 700),
-        (10, [Slot(at=100, calls=5, pause=1)], 110),
-        ("auto", [Slot(at=100, pause=600)], 700),
+        pytest.param(10, [stepped(100)], 110, id="one worker"),
+        pytest.param(10, [stepped(100), stepped(107), Signs()], 117, id="the last of several"),
+        pytest.param(10, [stepped(100), stepped(100, pause=600)], 700, id="a pause"),
+        pytest.param(10, [stepped(100, step_paused_until=700)], 700, id="a callback's pause"),
+        pytest.param(10, [stepped(100, step_paused_until=120, paused_until=700)], 700, id="it cuts no pause short"),
+        pytest.param(10, [stepped(100, pause=1)], 110, id="a short pause"),
+        pytest.param("auto", [stepped(100, 0, pause=600)], 700, id="a pause before the first step"),
+        pytest.param(10, [stepped(100, counted=109, ran=109, wrote=109, unknown=109)], 110, id="work is no step"),
+        pytest.param(10, [stepped(100), stepped(100, ended=200)], 210, id="it may have waited for one that ended"),
     ],
 )
-def test_a_node_stalls_when_the_time_of_its_last_worker_is_over(timeout, slots, stalls_after):
-    assert after(timeout, *slots).stall(stalls_after, running) is None
-    assert after(timeout, *slots).stall(stalls_after + 0.1, running) is not None
+def test_a_node_stalls_when_the_time_of_its_last_worker_is_over(timeout, workers, end):
+    assert stalls_after(end, begun(Stalls, stall_timeout=timeout), *workers)
 
 
 @pytest.mark.parametrize(
-    ("timeout", "slot"),
-    [(None, Slot(at=1, calls=5, pause=1)), (10, Slot()), (10, Slot(at=1, calls=1)), (10, Slot(at=1, pause=math.inf))],
-    ids=["off", "silent", "first step", "endless pause"],
+    ("timeout", "signs"),
+    [
+        pytest.param(None, stepped(1, pause=1), id="off"),
+        pytest.param(10, Signs(), id="silent"),
+        pytest.param(10, stepped(1, 1), id="first step"),
+        pytest.param(10, stepped(1, 0, pause=math.inf), id="endless pause"),
+        pytest.param(10, stepped(1, ended=2), id="ended"),
+    ],
 )
-def test_these_never_stall(timeout, slot):
-    assert after(timeout, slot).stall(1e9, running) is None
+def test_these_never_stall(timeout, signs):
+    assert news(begun(Stalls, stall_timeout=timeout), 1e9, signs).stall is None
 
 
-def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_first():
-    steps = after(10, *(Slot(at=at, step=step, calls=5) for at, step in [(1, 8), (3, 7), (2, 7)]))
-    assert steps.stall(50, running) == Stall(rank=2, step=7, seconds=48)
-    assert steps.stall(50, ["stopped", "", ""].__getitem__) == Stall(rank=0, step=8, seconds=49, state="stopped")
+@pytest.mark.parametrize(
+    ("state", "stall"),
+    [("", Stall(rank=2, step=7, seconds=48)), ("odd", Stall(rank=0, step=8, seconds=49, state="odd"))],
+)
+def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_first(state, stall):
+    workers = stepped(1, step=8, state=state), stepped(3, step=7), stepped(2, step=7), stepped(1, step=2, ended=5)
+    assert news(begun(Stalls, stall_timeout=10), 50, *workers).stall == stall
 
 
 @pytest.mark.parametrize(
@@ -65,90 +91,110 @@ def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_fi
     ids=["fast", "first", "long"],
 )
 def test_auto_learns_from_all_steps_and_forgets_the_first(seconds, timeout):
-    steps = StepTimes("auto")
-    now = walk(steps, seconds)
-    assert steps.stall(now + timeout, running) is None
-    assert steps.stall(now + timeout + 1, running) is not None
+    stalls = begun(Stalls, stall_timeout="auto")
+    signs = walk(stalls, seconds)
+    assert stalls_after(signs.stepped + timeout, stalls, signs)
 
 
 @pytest.mark.parametrize(("check_interval", "timeout"), [(0.1, 30), (60, 200)])
 def test_auto_ends_a_hang_that_began_before_the_second_check(check_interval, timeout):
-    steps = StepTimes("auto", check_interval)
-    steps.see({0: Slot(at=100, calls=5)})
-    assert steps.stall(100 + timeout, running) is None
-    assert steps.stall(101 + timeout, running) is not None
+    stalls = begun(Stalls, Round(check_interval=check_interval), stall_timeout="auto")
+    assert stalls_after(100 + timeout, stalls, stepped(100))
 
 
 @pytest.mark.parametrize("calls", [1, 9])
 def test_auto_remembers_a_long_step_that_short_ones_follow_before_the_next_check(calls):
-    steps = after("auto", Slot(at=1, calls=calls))
+    stalls = begun(Stalls, stall_timeout="auto")
+    look(stalls, 1, stepped(1, calls))
     for more in range(1, 9):
-        steps.see({0: Slot(at=26 + more / 10, calls=calls + 20 * more)})
-    assert steps.stall(27 + 36, running) is None
-    assert steps.stall(27 + 51, running) is not None
+        look(stalls, 27, signs := stepped(26 + more / 10, calls + 20 * more))
+    assert news(stalls, 27 + 36, signs).stall is None
+    assert news(stalls, 27 + 51, signs).stall is not None
 
 
-@pytest.mark.parametrize("slot", [Slot(), Slot(at=100, calls=1)])
-def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(slot):
-    assert [after(10, slot).is_silent(seconds) for seconds in (10, 11)] == [False, True]
-    assert not after(None, slot).is_silent(1e9)
-    assert not after(10, slot, Slot(at=100, pause=math.inf)).is_silent(1e9)
-    assert after(10, slot, Slot(at=100, calls=2)).stall(111, running) is not None
+@pytest.mark.parametrize("signs", [Signs(), stepped(1, 1)])
+def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(signs):
+    stalls = begun(Stalls, stall_timeout=10)
+    assert [news(stalls, now, signs) for now in (10, 11)] == [HEALTHY, SILENT]
+    assert news(begun(Stalls), 1e9, signs) == HEALTHY
+    assert news(stalls, 1e9, signs, stepped(100, 0, pause=math.inf)) == HEALTHY
+    assert stalls_after(110, stalls, signs, stepped(100, 2))
 
 
 @pytest.mark.parametrize(
-    ("last_round", "pause", "stalls_after"),
+    ("last_round", "pause", "limit"),
     [([5, 1, 1], 90, 90), ([400, 1, 1], 90, 800), ([], 90, None), ([5, 1, 1], 0, None)],
     ids=["usual", "it compiles", "first round", "no limit for the start"],
 )
 @pytest.mark.parametrize("calls", [1, 2])
-def test_after_a_restart_the_limit_of_the_start_holds_for_the_first_steps(last_round, pause, stalls_after, calls):
-    before = StepTimes("auto")
-    walk(before, last_round)
-    steps = StepTimes("auto", first_steps_timeout=before.first_steps_timeout)
-    steps.see({0: Slot(at=50, pause=pause)})
-    steps.see({0: Slot(at=100, calls=calls)})
-    assert steps.stall(100 + (stalls_after or 1e9), running) is None
-    assert steps.is_silent(1e9) == (stalls_after is None)
-    assert stalls_after is None or steps.stall(101 + stalls_after, running) is not None
+def test_after_a_restart_the_limit_of_the_start_holds_for_the_first_steps(last_round, pause, limit, calls):
+    stalls = begun(Stalls, stall_timeout="auto")
+    list(stalls.end(scene(500, walk(stalls, last_round))))
+    stalls.begin(Round(number=2))
+    look(stalls, 1, stepped(1, 0, pause=pause))
+    if limit is None:
+        assert news(stalls, 1e9, stepped(100, calls)) == SILENT
+    else:
+        assert stalls_after(100 + limit, stalls, stepped(100, calls))
 
 
-@pytest.mark.parametrize("work", [0.0, 0.5])
-def test_a_worker_that_evaluates_alone_does_not_seem_slow(work):
-    steps = StepTimes(None)
-    for calls in range(1, 20):
-        steps.see({0: Slot(at=calls, calls=calls, step=calls, work=work)})
-    for calls in range(20, 99):
-        steps.see({0: Slot(at=9 * calls, calls=calls, step=19)})
-    assert steps.new_pace(0) == (work or 1)
+def test_the_time_of_a_suspension_or_a_notice_does_not_count():
+    assert stalls_after(510, begun(Stalls, stall_timeout=10), stepped(100), timers_reset=500)
 
 
-@pytest.mark.parametrize("work", [0.001, 0.01])
-def test_work_that_is_a_tiny_part_of_the_step_shows_no_slow_node(work):
-    steps = StepTimes(None)
-    walk(steps, [2] * 20, work)
-    assert steps.new_pace(0) == 0.2
+def test_a_stall_is_reported_once_and_taken_back():
+    stalls = begun(Stalls, stall_timeout=10)
+    actions = look(stalls, 111, stepped(100, step=4000))
+    assert unsaid(actions) == [WorkersStalled(Stall(rank=0, step=4000, seconds=11))]
+    assert "step 4,000 for 11 s" in said(actions)
+    assert look(stalls, 112, stepped(100, step=4000)) == []
+    assert unsaid(look(stalls, 113, stepped(113))) == [HEALTHY]
 
 
-def test_excused_time_does_not_count():
-    steps = after(10, Slot(at=100, calls=5))
-    steps.excuse(500)
-    assert steps.stall(510, running) is None
-    assert steps.stall(511, running) is not None
+def test_the_leader_hears_that_a_worker_has_just_ended_and_then_that_the_node_knows_nothing():
+    stalls, signs = begun(Stalls, stall_timeout=10), stepped(100, ended=105, has_exited=True)
+    assert [look(stalls, now, signs) for now in (105, 115, 116)] == [[JUST_ENDED], [], [SILENT]]
 
 
-def test_a_pace_is_reported_rarely_and_only_if_it_has_changed():
-    steps = StepTimes(None)
-    walk(steps, [2] * 5)
-    assert steps.new_pace(0) is None
-    walk(steps, [2] * 60)
-    assert steps.new_pace(0) == 2
-    walk(steps, [2] * 60, work=1.0)
-    assert [steps.new_pace(59), steps.new_pace(60)] == [None, 1.0]
-    walk(steps, [2] * 60, work=1.1)
-    assert steps.new_pace(1000) is None
+@pytest.mark.parametrize(
+    ("signs", "restart", "needs_stacks"),
+    [
+        pytest.param(stepped(1), Restart.LOSS, True, id="stalled"),
+        pytest.param(Signs(), Restart.STALL, True, id="silent, while others have stalled"),
+        pytest.param(Signs(), Restart.LOSS, False, id="silent"),
+        pytest.param(stepped(50), Restart.STALL, False, id="healthy"),
+    ],
+)
+def test_when_the_stacks_are_needed(signs, restart, needs_stacks):
+    stalls = begun(Stalls, stall_timeout=10)
+    look(stalls, 50, signs)
+    assert stalls.needs_stacks(scene(50, signs, restart=restart)) == needs_stacks
 
 
-def test_a_step_that_is_no_number_is_ignored():
-    assert furthest_step([Slot(step=math.nan), Slot(step=math.inf), Slot()]) is None
-    assert furthest_step([Slot(step=3), Slot(step=0)]) == 3
+def test_the_last_report_has_the_places():
+    place = Place(rank=0, where="main (train.py:7)")
+    actions = begun(Stalls, stall_timeout=10).explain(scene(50, stepped(1, step=3)), {0: place})
+    assert list(actions) == [WorkersStalled(Stall(rank=0, step=3, seconds=49, places=(place,)))]
+
+
+@pytest.mark.parametrize(
+    ("options", "world", "signs", "remedy"),
+    [
+        ({"stall_timeout": 10}, 2, Signs(), "calls, set hang_timeout"),
+        ({"stall_timeout": "auto", "hang_timeout": 5}, 2, Signs(), "give it a time"),
+        ({"stall_timeout": 10, "hang_timeout": 5}, 1, Signs(), "one worker"),
+        ({"stall_timeout": 10, "hang_timeout": 5}, 2, Signs(), ""),
+        ({"stall_timeout": 10}, 2, stepped(1, 1), ""),
+        ({}, 2, Signs(), ""),
+    ],
+)
+def test_the_log_says_once_if_the_option_has_no_effect(options, world, signs, remedy):
+    stalls = begun(Stalls, **options)
+    early, due, later = (said(look(stalls, now, signs, round=Round(world=world))) for now in (15, 31, 32))
+    assert (early, bool(due), later) == ("", bool(remedy), "")
+    assert remedy in due
+
+
+@pytest.mark.parametrize(("restart", "warns"), [(None, True), (Restart.LOSS, False)])
+def test_a_short_job_gets_that_warning_at_its_end_unless_it_was_stopped(restart, warns):
+    assert bool(said(begun(Stalls, stall_timeout=10).end(scene(2, Signs(ended=1), restart=restart)))) == warns

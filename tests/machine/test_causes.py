@@ -101,3 +101,9 @@ def test_one_short_line_says_where_all_workers_are():
     assert line == "rank 13 on h13 is in __next__ (data.py:41); 23 ranks wait in all_reduce (train.py:88)"
     line = stall_cause(stalled(*({"where": f"f (train.py:{n})"} for n in range(1000))), 1).reason
     assert line.endswith("(train.py:3); 996 more elsewhere")
+
+
+@pytest.mark.parametrize(("other", "host"), [(None, ""), (Evidence.UNEXPLAINED, ""), (Evidence.OWN_ERROR, "h1")])
+def test_an_exit_that_may_hide_an_exception_blames_nobody_and_hides_no_error(other, host):
+    reports = [{"failure": BARE, "evidence": Evidence.HIDDEN}, {"failure": OWN, "evidence": other} if other else {}]
+    assert failure_cause(members(reports), 1).host == host

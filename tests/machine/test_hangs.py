@@ -69,8 +69,36 @@ def test_a_pause_is_no_hang(positions):
     assert stall_cause(standing(*positions), 1) is None
 
 
-def test_a_member_that_cannot_report_may_be_the_one_that_works():
-    assert stall_cause(standing(waits(a=8), waits(a=8)), 1, are_all=False) is None
+@pytest.mark.parametrize(
+    ("positions", "hangs"),
+    [
+        ([waits(a=8), waits(a=8)], False),
+        ([waits(a=8), rests(a=8)], False),
+        ([waits(a=8), rests(a=7)], True),
+        ([waits(a=8), {**rests(a=8), "loads": True}], True),
+    ],
+)
+def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(positions, hangs):
+    assert (stall_cause(standing(*positions), 1, are_all=False) is not None) == hangs
+    delay = find_delay(standing(*positions), 1, are_all=False)
+    assert delay is None if hangs else delay.reason.endswith("a node that is cut off from the store may be at work")
+
+
+def with_standstill(records, **changes):
+    return [replace(r, report=replace(r.report, standstill=replace(r.report.standstill, **changes))) for r in records]
+
+
+@pytest.mark.parametrize("are_all", [True, False])
+def test_the_limit_ends_a_round_only_when_all_are_overdue_and_a_program_is_left(are_all):
+    first, second = standing(rests(a=7), works(a=7))
+    assert stall_cause([first, *with_standstill([second], overdue=True)], 1, are_all=are_all) is None
+    assert stall_cause(with_standstill([first, second], overdue=True), 1, are_all=are_all).host == ""
+    assert stall_cause(with_standstill(standing({"exited": True}), overdue=True), 1, are_all=are_all) is None
+
+
+def test_a_rank_that_has_exited_is_named_and_its_host_is_not_blamed():
+    cause = stall_cause(standing(waits(a=8), {"exited": True, "begun": {"a": 7}}), 1)
+    assert (cause.host, cause.reason) == ("", "rank 1 on h1 has exited; rank 0 on h0 waits in backward")
 
 
 def test_at_a_stall_the_counts_replace_the_guess_from_the_stacks():
@@ -83,21 +111,30 @@ def test_at_a_stall_the_counts_replace_the_guess_from_the_stacks():
 
 def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
     delay = find_delay(standing(works(a=7), {**waits(a=8), "count": 8}, waits(a=8)), 1)
-    assert delay.reason == "rank 0 on h0 has kept 9 ranks waiting in backward for 60 s; it works in save"
-    assert find_delay(standing(works(a=7), rests(a=7)), 1) is None
+    assert delay.reason == (
+        "rank 0 on h0 has kept 9 ranks waiting in backward for 60 s; it works in save. "
+        "No restart, because rank 0 may be at work"
+    )
+    assert find_delay(with_standstill(standing(works(a=7), rests(a=7)), moves=True), 1) is None
+    assert find_delay(standing({**works(a=7), "sign": "process 9 (wandb) reads"}, rests(a=7)), 1).reason == (
+        "the job has not moved for 60 s: rank 0 on h0 is in save; rank 1 on h1 is in load. "
+        "No restart, because rank 0 may be at work: process 9 (wandb) reads"
+    )
     assert find_delay(standing({**waits(a=8), "works": True}, waits(a=8)), 1).node is None
 
 
 @pytest.mark.parametrize("last", [{"works": True}, {"waits": True}, {}])
 def test_any_node_fits_into_a_record_and_keeps_each_kind_of_position(last):
     begun = {f"{group:08}n": 2**60 for group in range(100)}
-    large = {"where": 'é"' * 200, "state": "x" * 200, "begun": begun}
+    large = {"where": 'é"' * 200, "state": "x" * 200, "sign": "y" * 200, "exited": True, "begun": begun}
     kinds = [{"works": True}, {"waits": True}, {}]
     kinds = [kind for kind in kinds if kind != last] * 30 + [last]
     positions = [
         Position(rank=10**6 + n, **{**large, "where": f"{n}{large['where']}"}, **k) for n, k in enumerate(kinds)
     ]
-    (record,) = members([{"standstill": _storable_standstill(Standstill(seconds=1e8, positions=tuple(positions)))}])
+    (record,) = members(
+        [{"standstill": _storable_standstill(Standstill(seconds=1e8, positions=tuple(positions), moves=True))}]
+    )
 
     read = wire.decode_record(wire.encode_record(record))
 

@@ -12,7 +12,7 @@ import pytest
 from rdzv_core import errors
 from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.machine.rules import Rules
-from rdzv_core.torchrun.rules.status import BY_OUTCOME, BY_PART, Part, exit_status, part_after
+from rdzv_core.torchrun.rules.status import BY_OUTCOME, BY_RESULT, LauncherResult, exit_status, result_after
 
 OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
 
@@ -20,12 +20,12 @@ OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
 @pytest.mark.parametrize(
     ("part", "statuses"),
     [
-        (Part.STAYED, [0, 1, 70, 71, 75, 75]),
-        (Part.RELEASED, [0] * 6),
-        (Part.UNFIT, [69] * 6),
-        (Part.TERMINATED, [143] * 6),
-        (Part.TIMED_OUT, [75] * 6),
-        (Part.FAILED, [1] * 6),
+        (LauncherResult.STAYED, [0, 1, 70, 71, 75, 75]),
+        (LauncherResult.RELEASED, [0] * 6),
+        (LauncherResult.UNFIT, [69] * 6),
+        (LauncherResult.TERMINATED, [143] * 6),
+        (LauncherResult.TIMED_OUT, [75] * 6),
+        (LauncherResult.FAILED, [1] * 6),
     ],
 )
 def test_the_status(part, statuses):
@@ -35,26 +35,26 @@ def test_the_status(part, statuses):
 @pytest.mark.parametrize(
     ("error", "outcome", "is_replaced", "part"),
     [
-        (errors.RendezvousGracefulExitError(), "failed", False, Part.STAYED),
-        (errors.RendezvousGracefulExitError(), None, False, Part.RELEASED),
-        (errors.RendezvousClosedError(), "success", False, Part.STAYED),
-        (errors.RendezvousClosedError(), None, False, Part.FAILED),
-        (errors.RendezvousStateError(), "success", False, Part.FAILED),
-        (errors.RendezvousVetoError(), None, False, Part.UNFIT),
-        (errors.RendezvousDrainedError(), None, False, Part.UNFIT),
-        (errors.RendezvousTimeoutError(), None, False, Part.FAILED),
-        (errors.RendezvousTimeoutError(), None, True, Part.TIMED_OUT),
-        (errors.RendezvousConnectionError(), None, True, Part.TIMED_OUT),
-        (errors.RendezvousConnectionError(permanent=True), None, True, Part.FAILED),
+        (errors.RendezvousGracefulExitError(), "failed", False, LauncherResult.STAYED),
+        (errors.RendezvousGracefulExitError(), None, False, LauncherResult.RELEASED),
+        (errors.RendezvousClosedError(), "success", False, LauncherResult.STAYED),
+        (errors.RendezvousClosedError(), None, False, LauncherResult.FAILED),
+        (errors.RendezvousStateError(), "success", False, LauncherResult.FAILED),
+        (errors.RendezvousVetoError(), None, False, LauncherResult.UNFIT),
+        (errors.RendezvousDrainedError(), None, False, LauncherResult.UNFIT),
+        (errors.RendezvousTimeoutError(), None, False, LauncherResult.FAILED),
+        (errors.RendezvousTimeoutError(), None, True, LauncherResult.TIMED_OUT),
+        (errors.RendezvousConnectionError(), None, True, LauncherResult.TIMED_OUT),
+        (errors.RendezvousConnectionError(permanent=True), None, True, LauncherResult.FAILED),
     ],
 )
 def test_the_part_after_a_join(error, outcome, is_replaced, part):
-    assert part_after(error, outcome, is_replaced=is_replaced) is part
+    assert result_after(error, outcome, is_replaced=is_replaced) is part
 
 
 def test_the_page_has_one_line_for_each_status():
     page = (Path(__file__).parents[2] / "docs" / "exit-statuses.md").read_text()
-    statuses = {*BY_PART.values(), *BY_OUTCOME.values()}
+    statuses = {*BY_RESULT.values(), *BY_OUTCOME.values()}
     assert [int(number) for number in re.findall(r"^\| (\d+) \|", page, re.MULTILINE)] == sorted(statuses)
 
 

@@ -23,6 +23,7 @@ PARTS = (
     ("torchrun.private_torch",),
     ("torchrun.launch", "torchrun.barriers"),
     ("torchrun.watchers",),
+    ("torchrun.sampling",),
     ("torchrun.supervisor",),
     ("torchrun",),
     ("command",),
@@ -34,16 +35,18 @@ WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal",
 PURE = {
     ("text", "tokens", "errors", "dynamic.machine", "dynamic.wire", "torchrun.rules"): WORLD | {"random", "logging"},
     ("endpoint", "options", "events", "backend"): WORLD | {"random"},
+    ("torchrun.watchers",): WORLD | {"random", "pathlib", "linecache", "datetime"},
     ("dynamic.engine",): WORLD | {"logging", "datetime"},  # it is given a seeded Random
 }
-"""Modules without threads, clocks and sockets, and what they must not import besides the kit."""
+IMPURE = ("kit", "torchrun.proc", "torchrun.private_torch")
+"""Modules without threads, clocks and sockets, and what they must not import."""
 
 LIBRARIES = {
     "argcomplete": ("command",),
     "httptools": ("kit.http",),
     "importlib_metadata": ("discovery", "_old.commands"),
     "lightning": ("worker.lightning",),
-    "msgspec": ("kit", "dynamic", "torchrun.rules", "torchrun.watchers", "runs", "command"),
+    "msgspec": ("kit", "dynamic", "torchrun.rules", "torchrun.watchers", "torchrun.sampling", "runs", "command"),
     "pluggy": ("hooks",),
     "pytorch_lightning": ("worker.lightning",),
     "rdzv_testing": ("_old.testing",),
@@ -83,7 +86,7 @@ def part_of(name: str) -> int:
 
 def core_may_import(module: str, name: str) -> bool:
     package = name.partition(".")[0]
-    if any(is_in(module, pure) and (package in banned or is_in(name, ["kit"])) for pure, banned in PURE.items()):
+    if any(is_in(module, pure) and (package in banned or is_in(name, IMPURE)) for pure, banned in PURE.items()):
         return False
     if is_in(module, ["torchrun"]) and is_in(name, ["dynamic"]):
         return is_in(name, ["dynamic.door"])
@@ -135,6 +138,8 @@ def test_our_plugins_import_only_what_a_stranger_may():
         ("dynamic.engine.session", "from rdzv_core.torchrun.rules.supervise import Work"),
         ("torchrun.handler", "from rdzv_core.dynamic.machine.register import Restart"),
         ("torchrun.rules.supervise", "import time"),
+        ("torchrun.watchers.hangs", "import time"),
+        ("torchrun.watchers.hangs", "from rdzv_core.torchrun.proc import processes"),
         ("registry", "import torch"),
         ("registry", "import requests"),
     ],

@@ -239,7 +239,7 @@ def with_failure(evidence: Evidence, text: str = "any", minor: int = 4) -> bytes
     return wire.encode_record(replace(PLAIN, minor=minor, report=Report(round=1, failure=text, evidence=evidence)))
 
 
-@pytest.mark.parametrize(("evidence", "number"), list(zip(Evidence, "00112222", strict=True)))
+@pytest.mark.parametrize(("evidence", "number"), list(zip(Evidence, "001112222", strict=True)))
 def test_each_kind_of_failure_has_a_number_that_minor_3_knows(evidence, number):
     data = with_failure(evidence)
     assert wire.decode_record(data).report.evidence is evidence

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
@@ -11,7 +12,6 @@ from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import cause_of_end, stragglers
 from rdzv_core.dynamic.machine.hangs import find_delay
 from rdzv_core.dynamic.machine.placement import shared_hints
-from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.endpoint import is_loopback
@@ -40,8 +40,8 @@ class Bulletin:
         self._has_told_of_crowd = False
         self._slow: set[tuple[int, str]] = set()
         """Round and id of the nodes that were reported as slow."""
-        self._delay: tuple[int, str, float] | None = None
-        """Round and host of the delay that was reported last, and the seconds that it had lasted."""
+        self._delay: tuple[int, float] | None = None
+        """The round of the present delay, and after how many seconds it is told; never, once it was."""
 
     def saw(self, view: View) -> None:
         """Warn of slow nodes, of long waits and of too many launchers."""
@@ -56,19 +56,19 @@ class Bulletin:
                 self._slow.add((register.round, node_id))
                 reason = f"its steps take {factor:.1f} times as long as those of the others"
                 self._tell(NodeSlow, round=register.round, host=view.hosts[node_id], reason=reason)
-        self._delays(register.round, view.unfinished if view.reporting else [])
+        self._tell_delay(register.round, view)
 
-    def _delays(self, number: int, members: Sequence[Record]) -> None:
-        """Tell of a delay when all have reported, and whenever it has lasted twice as long as at the last time."""
-        delay = find_delay(members, number)
+    def _tell_delay(self, number: int, view: View) -> None:
+        """Tell of a delay once: when all have reported, or when it has lasted twice as long as at the first report."""
+        delay = find_delay(view.live_members, number, are_all=view.hears_all) if view.reporting else None
         if delay is None:
             self._delay = None
             return
-        host, told = delay.node.addr if delay.node else "", self._delay or (number, "", delay.seconds)
-        if (delay.is_complete and (number, host) != told[:2]) or delay.seconds >= 2 * told[2]:
-            told = number, host, delay.seconds
-            self._tell(RanksWaiting, round=number, host=host, reason=delay.reason)
-        self._delay = told
+        due = self._delay[1] if self._delay and self._delay[0] == number else 2 * delay.seconds
+        if due < math.inf and (delay.is_complete or delay.seconds >= due):
+            due = math.inf
+            self._tell(RanksWaiting, round=number, host=delay.node.addr if delay.node else "", reason=delay.reason)
+        self._delay = number, due
 
     def wrote(self, register: Register, view: View, seats: Sequence[str]) -> None:
         """Report the write that followed from ``view``. ``seats`` are the members of a new round."""
@@ -125,11 +125,10 @@ class Bulletin:
 
     def _verdicts(self, before: Register, register: Register, view: View) -> None:
         number = before.round
-        working = view.unfinished if view.reporting else []
         if register.notice and not before.notice:
             self._tell(NoticeGiven, round=number, reason=register.notice.reason)
         if register.round != number or register.closed is not None:  # all members have added their evidence
-            stall = stall_cause(working, number)
+            stall = stall_cause(view.live_members, number) if view.reporting else None
             if cause := cause_of_end(view, self._settings.policy):
                 self._tell(RoundStalled if stall else NodeFailed, round=number, host=cause.host, reason=cause.reason)
             elif stall:

@@ -176,6 +176,7 @@ class WorkersStalled(Struct, frozen=True):
 
     stall: Stall | None
     silent: bool = False
+    just_ended: bool = False
 
 
 class WorkersCounted(Struct, frozen=True):

@@ -40,7 +40,7 @@ from rdzv_core.text import mask_secrets
 MOST_GROUPS = 16
 """A position has the counts of so many groups."""
 
-STANDSTILL_SIZE, POSITION_SIZE = 950, 110
+STANDSTILL_SIZE, POSITION_SIZE = 950, 135
 """Bytes of JSON for all positions of a node, and for one without its texts and counts. An attribute takes 1,024."""
 
 
@@ -120,10 +120,11 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
                 report = _with_failure(report, failure, final=final)
             step = None if step is None else _storable_step(step)
             return replace(report, step=step, advanced=advanced, stopped=stopped or report.stopped)
-        case WorkersStalled(stall, silent):
+        case WorkersStalled(stall, silent, just_ended):
             if restart is not None and not (stall and stall.places):
                 return report
-            return replace(report, stall=stall and _storable_stall(stall), silent=silent, lasted=lasted)
+            stall = stall and _storable_stall(stall)
+            return replace(report, stall=stall, silent=silent, just_ended=just_ended, lasted=lasted)
         case WorkersCounted(standstill, is_last):
             if restart is not None and not is_last:
                 return report
@@ -165,7 +166,7 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
     """Keep the positions that say most. The first of each kind always fits, so the verdict on a hang stays the same."""
     kinds: dict[tuple[bool, bool], list[Position]] = {}
     for position in _merged_positions(map(_storable_position, standstill.positions)):
-        kinds.setdefault((position.works, position.waits and not position.works), []).append(position)
+        kinds.setdefault((position.works, position.is_blocked), []).append(position)
     firsts = [positions[0] for positions in kinds.values()]
     while sum(map(_size_of, firsts)) > STANDSTILL_SIZE:
         firsts = [replace(p, begun=dict([*p.begun.items()][:-1])) for p in firsts]
@@ -173,7 +174,7 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
     for position in (position for kind in sorted(kinds) for position in kinds[kind][1:]):
         if sum(map(_size_of, [*kept, position])) <= STANDSTILL_SIZE:
             kept.append(position)
-    return Standstill(seconds=round(max(0.0, standstill.seconds), 1), positions=tuple(kept))
+    return replace(standstill, seconds=round(max(0.0, standstill.seconds), 1), positions=tuple(kept))
 
 
 def _storable_position(position: Position) -> Position:
@@ -182,6 +183,7 @@ def _storable_position(position: Position) -> Position:
         position,
         where=storable(position.where, LONGEST_PLACE),
         state=storable(position.state, 30),
+        sign=storable(position.sign, 50),
         begun={storable(group, 16): _storable_step(count) for group, count in used_first},
     )
 
@@ -190,7 +192,15 @@ def _merged_positions(positions: Iterable[Position]) -> list[Position]:
     """Add up the workers that wait in the same place, and the others if their counts are equal too."""
     added: dict[object, Position] = {}
     for new in sorted(positions, key=lambda position: (not position.state, position.rank)):
-        key = new.where, new.waits, new.works, new.state, None if new.waits else tuple(new.begun.items())
+        key = (
+            new.where,
+            new.waits,
+            new.works,
+            new.loads,
+            new.exited,
+            new.state,
+            None if new.waits else tuple(new.begun.items()),
+        )
         if old := added.get(key):
             begun = old.begun | {group: max(count, old.begun.get(group, 0)) for group, count in new.begun.items()}
             added[key] = replace(old, count=old.count + new.count, begun=dict([*begun.items()][:MOST_GROUPS]))
@@ -200,7 +210,7 @@ def _merged_positions(positions: Iterable[Position]) -> list[Position]:
 
 
 def _size_of(position: Position) -> int:
-    texts = "".join([position.where, position.state, *position.begun])
+    texts = "".join([position.where, position.state, position.sign, *position.begun])
     size = len(texts.encode()) + texts.count('"') + texts.count("\\")
     return POSITION_SIZE + size + sum(len(str(count)) + 4 for count in position.begun.values())
 

@@ -11,13 +11,15 @@ from dataclasses import dataclass
 
 from rdzv_core.dynamic.machine.hangs import Counts, read_counts
 from rdzv_core.dynamic.machine.kinds import is_of_gloo
+from rdzv_core.dynamic.machine.places import describe_places, describe_positions
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.report import MOST_PLACES, Evidence, Place, Stall, merged
+from rdzv_core.dynamic.machine.report import Evidence, Stall
 
 _BLAMELESS = {
     Evidence.LOST_PEER: "lost a peer",
     Evidence.WAITED: "lost a peer",
     Evidence.ABORTED: "aborted, maybe only because they waited",
+    Evidence.HIDDEN: "failed",
     Evidence.PROGRAM: "failed with an error of the program",
     Evidence.OUT_OF_MEMORY: "ran out of memory",
 }
@@ -73,25 +75,29 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
 def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True) -> Cause | None:
     """Say where the workers are, if the round hangs, or if some members have stalled and the others are silent.
 
-    Without ``are_all``, another member lives that cannot report. It may be the one that works.
+    ``members`` are the live ones. Without ``are_all``, another member lives that cannot report.
     """
-    stalls = [(record, stall) for record in members if (stall := record.report_on(number).stall)]
-    reports = (record.report_on(number) for record in members)
-    has_stalled, counts = stalls and all(r.stall or r.silent for r in reports), read_counts(members, number)
-    if counts.is_complete and (has_stalled or (counts.is_hang and are_all)):
+    working = [record for record in members if not record.has_finished(number)]
+    stalls = [(record, stall) for record in working if (stall := record.report_on(number).stall)]
+    has_stalled = (
+        stalls
+        and all(report.stall or report.silent for report in (record.report_on(number) for record in working))
+        and not any(record.report_on(number).just_ended for record in members if record.has_finished(number))
+    )
+    counts = read_counts(members, number, are_all=are_all)
+    if counts.is_hang or counts.is_overdue or (has_stalled and counts.is_complete):
         return _cause_by_counts(counts, members)
-    return _cause_by_stacks(stalls, members) if has_stalled else None
+    return _cause_by_stacks(stalls, working) if has_stalled else None
 
 
 def _cause_by_counts(counts: Counts, members: Sequence[Record]) -> Cause:
-    reason = _whereabouts(
-        [(record, Place(rank=p.rank, count=p.count, where=p.where, waits=p.waits)) for record, p in counts.positions]
-    )
+    """A rank that has exited too early is the program's fault, and not that of its host."""
+    reason = describe_positions(counts.positions)
     odd = [(record, position) for record, position in counts.positions if position.state and not position.waits]
     by_rank = sorted(odd or counts.behind, key=lambda pair: -pair[1].rank)
     suspects = list({record.node_id: (record, position) for record, position in by_rank}.values())
     symptoms = {position.state or position.where for _, position in suspects}
-    if len(symptoms) != 1 or not _are_few(suspects, members):
+    if len(symptoms) != 1 or any(position.exited for _, position in suspects) or not _are_few(suspects, members):
         return Cause(reason=reason)
     node, position = min(suspects, key=lambda pair: pair[0].addr)
     if position.state or not position.where:
@@ -101,7 +107,7 @@ def _cause_by_counts(counts: Counts, members: Sequence[Record]) -> Cause:
 
 def _cause_by_stacks(stalls: Sequence[tuple[Record, Stall]], members: Sequence[Record]) -> Cause:
     """Where torch does not count, the stacks must show who waits."""
-    reason = _whereabouts([(record, place) for record, stall in stalls for place in stall.places])
+    reason = describe_places([(record, place) for record, stall in stalls for place in stall.places])
     reason = reason or f"the job stopped at step {max(stall.step for _, stall in stalls):,}"
     suspects = [(record, stall) for record, stall in stalls if stall.state and not _only_waits(stall)]
     if not suspects and len(stalls) == len(members):
@@ -125,21 +131,3 @@ def _only_waits(stall: Stall) -> bool:
 
 def _elsewhere(stall: Stall) -> str:
     return next((place.where for place in stall.places if place.where and not place.waits), "")
-
-
-def _whereabouts(found: Sequence[tuple[Record, Place]]) -> str:
-    """Say in one line of limited length where all workers are."""
-    hosts = {place.rank: record.addr for record, place in found}
-    places = merged(place for _, place in found)
-    parts = [_describe(place, hosts[place.rank]) for place in places[:MOST_PLACES]]
-    if rest := sum(place.count for place in places[MOST_PLACES:]):
-        parts.append(f"{rest:,} more elsewhere")
-    return "; ".join(parts)
-
-
-def _describe(place: Place, host: str) -> str:
-    one, many = ("waits", "wait") if place.waits else ("is", "are")
-    who, verb = (f"rank {place.rank} on {host}", one) if place.count == 1 else (f"{place.count:,} ranks", many)
-    if place.count > 1 and not place.waits:
-        who += f", such as rank {place.rank} on {host},"
-    return f"{who} {verb} in {place.where}" if place.where else f"{who} gave no stack"

@@ -10,6 +10,7 @@ from dataclasses import replace
 from statistics import median
 
 from rdzv_core.dynamic.machine.causes import Cause, failure_cause, stall_cause
+from rdzv_core.dynamic.machine.hangs import read_counts
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Drain, Failure, Ledger, Register
 from rdzv_core.dynamic.machine.report import shortened
@@ -17,7 +18,7 @@ from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.dynamic.machine.standing import View
 
 USEFUL_ROUND = 60.0
-"""Seconds that a round must last to count as progress, if the workers do not say their steps."""
+"""Seconds that a round must move to count as progress, if the workers do not say their steps."""
 
 SLOW = 1.5
 """A node is slow if its steps take so many times the median."""
@@ -34,8 +35,7 @@ def cause_of_end(view: View, policy: Policy) -> Cause | None:
     register = view.register
     if register is None or register.notice or view.gone or not view.reporting:
         return None
-    members = view.unfinished
-    cause = stall_cause(members, register.round) or failure_cause(members, register.round)
+    cause = stall_cause(view.live_members, register.round) or failure_cause(view.unfinished, register.round)
     drain = _aged(register, view, policy).drain
     if cause is not None and drain is not None and _has_come_back(cause, drain, register, view):
         reason = f"draining {drain.name} has not helped, so the program is the likely cause: {cause.reason}"
@@ -113,16 +113,18 @@ def _aged(register: Register, view: View, policy: Policy) -> Ledger:
         rank = min(old.drain.rank, register.world - 1)  # the last rank of a job that has become smaller
         age = round(old.drain.age + lasted, 1)
         drain = replace(old.drain, rank=rank, age=age, progressed=old.drain.progressed or got_further)
-    ledger, step = replace(old, failures=failures, drain=drain), _step(view)
+    ledger, step = replace(old, failures=failures, drain=drain, hang=_hang(register, view)), _step(view)
     return replace(ledger, futile=0, step=old.step if step is None else step) if got_further else ledger
 
 
 def _got_further(register: Register, view: View, policy: Policy) -> bool:
-    step, lasted = _step(view), _lasted(view)
-    if register.ledger is None or register.ledger.step is None:
-        return step is not None or lasted >= USEFUL_ROUND
+    step, moved, ledger = _step(view), _moved(view), register.ledger or Ledger()
+    if step is None and ledger.hang and ledger.hang == _hang(register, view):
+        return False
+    if ledger.step is None:
+        return step is not None or moved >= USEFUL_ROUND
     has_advanced = any(record.report.advanced for record in view.reporting)
-    return has_advanced or (step or 0) > register.ledger.step or lasted >= policy.failure_window
+    return has_advanced or (step or 0) > ledger.step or moved >= policy.failure_window
 
 
 def _step(view: View) -> int | None:
@@ -131,6 +133,18 @@ def _step(view: View) -> int | None:
 
 def _lasted(view: View) -> float:
     return max((record.report.lasted for record in view.reporting), default=0.0)
+
+
+def _moved(view: View) -> float:
+    """Seconds from the start of the round to its last move. The time of a hang is no progress."""
+    stalled = [record.report for record in view.reporting if record.report.stall]
+    still = ((r.lasted, max(part.seconds for part in (r.stall, r.standstill) if part)) for r in stalled)
+    return max((lasted - seconds for lasted, seconds in still), default=_lasted(view))
+
+
+def _hang(register: Register, view: View) -> str:
+    counts = read_counts(view.live_members, register.round)
+    return counts.fingerprint if counts.is_complete and stall_cause(view.live_members, register.round) else ""
 
 
 def futility(ledger: Ledger) -> str:

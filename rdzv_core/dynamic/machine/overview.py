@@ -120,7 +120,7 @@ def _with_nodes(view: View) -> Overview:
             nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
         elif silent:
             sentence += f" Not heard of any more: {some(silent, NAMED)}."
-        if delay := find_delay(view.unfinished, register.round):
+        if delay := find_delay(view.live_members, register.round, are_all=view.hears_all):
             sentence += f" {delay.reason[0].upper()}{delay.reason[1:]}."
         if waiting:
             sentence += f" Waiting for a place: {_hosts(waiting)}."
@@ -171,7 +171,7 @@ def _closed(view: View, closed: Closed) -> Overview:
 def _troubles(view: View, register: Register) -> dict[str, tuple[str, str]]:
     """What is wrong with live members, and why, by node id. Of members that all stall, only the cause counts."""
     found = {n: ("slow", f"its steps take {factor:.1f} times the median") for n, factor in stragglers(view).items()}
-    cause = stall_cause(view.live_members, register.round)
+    cause = stall_cause(view.live_members, register.round, are_all=view.hears_all)
     for record in view.live_members:
         report = record.report_on(register.round)
         if exclusion := register.drain_reason(record.node_id, record.addr):

@@ -22,7 +22,7 @@ COMMAND_ATTRIBUTE = "rdzv-command"
 ONCE_ATTRIBUTE = "rdzv-once"
 """A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
 
-MINOR = 4
+MINOR = 5
 """The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
 
 
@@ -63,6 +63,10 @@ class Record:
     tls: bool = False
     """This node can use TLS for rank 0's store."""
     report: Report = NO_REPORT
+
+    def has_finished(self, number: int) -> bool:
+        """Whether its workers have finished in this round. It may be back at the barrier by now."""
+        return self.done or self.report_on(number).rejoins
 
     def report_on(self, number: int) -> Report:
         """What this node says about that round."""

@@ -140,6 +140,8 @@ class Ledger:
     drain: Drain | None = None
     slow_ranks: tuple[int, ...] = ()
     """The ranks whose hosts were drained as slow."""
+    hang: str = ""
+    """If the last round hung: a checksum of its places and its counts of collectives."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

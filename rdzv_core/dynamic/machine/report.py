@@ -25,12 +25,14 @@ class Evidence(IntEnum):
     """NCCL's watchdog has aborted it for such a reason."""
     ABORTED = 2
     """It has aborted, and may be the culprit or a victim."""
-    UNEXPLAINED = 3
-    OWN_ERROR = 4
+    HIDDEN = 3
+    """It has exited with 1, and had no uncaught exception. Its program may have caught any kind."""
+    UNEXPLAINED = 4
+    OWN_ERROR = 5
     """Its host or the program may be the cause."""
-    PROGRAM = 5
-    OUT_OF_MEMORY = 6
-    CARD_FAULT = 7
+    PROGRAM = 6
+    OUT_OF_MEMORY = 7
+    CARD_FAULT = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,22 +81,36 @@ class Position:
     where: str = ""
     """As in :class:`Place`."""
     waits: bool = False
-    """They have begun a collective that is not complete."""
+    """They wait for their peers, as in a collective that is not complete."""
     works: bool = False
     """They have shown a sign of work within ``hang_timeout``, or it is unknown."""
     state: str = ""
     """As in :class:`Stall`."""
     begun: dict[str, int] = field(default_factory=dict)
     """How many collectives they have begun, by group. If they wait: only the groups in which they may wait."""
+    loads: bool = False
+    """They wait for a DataLoader."""
+    exited: bool = False
+    sign: str = ""
+    """If they work: what shows that for the lowest rank, such as ``process 4711 (python) writes``."""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether they wait for the job itself, and do nothing else."""
+        return (self.waits or self.loads) and not self.works
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standstill:
-    """The counts of some workers of a node have not changed for long. It describes all its workers."""
+    """Some workers of a node have not moved for long, or all have ended. It describes all its workers."""
 
     seconds: float
     """For how long; if some wait, for how long these do."""
     positions: tuple[Position, ...]
+    moves: bool = False
+    """Others of its workers have moved within ``hang_timeout``."""
+    overdue: bool = False
+    """None has moved for ``stall_timeout``, and they report no steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +159,8 @@ class Report:
     vouches: tuple[int, ...] = ()
     """The ranks of members that have told it that they live, but cannot reach the store."""
     standstill: Standstill | None = None
+    just_ended: bool = False
+    """A worker has ended within ``stall_timeout``. The others may have waited for it until then."""
 
 
 NO_REPORT = Report()

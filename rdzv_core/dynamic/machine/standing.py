@@ -38,7 +38,12 @@ class View:
     def unfinished(self) -> list[Record]:
         """The live members whose workers have not finished in the register's round."""
         number = self.register.round if self.register is not None else 0
-        return [record for record in self.live_members if not (record.done or record.report_on(number).rejoins)]
+        return [record for record in self.live_members if not record.has_finished(number)]
+
+    @property
+    def hears_all(self) -> bool:
+        """Whether each member that has not finished is live, so that the leader has its report."""
+        return self.register is not None and len(self.live_members) + len(self.departed) == self.register.world
 
     @property
     def reporting(self) -> list[Record]:

@@ -58,7 +58,7 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
     if register.notice is None and not [record for record in members if record.report.round == register.round]:
         return None  # the usual case: no member has anything to report
     working = [record for record in members if not record.done]
-    if cause := stall_cause(working, register.round, are_all=len(members) == register.world):
+    if cause := stall_cause(members, register.round, are_all=view.hears_all and not standing.returned):
         return Intervention(
             register=_restarted(register, members, f"no worker progresses: {cause.reason}", Restart.STALL)
         )

@@ -46,6 +46,7 @@ from rdzv_core.dynamic.engine.orders import (
     Look,
     Message,
     Promise,
+    WorkerNews,
     WorkersCounted,
     WorkersEnded,
     WorkersPaced,
@@ -423,8 +424,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """
         self._runner.post(WorkersEnded(step, read_failure(storable(failure)) if failure else None, advanced))
 
-    def report_workers(self, ended: WorkersEnded) -> None:
-        """As :meth:`report_end`, with all that rdzv-core's own launcher knows."""
+    def report_workers(self, ended: WorkerNews) -> None:
+        """For rdzv-core's own launcher: tell the leader any news of the workers, such as how they have ended."""
         self._runner.post(ended)
 
     @gained("silent")

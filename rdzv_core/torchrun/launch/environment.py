@@ -1,13 +1,16 @@
-"""Prepares workers that are functions. A fork server keeps the variables of its own start, not those of a round."""
+"""The variables of the workers: those that let our module enter, and those that a fork server would not pass on."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib.resources import files
 from typing import Any
 
 from rdzv_core import worker
+from rdzv_core.torchrun.private_torch import assumptions
 
 PREFIXES = ("RDZV_", "TORCH_TCPSTORE_")
 
@@ -35,6 +38,24 @@ def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
     if callable(function := spec.entrypoint) and (is_watched or "multiprocessing.forkserver" in sys.modules):
         function = function.function if isinstance(function, _WithVariables) else function
         spec.entrypoint = _WithVariables(function, is_watched=is_watched)
+
+
+@contextmanager
+def entering_workers(spec: Any) -> Iterator[None]:
+    """Let the workers of torch's ``WorkerSpec`` import ``rdzv_core.worker``, and let their torch count."""
+    variables = assumptions.recorder_variables()
+    if not callable(spec.entrypoint):  # a function is wrapped instead
+        paths = str(files("rdzv_core.worker") / "site"), os.environ.get("PYTHONPATH")
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
 
 
 def _variables() -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import Any
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.options import OptionError, OptionValues
 from rdzv_core.options.plugins import WARM_WORKERS
+from rdzv_core.options.reading import for_plugins
 from rdzv_core.registry import rendezvous_handler_registry
 
 
@@ -20,7 +21,7 @@ def enter_plugins(stack: ExitStack, spec: Any, options: OptionValues) -> None:
     hooks = rendezvous_handler_registry.hooks
     if WARM_WORKERS in options.options and options[WARM_WORKERS.name]:
         stack.enter_context(_ask_earlier_plugin(spec))
-    for context in hooks.manager.hook.rdzv_launcher(spec=spec, options=options) if hooks else ():
+    for context in hooks.manager.hook.rdzv_launcher(spec=spec, options=for_plugins(options)) if hooks else ():
         stack.enter_context(context)
 
 

@@ -17,9 +17,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import cached_property
+from functools import cache, cached_property
 from importlib import import_module
-from types import CodeType, SimpleNamespace
+from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any
 
 from rdzv_core.kit import store_tls
@@ -56,6 +56,18 @@ def ranks_among_equals(role: bytes, rank: int, world: int) -> bytes:
 def is_torchs_signal_handler(handler: object) -> bool:
     """Return whether torch's agent has installed this signal handler."""
     return str(getattr(handler, "__module__", "")).startswith("torch.distributed.elastic.")
+
+
+@cache
+def find_signal_handler() -> tuple[ModuleType, str] | None:
+    """Return the module and the name under which torch looks up the signal handler that it installs."""
+    with suppress(AttributeError):
+        context = torch_module("elastic.multiprocessing").PContext
+        module = sys.modules[context.__module__]
+        for name in (name for code in _methods(context, "signal") for name in code.co_names):
+            if inspect.isfunction(one := vars(module).get(name)) and "SignalException" in one.__code__.co_names:
+                return module, name
+    return None
 
 
 def torch_module(name: str) -> Any:
@@ -182,11 +194,8 @@ def _check_stderr_files() -> bool:
 
 def _check_signals() -> bool:
     """``PContext`` installs a signal handler that we recognize."""
-    context = torch_module("elastic.multiprocessing").PContext
-    known = vars(sys.modules[context.__module__])
-    used = [known.get(name) for code in _methods(context, "signal") for name in code.co_names]
-    handlers = [one for one in used if inspect.isfunction(one) and "SignalException" in one.__code__.co_names]
-    return bool(handlers) and all(map(is_torchs_signal_handler, handlers))
+    place = find_signal_handler()
+    return place is not None and is_torchs_signal_handler(getattr(*place))
 
 
 def _check_roles() -> bool:
@@ -255,7 +264,7 @@ MONITOR = Assumption(
     ("leave_notice", "notice_command"),
 )
 PROCESSES = Assumption(_check_processes, "the processes of the workers", "torch stops them, and may wait 30 s for that")
-START = Assumption(_check_start, "when the agent starts its workers", "a signal just after that gives no notice")
+START = Assumption(_check_start, "when the agent starts its workers", "a signal meanwhile may leave a worker running")
 ROLES = Assumption(_check_roles, "how agents exchange their roles", "a node that dies just then ends the others")
 COUNTERS = Assumption(
     _check_counters,

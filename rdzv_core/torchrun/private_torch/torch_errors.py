@@ -14,7 +14,7 @@ from rdzv_core.dynamic.door import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError, see
 from rdzv_core.options import OptionError
 from rdzv_core.torchrun.private_torch.agent import under_the_launcher
-from rdzv_core.torchrun.rules.status import Part, exit_status, part_after
+from rdzv_core.torchrun.rules.status import LauncherResult, exit_status, result_after
 
 logger = logging.getLogger(__name__)
 
@@ -38,9 +38,9 @@ def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[No
         if error.story:
             logger.debug("The last decisions before an error were:\n%s", "\n".join(error.story))
         outcome, is_replaced = (handler.outcome, handler.options["fail_when_drained"]) if handler else (None, False)
-        part = part_after(error, outcome, is_replaced=is_replaced)
-        line = last_line(handler) if handler and part is Part.STAYED else ""
-        raise ending_with(exit_status(outcome, part), error, line) from None
+        result = result_after(error, outcome, is_replaced=is_replaced)
+        line = last_line(handler) if handler and result is LauncherResult.STAYED else ""
+        raise ending_with(exit_status(outcome, result), error, line) from None
 
 
 def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:

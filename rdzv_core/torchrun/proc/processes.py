@@ -1,103 +1,147 @@
-"""Looks at child processes, and sends them signals."""
+"""Looks at single processes and threads. It opens no file of theirs, so a file server that hangs cannot block it."""
 
 from __future__ import annotations
 
 import os
 import re
-import signal
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
-from typing import Literal
+from functools import cache
+from typing import Literal, NamedTuple
 
 STOPPED, IN_KERNEL = "stopped by a signal", "stuck in the kernel"
-_ODD_STATES = {b"T": STOPPED, b"t": "stopped by a debugger", b"D": IN_KERNEL}
+_ODD_STATES = {"T": STOPPED, "t": "stopped by a debugger", "D": IN_KERNEL}
 
-_STATE, _PARENT, _THREADS, _STARTED = 0, 1, 17, 19
-"""Places in :func:`stat`."""
+TICKS = os.sysconf("SC_CLK_TCK")
+"""The kernel gives times in ticks, so many in a second."""
+
+Children = Callable[[int], Iterable[int]]
+"""Returns the children of a process."""
+
+
+class Stat(NamedTuple):
+    """What ``/proc/PID/stat`` says about a process, or about one thread."""
+
+    name: str
+    state: str
+    parent: int
+    group: int
+    session: int
+    faults: int
+    ticks: int
+    """Its own CPU time."""
+    threads: int
+    started: int
+    """In ticks after the host's start. It tells a process from a later one with the same id."""
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether it still holds its memory and files. A zombie does while one of its threads is left."""
+        return self.state not in "ZX" or self.threads > 1
+
+
+def read(path: str) -> bytes:
+    """Return a file below ``/proc``; empty if its process has gone, or if the system does not tell."""
+    try:
+        with open(f"/proc/{path}", "rb", buffering=0) as file:
+            return file.readall()
+    except OSError:
+        return b""
+
+
+def list_numbers(path: str) -> list[int]:
+    """Return the numbers in a folder below ``/proc``, such as those of threads."""
+    with suppress(OSError):
+        return [int(name) for name in os.listdir(f"/proc/{path}") if name.isdecimal()]
+    return []
+
+
+def stat(pid: int | str) -> Stat | None:
+    """Describe a process, or the thread ``PID/task/ID``; None if it has gone."""
+    head, _, rest = read(f"{pid}/stat").rpartition(b") ")
+    if not (fields := rest.split()):
+        return None
+    name, state = head.partition(b"(")[2].decode(errors="replace"), fields[0].decode()
+    faults, ticks = int(fields[7]) + int(fields[9]), int(fields[11]) + int(fields[12])
+    parent, group, session = map(int, fields[1:4])
+    return Stat(name, state, parent, group, session, faults, ticks, int(fields[17]), int(fields[19]))
+
+
+def is_alive(pid: int) -> bool:
+    """See :attr:`Stat.is_alive`."""
+    found = stat(pid)
+    return found is not None and found.is_alive
 
 
 def odd_state(pid: int) -> str:
     """Say why a process cannot run; empty if it can, or if the system does not tell."""
-    fields = stat(pid)
-    return _ODD_STATES.get(fields[_STATE], "") if fields else ""
+    found = stat(pid)
+    return _ODD_STATES.get(found.state, "") if found else ""
 
 
-def is_alive(pid: int) -> bool:
-    """Return whether a process still holds its memory and files. A zombie does while one of its threads is left."""
-    fields = stat(pid)
-    return bool(fields) and (fields[_STATE] != b"Z" or int(fields[_THREADS]) > 1)
-
-
-def count_waits(pid: int) -> int | None:
-    """Return how often the main thread has given up the CPU by itself; None if the system does not tell."""
+def is_python(pid: int) -> bool:
+    """Return whether a process is a Python interpreter."""
     with suppress(OSError):
-        if found := re.search(rb"^voluntary_ctxt_switches:\s*(\d+)", Path(f"/proc/{pid}/status").read_bytes(), re.M):
-            return int(found[1])
-    return None
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")).startswith("python")
+    return False
+
+
+def count_waits(pid: int | str) -> int | None:
+    """Return how often a thread has given up the CPU by itself; None if the system does not tell."""
+    found = re.search(rb"^voluntary_ctxt_switches:\s*(\d+)", read(f"{pid}/status"), re.MULTILINE)
+    return int(found[1]) if found else None
 
 
 def read_io(pid: int | str, *names: bytes) -> tuple[int, ...]:
     """Return these counters of ``/proc/PID/io``; zeros if the system does not tell."""
-    with suppress(OSError, KeyError, ValueError):
-        counters = dict(line.split(b":") for line in Path(f"/proc/{pid}/io").read_bytes().splitlines())
+    with suppress(KeyError, ValueError):
+        counters = dict(line.split(b":") for line in read(f"{pid}/io").splitlines())
         return tuple(int(counters[name]) for name in names)
     return (0,) * len(names)
 
 
 def waits_for(pid: int) -> Literal["child", "lock"] | None:
     """Say what the main thread waits for; None for anything else. A shell and ``timeout`` wait for a child."""
-    with suppress(OSError):
-        call = Path(f"/proc/{pid}/wchan").read_text()
-        return "child" if re.search(r"do_wait|sigtimedwait|sigsuspend", call) else "lock" if "futex" in call else None
-    return None
+    call = read(f"{pid}/wchan")
+    return "child" if re.search(rb"do_wait|sigtimedwait|sigsuspend", call) else "lock" if b"futex" in call else None
 
 
-def by_session() -> dict[int, set[int]]:
-    """Return all processes of this host, by the id of their session."""
-    sessions: dict[int, set[int]] = {}
-    for pid in _all():
-        with suppress(OSError):
-            sessions.setdefault(os.getsid(pid), set()).add(pid)
-    return sessions
+def open_files(pid: int) -> dict[int, str]:
+    """Return what the descriptors of a process stand for, such as a path or ``socket:[INODE]``."""
+    links = {}
+    for number in list_numbers(f"{pid}/fd"):
+        with suppress(OSError):  # closed meanwhile
+            links[number] = os.readlink(f"/proc/{pid}/fd/{number}")
+    return links
 
 
-def with_descendants(pids: Iterable[int]) -> set[int]:
-    """Return these processes, and all below them."""
-    parents, family = {pid: int(fields[_PARENT]) for pid in _all() if (fields := stat(pid))}, set(pids)
-    while children := {pid for pid, parent in parents.items() if parent in family} - family:
-        family |= children
-    return family
+def find_children() -> Children:
+    """Return what gives the children of any process during one look.
+
+    The kernel lists them for each thread. Only if it was built without these lists, all processes are read.
+    """
+    if _kernel_lists_children():
+        return _listed_children
+    children: dict[int, list[int]] = {}
+    for pid in list_numbers(""):
+        if found := stat(pid):
+            children.setdefault(found.parent, []).append(pid)
+    return lambda pid: children.get(pid, ())
 
 
-def started_at(pid: int) -> int | None:
-    """Return what tells a process from a later one with the same id; None if there is none."""
-    fields = stat(pid)
-    return int(fields[_STARTED]) if fields else None
+@cache
+def _kernel_lists_children() -> bool:
+    return os.path.exists(f"/proc/{os.getpid()}/task/{os.getpid()}/children")
 
 
-def send(pids: Iterable[int], *numbers: signal.Signals) -> None:
-    """Send these signals to the processes that are still there."""
-    for pid in pids:
+def _listed_children(pid: int) -> list[int]:
+    lists = (read(f"{pid}/task/{thread}/children") for thread in list_numbers(f"{pid}/task"))
+    return [int(child) for listed in lists for child in listed.split()]
+
+
+def send(pid: int, started: int, *numbers: int) -> None:
+    """Send signals to a process, unless it has gone, and another has got its id."""
+    if (found := stat(pid)) is not None and found.started == started:
         with suppress(ProcessLookupError, PermissionError):
             for number in numbers:
                 os.kill(pid, number)
-
-
-def kill(pid: int) -> None:
-    """Kill a process, the session that it leads, and all below them."""
-    send(with_descendants({pid, *by_session().get(pid, ())}), signal.SIGKILL)
-
-
-def _all() -> list[int]:
-    with suppress(OSError):
-        return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-    return []
-
-
-def stat(pid: int | str) -> list[bytes]:
-    """Return the fields of ``/proc/PID/stat`` after the name; empty if the process has gone."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
-    except OSError:
-        return []

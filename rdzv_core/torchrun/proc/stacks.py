@@ -1,63 +1,80 @@
-"""Gets the Python stacks of stalled workers, and finds in them where each one is."""
+"""Gets the Python stacks of stalled workers, and of the processes of their DataLoaders."""
 
 from __future__ import annotations
 
 import linecache
 import re
+import threading
 import time
-from collections.abc import Mapping
-from contextlib import suppress
-from pathlib import PurePath
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from typing import NamedTuple
 
-from rdzv_core.dynamic.door import Place
-from rdzv_core.worker.evidence import request_stacks
+from rdzv_core.torchrun.proc import processes
+from rdzv_core.worker.evidence import STACKS_FILE
 
 PATIENCE = 1.0
-"""Seconds for all workers to write their stacks. One that is stopped never does."""
-
-_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_PYTHON = re.compile(r"^<|/lib(64)?/python3[^/]*/(?!(site|dist)-packages/)")
-_PACKAGE = re.compile(r"/((site|dist)-packages|torch|rdzv_core)/")
-_HELPER = re.compile(r"_[^_]")
-
-# With NCCL a collective returns at once, and the worker waits where it next needs a result of the GPU.
-_WAITING_FILE = re.compile(r"/torch/(distributed/|nn/parallel/|autograd/|cuda/|accelerator/|_tensor|_ops\.py)")
-_WAITING_LINE = re.compile(r"\.(item|cpu|cuda|to|tolist|copy_|wait|synchronize)\(|\bdevice=|\b(float|int|bool)\(")
+"""Seconds for all processes to write their stacks. One that is stopped never does."""
 
 
-class _Frame(NamedTuple):
+class _Offer(NamedTuple):
+    """A signal that makes a process write its stacks to a file. A fork inherits both."""
+
+    pid: int
+    signal: int
     file: str
-    line: str
-    function: str
 
 
 def collect(pids: Mapping[int, int]) -> dict[int, str]:
-    """Return the stacks of these processes by rank, as ``faulthandler`` writes them; empty for one that gives none."""
-    files = {rank: file for rank, pid in pids.items() if (file := request_stacks(pid))}
-    stacks, deadline = dict.fromkeys(pids, ""), time.monotonic() + PATIENCE
-    while files and time.monotonic() < deadline:
-        time.sleep(0.1)
+    """Return the stacks of these programs by rank, as ``faulthandler`` writes them; empty for one that gives none."""
+    return _ask({rank: _find_offer(pid, pid) for rank, pid in pids.items()})
+
+
+def collect_of_forks(program: int, forks: Iterable[int]) -> Iterable[str]:
+    """Return the stacks of processes that a program has forked, one after the other: they share one file."""
+    deadline = time.monotonic() + PATIENCE
+    for pid in forks:
+        if time.monotonic() < deadline:
+            yield _ask({pid: _find_offer(pid, program)}, pause=0.02)[pid]
+
+
+def read_lines(places: Collection[tuple[str, int]]) -> dict[tuple[str, int], str]:
+    """Return these lines of source files. One is left out if its file server does not answer in time."""
+    found: dict[tuple[str, int], str] = {}
+
+    def read(place: tuple[str, int]) -> None:
+        found[place] = linecache.getline(*place)
+
+    threads = [threading.Thread(target=partial(read, place), name="source-reader", daemon=True) for place in places]
+    deadline = time.monotonic() + PATIENCE
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(deadline - time.monotonic())
+    return found.copy()
+
+
+def _find_offer(pid: int, program: int) -> _Offer | None:
+    name = re.compile("/" + STACKS_FILE.format(pid=program, signal=r"(\d+)"))
+    caught = re.search(rb"SigCgt:\s*(\w+)", processes.read(f"{pid}/status"))
+    for number, path in processes.open_files(pid).items():
+        # Without its handler, the signal would end the process.
+        if (offer := name.search(path)) and (caught is None or int(caught[1], 16) >> (int(offer[1]) - 1) & 1):
+            return _Offer(pid, int(offer[1]), f"{pid}/fd/{number}")
+    return None
+
+
+def _ask(offers: Mapping[int, _Offer | None], pause: float = 0.1) -> dict[int, str]:
+    asked = {key: (offer, len(processes.read(offer.file))) for key, offer in offers.items() if offer}
+    for offer, _ in asked.values():
+        if stat := processes.stat(offer.pid):
+            processes.send(offer.pid, stat.started, offer.signal)
+    stacks, deadline = dict.fromkeys(offers, ""), time.monotonic() + PATIENCE
+    while asked and time.monotonic() < deadline:
+        time.sleep(pause)
         before = stacks.copy()
-        for rank, file in files.items():
-            with suppress(OSError):
-                stacks[rank] = file.read_text(errors="replace")
-        if stacks == before and all(stacks[rank] for rank in files):
+        for key, (offer, start) in asked.items():
+            stacks[key] = processes.read(offer.file)[start:].decode(errors="replace") or before[key]
+        if stacks == before and all(stacks[key] for key in asked):
             break
     return stacks
-
-
-def place_of(rank: int, stacks: str) -> Place:
-    """Name the innermost public function of the main thread, and the program's own line that has led there."""
-    main_thread = stacks.rpartition("(most recent call first):")[2]
-    frames = [_Frame(*found) for found in _FRAME.findall(main_thread)]
-    if not frames:
-        return Place(rank=rank)
-    innermost = frames[0]
-    frames = [frame for frame in frames if not _PYTHON.search(frame.file)] or frames
-    own = next((frame for frame in frames if not _PACKAGE.search(frame.file)), None)
-    named = next((frame for frame in frames if frame is own or not _HELPER.match(frame.function)), innermost)
-    file, line, _ = own or named
-    source = linecache.getline(innermost.file, int(innermost.line))
-    waits = _WAITING_FILE.search(innermost.file) or _WAITING_LINE.search(source)
-    return Place(rank=rank, where=f"{named.function} ({PurePath(file).name}:{line})", waits=bool(waits))

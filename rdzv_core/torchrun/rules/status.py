@@ -14,7 +14,7 @@ from rdzv_core.errors import (
 )
 
 
-class Part(Enum):
+class LauncherResult(Enum):
     """What has become of one launcher."""
 
     STAYED = "has finished, or was stopped or not needed"
@@ -25,25 +25,31 @@ class Part(Enum):
     FAILED = "has failed"
 
 
-BY_PART = {Part.RELEASED: 0, Part.UNFIT: 69, Part.TERMINATED: 143, Part.TIMED_OUT: 75, Part.FAILED: 1}
+BY_RESULT = {
+    LauncherResult.RELEASED: 0,
+    LauncherResult.UNFIT: 69,
+    LauncherResult.TERMINATED: 143,
+    LauncherResult.TIMED_OUT: 75,
+    LauncherResult.FAILED: 1,
+}
 """For launchers that leave while the job may go on. ``docs/exit-statuses.md`` has the cases."""
 
 BY_OUTCOME = {"success": 0, "failed": 1, "no progress": 70, "closed": 71, None: 75}
 """For those that stayed. 69, 70 and 75 are ``EX_UNAVAILABLE``, ``EX_SOFTWARE`` and ``EX_TEMPFAIL`` of sysexits.h."""
 
 
-def exit_status(outcome: str | None, part: Part) -> int:
+def exit_status(outcome: str | None, result: LauncherResult) -> int:
     """Return the status of a launcher. ``outcome`` is that of its handler."""
-    return BY_PART[part] if part in BY_PART else BY_OUTCOME.get(outcome, BY_OUTCOME[None])
+    return BY_RESULT[result] if result in BY_RESULT else BY_OUTCOME.get(outcome, BY_OUTCOME[None])
 
 
-def part_after(error: RendezvousError, outcome: str | None, *, is_replaced: bool) -> Part:
-    """Return the part of a launcher whose join has raised this error, and that a scheduler may replace."""
+def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bool) -> LauncherResult:
+    """Return the result of a launcher whose join has raised this error, and that a scheduler may replace."""
     if isinstance(error, RendezvousVetoError):
-        return Part.UNFIT
+        return LauncherResult.UNFIT
     if outcome is not None and isinstance(error, RendezvousClosedError | RendezvousGracefulExitError):
-        return Part.STAYED
+        return LauncherResult.STAYED
     is_away = isinstance(error, RendezvousConnectionError) and not error.permanent
     if is_replaced and (is_away or isinstance(error, RendezvousTimeoutError)):
-        return Part.TIMED_OUT
-    return Part.RELEASED if isinstance(error, RendezvousGracefulExitError) else Part.FAILED
+        return LauncherResult.TIMED_OUT
+    return LauncherResult.RELEASED if isinstance(error, RendezvousGracefulExitError) else LauncherResult.FAILED

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from rdzv_core.dynamic.door import News, Outlook, Restart
 from rdzv_core.errors import RendezvousError
-from rdzv_core.torchrun.rules.status import Part, exit_status, part_after
+from rdzv_core.torchrun.rules.status import LauncherResult, exit_status, result_after
 
 LONGEST_SAVE = 300.0
 """Seconds that workers which write files may take to end by themselves."""
@@ -80,11 +80,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     has_processes: bool = True
     """A process lives that this launcher can stop: a worker, or what a worker has left behind."""
     wrote_at: float = -math.inf
-    """When a worker that still lives last wrote to a file, or was in a pause that it has announced."""
+    """When a worker that still lives last saved, or was in a pause that it has announced."""
     has_error: bool = False
     """A worker has recorded an exception."""
     died_of_sigterm: bool = False
-    """The worker that has failed did."""
+    """A worker that has ended had got SIGTERM. If all have exited with 0, its handler has ended them."""
     restarts_left: int = 0
     has_ranks: bool = True
     """False if the workers were started with ranks that are only assumed."""
@@ -185,7 +185,7 @@ Step: TypeAlias = tuple[State, Order]
 
 def supervise(state: State, facts: Facts, limits: Limits) -> Step:
     """Return the next state of a launcher, and what it must do now."""
-    if state.is_charged and _is_excused(facts):
+    if state.is_charged and _is_restart_free(facts):
         state = replace(state, is_charged=False, is_final=False)
     if state.terminated_at is not None:
         return _escalate(state, facts, limits) if facts.has_processes else _after_stop(state, facts, limits)
@@ -217,17 +217,18 @@ def _judge(state: State, facts: Facts, limits: Limits) -> Step:
     may_get_notice = limits.leave_notice and facts.sigterm_at is None and facts.now < ended_at + SIGNAL_SECONDS
     if may_get_notice and (facts.work is not Work.FAILED or facts.died_of_sigterm):
         return state, Wait(until=ended_at + SIGNAL_SECONDS)
-    if facts.work is Work.FAILED:
-        is_charged = not _is_excused(facts)
+    is_leaving = facts.sigterm_at is not None or facts.has_notice
+    if facts.work is Work.FAILED or (facts.died_of_sigterm and not is_leaving):
+        is_charged = not _is_restart_free(facts)
         is_final = is_charged and facts.restarts_left <= 0
         failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
         return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    has_finished = facts.has_ranks and facts.sigterm_at is None and not facts.has_notice
+    has_finished = facts.has_ranks and not is_leaving
     work = Work.FINISHED if has_finished else Work.GAVE_UP
     return replace(state, work=work, patient_since=None), ReportEnd(work=work)
 
 
-def _is_excused(facts: Facts) -> bool:
+def _is_restart_free(facts: Facts) -> bool:
     """Something else than these workers has ended the round, and may have made them fail."""
     is_leaving = facts.has_notice or facts.sigterm_at is not None
     return is_leaving or not facts.has_ranks or facts.news.restart not in (None, Restart.FAILURE)
@@ -237,9 +238,9 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
     """Wait for the outcome of the job, or for the next round."""
     news, now = facts.news, facts.now
     if news.outcome is not None:
-        return state, _exit(Ending.OUTCOME, facts, Part.STAYED)
+        return state, _exit(Ending.OUTCOME, facts, LauncherResult.STAYED)
     if facts.store_error is not None:
-        return state, _exit(Ending.NO_STORE, facts, Part.STAYED)
+        return state, _exit(Ending.NO_STORE, facts, LauncherResult.STAYED)
     rejoin_at = math.inf
     if _is_needed_again(news) and limits.can_restart:
         # While no round can form, stay done: a silent member may come back, and finish too.
@@ -252,7 +253,7 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
         state = replace(state, patient_since=None)
     notice_ends = math.inf if facts.sigterm_at is None else facts.sigterm_at + limits.leave_notice
     if now >= notice_ends:
-        return state, _exit(Ending.SIGTERM, facts, Part.TERMINATED)
+        return state, _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
     assert state.ended_at is not None
     leave_at = math.inf if limits.finish_timeout is None else state.ended_at + limits.finish_timeout
     if now < leave_at:
@@ -260,7 +261,7 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
     if facts.hosts_store and not news.is_over:
         why = "finish_timeout is over, but this node stays: it is rank 0, and others use its store."
         return state, Wait(until=min(rejoin_at, notice_ends), why=why)
-    return state, _exit(Ending.FINISH_TIMEOUT, facts, Part.STAYED)
+    return state, _exit(Ending.FINISH_TIMEOUT, facts, LauncherResult.STAYED)
 
 
 def _is_needed_again(news: News) -> bool:
@@ -348,7 +349,7 @@ def _escalate(state: State, facts: Facts, limits: Limits) -> Step:
     if state.killed_at is not None:
         if facts.now < (until := state.killed_at + UNKILLABLE_SECONDS):
             return state, Wait(until=until)
-        return state, _exit(Ending.UNKILLABLE, facts, Part.UNFIT)
+        return state, _exit(Ending.UNKILLABLE, facts, LauncherResult.UNFIT)
     assert state.terminated_at is not None
     seconds, why = state.kill_timeout, ""
     if facts.wrote_at >= state.terminated_at - state.kill_timeout and limits.shutdown_timeout > seconds:
@@ -365,15 +366,15 @@ def _escalate(state: State, facts: Facts, limits: Limits) -> Step:
 def _after_stop(state: State, facts: Facts, limits: Limits) -> Step:
     news, now = facts.news, facts.now
     if facts.sigterm_at is not None and news.outcome != "success":
-        return state, _exit(Ending.SIGTERM, facts, Part.TERMINATED)
+        return state, _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
     if news.outcome is not None:
         has_failed = state.work is Work.FAILED and news.outcome == "ended"  # another node has not said how
-        return state, _exit(Ending.OUTCOME, facts, Part.FAILED if has_failed else Part.STAYED)
+        return state, _exit(Ending.OUTCOME, facts, LauncherResult.FAILED if has_failed else LauncherResult.STAYED)
     if facts.store_error is not None:
-        part = part_after(facts.store_error, None, is_replaced=limits.fail_when_drained)
-        return state, _exit(Ending.NO_STORE, facts, part)
+        result = result_after(facts.store_error, None, is_replaced=limits.fail_when_drained)
+        return state, _exit(Ending.NO_STORE, facts, result)
     if not limits.can_restart:
-        return state, _exit(Ending.CANNOT_RESTART, facts, Part.FAILED)
+        return state, _exit(Ending.CANNOT_RESTART, facts, LauncherResult.FAILED)
     ended_at = now if state.ended_at is None else state.ended_at
     may_get_sigterm = state.is_final or (state.is_charged and facts.died_of_sigterm)
     if may_get_sigterm and now < ended_at + SIGNAL_SECONDS:
@@ -386,8 +387,8 @@ def _after_stop(state: State, facts: Facts, limits: Limits) -> Step:
         return state, Wait()
     if now < (until := ended_at + limits.verdict_timeout):
         return state, Wait(until=until)
-    return state, _exit(Ending.NO_RESTART, facts, Part.FAILED)
+    return state, _exit(Ending.NO_RESTART, facts, LauncherResult.FAILED)
 
 
-def _exit(ending: Ending, facts: Facts, part: Part) -> Exit:
-    return Exit(ending=ending, status=exit_status(facts.news.outcome, part))
+def _exit(ending: Ending, facts: Facts, result: LauncherResult) -> Exit:
+    return Exit(ending=ending, status=exit_status(facts.news.outcome, result))

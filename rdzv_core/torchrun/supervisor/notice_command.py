@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
+import signal
 import subprocess
 import threading
 from collections.abc import Callable
 
-from rdzv_core.torchrun.proc import processes
+from rdzv_core.torchrun.proc.family import Family
 
 logger = logging.getLogger(__name__)
 
@@ -46,5 +48,8 @@ def _run(command: str) -> int:
         try:
             return shell.wait(TIMEOUT)
         except subprocess.TimeoutExpired:
-            processes.kill(shell.pid)
+            family = Family(shell.pid)
+            family.look()
+            family.kill()
+            os.killpg(shell.pid, signal.SIGKILL)  # the launcher may not have adopted its orphans
             raise

@@ -24,8 +24,7 @@ def find_python_parent() -> int | None:
     """
     parent = os.getppid()
     with suppress(OSError):
-        is_python = os.path.basename(os.readlink(f"/proc/{parent}/exe")).startswith("python")
-        if is_python and os.getpgid(parent) == os.getpgrp():
+        if processes.is_python(parent) and os.getpgid(parent) == os.getpgrp():
             return parent
     return None
 

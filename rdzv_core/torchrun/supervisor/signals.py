@@ -12,19 +12,22 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
+from time import monotonic
 from types import FrameType
 from typing import Any
 
-from torch.distributed.elastic.multiprocessing import SignalException
-
 from rdzv_core.events import LeaveKind
-from rdzv_core.torchrun.private_torch.assumptions import is_torchs_signal_handler
+from rdzv_core.torchrun.private_torch.assumptions import find_signal_handler, is_torchs_signal_handler
 
 _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 """torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
 
 _FROM_A_TERMINAL = ("SIGINT", "SIGHUP", "SIGQUIT")
 """Any other signal is a scheduler's, which will replace the node."""
+
+ECHO_SECONDS = 1.0
+"""A second signal within this time is the same one: Slurm and ``timeout`` send it more than once."""
 
 SPREAD_SECONDS = 2.0
 """A signal that the user has added, such as SIGUSR1, asks the workers to save, and reaches other nodes a little later.
@@ -54,15 +57,37 @@ class LeaveSignals:
             if callable(present) and is_torchs_signal_handler(present):
                 signal.signal(number, self._leave_before(present))
 
-    def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
-        """Let the agent start its workers, for which it installs its signal handlers, and wrap those at once."""
-        try:
-            workers = start(group)
+    @contextmanager
+    def held_back(self) -> Iterator[None]:
+        """While torch installs its handlers and starts the workers, let a signal take effect only after that.
+
+        torch's handler would raise at once, and torch would not know the workers that it has started so far.
+        """
+        place = find_signal_handler() if self._may_install() else None
+        if place is None:
+            yield
             self.wrap()
-        except SignalException as error:
-            self._got(error.sigval)
-            raise
-        return workers
+            return
+        torchs, held = getattr(*place), []
+
+        @wraps(torchs)
+        def hold(number: int, frame: FrameType | None) -> None:
+            if os.getpid() != self._pid:  # a worker that was forked meanwhile
+                torchs(number, frame)
+            held.append((number, monotonic()))
+            if held[-1][1] - held[0][1] >= ECHO_SECONDS:  # the start may hang
+                self._leave_before(torchs)(number, frame)
+
+        setattr(*place, hold)
+        try:
+            yield
+        finally:
+            setattr(*place, torchs)
+            for number in _signals():
+                if signal.getsignal(number) is hold:
+                    signal.signal(number, self._leave_before(torchs))
+        for number, _ in held[:1]:
+            self._leave_before(torchs)(number, None)
 
     @contextmanager
     def handle_unhandled(self) -> Iterator[None]:

@@ -19,6 +19,7 @@ from rdzv_core.torchrun.barriers.departure import await_all_told
 from rdzv_core.torchrun.barriers.exit_barrier import Tally
 from rdzv_core.torchrun.barriers.store import AgentStore
 from rdzv_core.torchrun.private_torch.agent import has_set_shutdown_timeout, shutdown_timeout
+from rdzv_core.torchrun.rules.signs import furthest_step
 from rdzv_core.torchrun.rules.supervise import (
     Exit,
     Facts,
@@ -36,9 +37,8 @@ from rdzv_core.torchrun.rules.supervise import (
     Work,
     supervise,
 )
-from rdzv_core.torchrun.supervisor.worker_processes import Group
-from rdzv_core.torchrun.watchers.monitor import WorkerMonitor
-from rdzv_core.worker.board import Slot
+from rdzv_core.torchrun.sampling.monitor import Monitor
+from rdzv_core.torchrun.supervisor.worker_processes import WorkerProcesses
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Supervision:
         handler: The handler that has returned from the round.
         limits: See :func:`limits_of`.
         store: The store of the round.
-        monitor: Reads what the workers say; None if there is no memory to share with them.
+        monitor: Watches the workers; None without an agent.
         sigterm_at: Returns when the launcher got the SIGTERM that it outlives; None if it got none.
     """
 
@@ -84,7 +84,7 @@ class Supervision:
         handler: DynamicRendezvousHandler,
         limits: Limits,
         store: AgentStore,
-        monitor: WorkerMonitor | None,
+        monitor: Monitor | None,
         sigterm_at: Callable[[], float | None],
     ) -> None:
         self._handler = handler
@@ -93,8 +93,8 @@ class Supervision:
         self._monitor = monitor
         self._sigterm_at = sigterm_at
         self.state = State()
-        self.group: Group | None = None
-        """None until the first look, and for an agent that stops its workers itself."""
+        self.workers: WorkerProcesses | None = None
+        """None until the workers have started, and for an agent that stops its workers itself."""
         self.end: Rejoin | Exit | None = None
         """The supervisor's last order, once it has given it."""
         self.store_error: RendezvousError | None = None
@@ -105,24 +105,32 @@ class Supervision:
 
     def steer(self, agent: Any, ask_agent: Callable[[], Any]) -> None:
         """Follow the supervisor until the workers may run on, or the round has an :attr:`end` for this node."""
-        group = self.group = self.group or Group(agent, self._monitor.slot if self._monitor else lambda _: Slot())
+        workers, monitor = self.workers, self._monitor
+        assert workers is not None
+        assert monitor is not None
         while self.end is None:
             now = time.monotonic()
-            group.look(ask_agent, now)
-            is_running = self.state.terminated_at is None and group.has_workers
-            if is_running and self._monitor is not None:
-                self._monitor.check(now)
-            order = self._ask(self._facts(now, group, agent._remaining_restarts))
+            workers.look(ask_agent, now, has_notice=self._handler.notice is not None)
+            if not workers.knows_processes:
+                monitor.find_exits(now)
+            if self.state.terminated_at is None:
+                monitor.check(now)
+            is_running = self.state.terminated_at is None and workers.has_workers
+            order = self._ask(self._facts(now, workers, agent._remaining_restarts))
             agent._in_exit_barrier = self.state.work is Work.FINISHED  # for torch's health check: no worker shows life
             if isinstance(order, GoOn) or (isinstance(order, Wait) and is_running):
                 self._report_failure()
                 return  # the agent asks again after its monitor interval
-            self._carry_out(order, group)
+            self._carry_out(order, workers)
 
     def await_outcome(self) -> None:
         """For an agent that is not steered, and whose workers have exited with 0: follow the supervisor to the end."""
         while self.end is None:
-            self._carry_out(self._ask(self._facts(time.monotonic(), None, 0)), None)
+            now = time.monotonic()
+            if self._monitor is not None:
+                self._monitor.find_exits(now)
+                self._monitor.check(now)
+            self._carry_out(self._ask(self._facts(now, None, 0)), None)
 
     def close(self) -> None:
         """End the round's thread."""
@@ -130,7 +138,7 @@ class Supervision:
         if tally is not None:
             tally.close(has_succeeded=isinstance(self.end, Exit) and self._handler.outcome == "success")
 
-    def _facts(self, now: float, group: Group | None, restarts_left: int) -> Facts:
+    def _facts(self, now: float, workers: WorkerProcesses | None, restarts_left: int) -> Facts:
         try:
             self._handler.num_nodes_waiting()
         except RendezvousError as error:
@@ -149,19 +157,19 @@ class Supervision:
             store_error=self.store_error,
             hosts_store=self._store.rank == 0,
         )
-        if group is None:
+        if workers is None:
             return facts(work=Work.FINISHED, has_workers=False, has_processes=False)
-        is_calm = not (news.waiting or self.store_error or group.work is Work.FAILED)
+        is_calm = not (news.waiting or self.store_error or workers.work is Work.FAILED)
         if is_calm and self.state.terminated_at is None:
-            return facts(work=group.work, has_workers=group.has_workers)
-        group.look_at_processes(now)
+            return facts(work=workers.work, has_workers=workers.has_workers, died_of_sigterm=workers.died_of_sigterm)
+        workers.look_at_processes(now)
         return facts(
-            work=group.work,
-            has_workers=group.has_workers,
-            has_processes=group.has_processes,
-            wrote_at=group.wrote_at(now),
-            has_error=group.failure() is not None,
-            died_of_sigterm=group.died_of_sigterm,
+            work=workers.work,
+            has_workers=workers.has_workers,
+            has_processes=workers.has_processes,
+            wrote_at=workers.wrote_at(now),
+            has_error=workers.failure() is not None,
+            died_of_sigterm=workers.died_of_sigterm,
         )
 
     def _ask(self, facts: Facts) -> Order:
@@ -171,10 +179,10 @@ class Supervision:
             logger.info("%s", order.why)
         return order
 
-    def _carry_out(self, order: Order, group: Group | None) -> None:
+    def _carry_out(self, order: Order, workers: WorkerProcesses | None) -> None:
         match order:
             case Wait():
-                is_stopping = self.state.terminated_at is not None and group is not None and group.has_processes
+                is_stopping = self.state.terminated_at is not None and workers is not None and workers.has_processes
                 time.sleep(STOP_PAUSE if is_stopping else PAUSE)
             case ReportEnd():
                 self._report_end(order.work)
@@ -184,9 +192,9 @@ class Supervision:
                 self._report_stacks()
                 await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
             case Terminate():
-                self._terminate(group)
-            case Kill() if group is not None:
-                ranks = ", ".join(map(str, group.kill()))
+                self._terminate(workers)
+            case Kill() if workers is not None:
+                ranks = ", ".join(map(str, workers.kill()))
                 logger.warning(
                     "Killing the processes of rank %s: they have not ended %g s after SIGTERM.", ranks, order.after
                 )
@@ -195,8 +203,6 @@ class Supervision:
 
     def _report_end(self, work: Work) -> None:
         if work is Work.FINISHED:
-            if self._monitor is not None:
-                self._monitor.note_finish()
             self._handler.finish(rejoins=self._limits.can_restart)
             complete = partial(self._handler.finish, self._store.world)
             self._tally = Tally(self._store, self._store.rank, self._store.world, complete)
@@ -204,30 +210,32 @@ class Supervision:
             logger.warning("The workers exited with 0 after a signal or a notice, so they have not finished.")
             self._handler.report_saved()  # nobody needs to wait for them
         else:
-            self.failure = self.group.failure() if self.group else None
+            if self.workers is not None and self.workers.work is Work.FINISHED:
+                self.workers.fail_terminated()
+            self.failure = self.workers.failure() if self.workers else None
             self._report()
 
     def _report_failure(self, *, also_recorded: bool = False) -> None:
         """Report a failure that says more than the last one: workers that end by themselves add evidence."""
-        if self.group is None or not (also_recorded or self.state.work is Work.FAILED):
+        if self.workers is None or not (also_recorded or self.state.work is Work.FAILED):
             return
-        failure = self.group.failure()
+        failure = self.workers.failure()
         if failure is not None and (self.failure is None or failure.evidence > self.failure.evidence):
             self.failure = failure
             self._report()
 
     def _report(self, *, stopped: bool = False) -> None:
-        step = self._monitor.furthest_step() if self._monitor else None
+        step = furthest_step(sampler.signs for sampler in self._monitor.samplers.values()) if self._monitor else None
         self._handler.report_workers(WorkersEnded(step, self.failure, final=self.state.is_final, stopped=stopped))
 
     def _report_stacks(self) -> None:
         if self._monitor is not None:
-            self._monitor.report_stacks()
+            self._monitor.explain(time.monotonic())
 
-    def _terminate(self, group: Group | None) -> None:
+    def _terminate(self, workers: WorkerProcesses | None) -> None:
         self._report_failure(also_recorded=self._handler.news.restart is Restart.FAILURE)
         self._report_stacks()
         if self._monitor is not None:
-            self._monitor.allow_sigterm()
-        if group is not None:
-            group.terminate()
+            self._monitor.memory.explain_sigterm(is_notice=False)  # they must not take ours for a notice
+        if workers is not None:
+            workers.terminate()

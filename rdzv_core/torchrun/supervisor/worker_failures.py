@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
-import os
 import re
 import signal
 from contextlib import suppress
@@ -20,18 +18,8 @@ from rdzv_core.dynamic.door import (
     judge_status,
 )
 from rdzv_core.text import mask_secrets
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.proc.writes import Writes
 from rdzv_core.torchrun.supervisor.stderr import Stderr
-from rdzv_core.worker.board import RAISED, Slot
-
-EXIT_SECONDS = 3.0
-"""A worker that has printed an uncaught exception, and has not ended after so many seconds, has failed."""
-
-BLOCKED_SECONDS, FROZEN_SECONDS = 10.0, 60.0
-"""An error file alone proves less: the program may have caught the exception, or its child may have written the file.
-So the worker has only failed if its main thread comes to a stop soon, and then waits for one lock so long. If it
-stays in another call, it gets the longer time: it may sleep before a retry, or compute."""
+from rdzv_core.worker.evidence import EXIT_SUFFIX
 
 KERNEL_COUNTERS = Path("/proc/vmstat")
 
@@ -47,63 +35,42 @@ _BETWEEN_EXCEPTIONS = re.compile(
 )
 
 
-class ExitWatch:
-    """Notices a worker that never ends after its exception: NCCL's clean-up waits for the peers."""
-
-    def __init__(self) -> None:
-        self._recorded_at: float | None = None
-        self._raised_at: float | None = None
-        self._moved_at = -math.inf
-        self._waits: int | None = None
-        self._writes = Writes()
-
-    def hangs(self, pid: int, error_file: str, slot: Slot, now: float) -> bool:
-        """Look at a worker that lives, and return whether it has failed. One that writes files has not, so far."""
-        if slot.pause != RAISED and not os.path.isfile(error_file):  # with --log-dir=/dev/null, it is that device
-            return False
-        has_program = processes.is_alive(int(slot.pid))  # the launcher may only know a shell around it
-        pid = int(slot.pid) if has_program else pid
-        if has_program and slot.pause == RAISED:
-            self._raised_at = now if self._raised_at is None else self._raised_at
-            self._writes.look([pid], now)
-            return now - max(self._raised_at, self._writes.last) >= EXIT_SECONDS
-        self._raised_at = None  # a shell may go on with another program
-        return self._stands_still(pid, slot, now)
-
-    def _stands_still(self, pid: int, slot: Slot, now: float) -> bool:
-        self._recorded_at = now if self._recorded_at is None else self._recorded_at
-        if self._moved_at > self._recorded_at + BLOCKED_SECONDS:
-            return False  # the program has gone on
-        if (waits := processes.count_waits(pid)) != self._waits or waits is None:
-            self._waits, self._moved_at = waits, now
-        self._writes.look([pid], now)
-        idle, call = now - max(self._moved_at, self._writes.last, slot.at + slot.pause), processes.waits_for(pid)
-        return call != "child" and idle >= (BLOCKED_SECONDS if call == "lock" else FROZEN_SECONDS)
-
-
 def describe_failure(
-    rank: int, status: int | None, error_file: str, stderr: Stderr | None = None, *, lacked_memory: bool = False
+    rank: int,
+    status: int | None,
+    error_file: str,
+    stderr: Stderr | None = None,
+    *,
+    lacked_memory: bool = False,
+    records_exceptions: bool = False,
 ) -> WorkerFailure:
     """Describe the failure of a worker.
 
     Args:
         rank: Its rank in the job.
         status: Its exit status, or minus the signal that ended it; None if it has not ended.
+            0 is a failure only after SIGTERM.
         error_file: Where it may have recorded an exception.
         stderr: Read only after an abort.
         lacked_memory: The kernel has killed some process of this host for memory while the worker ran.
+        records_exceptions: Our module is in its program.
     """
-    if chain := recorded_exceptions(error_file):
+    has_given_up = status is not None and status > 0
+    if chain := recorded_exceptions(error_file) or (has_given_up and recorded_exceptions(error_file + EXIT_SUFFIX)):
         evidence, line = judge_exception(chain)
     elif status is None:
         evidence, line = Evidence.UNEXPLAINED, ""
     elif status in ABORT_STATUSES and stderr is not None:
         evidence = judge_abort(line := stderr.last_error())
+    elif status == 1 and records_exceptions:  # the program may have caught an exception, and printed it itself
+        evidence, line = Evidence.HIDDEN, ""
     else:
-        evidence, line = judge_status(status), ""
+        evidence, line = judge_status(status or -signal.SIGTERM), ""
     if lacked_memory and (_LOADER_KILLED in line if line else status in _KILLED):
         evidence = Evidence.OUT_OF_MEMORY
     how, error = "raised an exception" if status is None else f"exited with status {status}", mask_secrets(line)[:200]
+    if status == 0:
+        how = "exited with status 0 after SIGTERM"
     with suppress(ValueError):
         how = f"was killed by {signal.Signals(-(status or 0)).name}"
     text = f"rank {rank} {how}" + (error and f" ({error})")

@@ -2,34 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
-from rdzv_core.events import Event, RankAssigned
-from rdzv_core.worker.board import Slot
+from rdzv_core.events import Event, ProgressResumed, RankAssigned
+from rdzv_core.torchrun.watchers.interface import Action, Emit, Scene, Watcher
 
 
-class Downtime:
-    """The time from the last progress before a restart to the first after it, however many rounds are between."""
+class Downtime(Watcher):
+    """How long was it from the last progress before a restart to the first after it, over any number of rounds?"""
 
-    def __init__(self) -> None:
-        self._since: float | None = None
-        self._round = 0
+    _since: float | None = None
+    _round = 0
 
-    def note(self, event: Event) -> None:
-        """Take an event of this node. If it has missed a round, the job may have progressed without it."""
+    def hear(self, event: Event, /) -> None:
         if isinstance(event, RankAssigned):
-            if event.round > self._round + 1:
+            if event.round > self._round + 1:  # the job may have progressed without this node
                 self._since = None
             self._round = event.round
 
-    def begin(self, slots: Iterable[Slot]) -> None:
-        """The workers of a round are stopped, and have left these slots."""
-        self._since = max((slot.at for slot in slots if slot.calls), default=self._since)
+    def look(self, scene: Scene, /) -> Iterator[Action]:
+        if (since := self._since) is not None and (times := _progress(scene)):
+            self._since = None
+            yield Emit(ProgressResumed, {"rank": scene.round.node_rank, "outage": min(times) - since})
 
-    def end(self, slots: Iterable[Slot]) -> float | None:
-        """Return the seconds, once, when the new workers have progressed. It may be one check too long."""
-        first = min((slot.at for slot in slots if slot.calls), default=None)
-        if first is None or self._since is None:
-            return None
-        seconds, self._since = first - self._since, None
-        return seconds
+    def end(self, scene: Scene, /) -> Iterable[Action]:
+        self._since = max(_progress(scene), default=self._since)
+        return ()
+
+
+def _progress(scene: Scene) -> list[float]:
+    return [signs.stepped for signs in scene.workers.values() if signs.calls]

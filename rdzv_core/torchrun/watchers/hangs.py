@@ -1,176 +1,192 @@
-"""Turns the samples of a node's workers into its report for the leader: who waits, who works, and where."""
+"""Reports to the leader where the workers are when they do not move: who waits, who works, and by which sign.
+
+The leader judges the reports of all nodes, in ``dynamic/machine/hangs.py``.
+"""
 
 from __future__ import annotations
 
 import math
-import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
-from importlib.resources import files
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from logging import ERROR, WARNING
 from typing import Any
 
-from rdzv_core.dynamic.door import Position, Standstill
-from rdzv_core.torchrun.private_torch import assumptions
-from rdzv_core.torchrun.proc import processes, stacks
-from rdzv_core.torchrun.proc.activity import Activity, read_usage
-from rdzv_core.worker.board import Slot
-from rdzv_core.worker.samples import INTERVAL, Sample
-
-LONGEST_INTERVAL = 5.0
-"""A launcher looks at its workers ten times within ``hang_timeout``, and at least so often."""
-
-MUTE_SECONDS = 3.0
-"""A sample of this age says nothing about now: the worker is stopped, or in a call that keeps Python's lock."""
+from rdzv_core.dynamic.door import Place, Position, Restart, Standstill, WorkersCounted
+from rdzv_core.torchrun.rules.signs import AGAINST_HANG, AGAINST_LIMIT, MOVE, NEVER, Proof, Signs
+from rdzv_core.torchrun.watchers.interface import Action, Round, Say, Scene, Watcher
+from rdzv_core.torchrun.watchers.places import describe_place
+from rdzv_core.worker.samples import INTERVAL, Awaited, Gap
 
 REPORT_SECONDS = 60.0
 """A report costs a write to the store. So if only its times and places change, a new one is due after this time."""
 
-WRITE_SECONDS = 1.5
-"""The time that another launcher gets to write a report."""
+START_SECONDS = 15.0
+"""Workers get at least so long to start, before a warning says that a timeout has no effect on them."""
+
+FIRST_GROUP = "-"
+"""A count of the set-up of the first process group, so that a rank that has not come to it is behind."""
+
+_SIGNS = {
+    "paused_until": "it has announced a pause",
+    "counted": "it takes part in collectives",
+    "stepped": "it reports steps",
+    "ended": "it has just ended",
+    "unknown": "its launcher cannot watch it",
+    "ran": "{} runs Python code",
+    "computed": "{} computes",
+    "read": "{} reads",
+    "wrote": "{} writes",
+    "sent": "{} sends",
+}
+"""What to say of each sign in ``AGAINST_HANG``."""
+
+_BY_LIMIT = "It is reported, and stall_timeout ends it."
+_GAPS = {
+    Gap.BLOCKING_WAIT: f"has TORCH_NCCL_BLOCKING_WAIT=1, so torch shows no pending collective. A hang may look like "
+    f"a sleep. {_BY_LIMIT}",
+    Gap.CUDA_GRAPHS: f"replays CUDA graphs. Each replay counts as a move, but a hang inside a graph looks like a "
+    f"sleep. {_BY_LIMIT}",
+    Gap.TRANSFERS: "uses send and recv of NCCL, which torch does not count exactly. A hang in one may name no host.",
+}
 
 
-@dataclass(slots=True, kw_only=True)
-class _Worker:
-    sample: Sample | None = None
-    worked_at: float
-    """When the launcher last saw a sign of work, or could not tell."""
-    activity: Activity | None = None
-    state: str = ""
+class Hangs(Watcher):
+    """Do the workers move? If not, do they wait for the job, and does any of them work?"""
 
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        super().__init__(options)
+        self._timeout: float = options["hang_timeout"] or 0.0
+        self._has_had_steps = False
+        self._warned: set[object] = set()
 
-class Counting:
-    """The workers of one node in one round. It reads no clock.
+    def begin(self, _round: Round, /) -> Iterable[Action]:
+        self._reported: Standstill | None = None
+        self._looked_at = self._reported_at = NEVER
+        self._ends: list[float] = []
+        return ()
 
-    Args:
-        hang_timeout: None if only a stall needs the counts.
-        read: Returns the last sample of a rank.
-    """
+    def look(self, scene: Scene, /) -> Iterator[Action]:
+        if not self._timeout:
+            return
+        # The leader must hear that the workers have ended before it hears that they are done.
+        ends = [signs.ended for signs in scene.workers.values()]
+        if scene.now < self._looked_at + INTERVAL and (scene.at_work or ends == self._ends):
+            return
+        self._looked_at, self._ends = scene.now, ends
+        self._has_had_steps |= any(signs.reports_steps for signs in scene.workers.values())
+        yield from self._warn_of_blindness(scene)
+        new = self._describe(scene) if self._stands_still(scene) else None
+        is_old = scene.now >= self._reported_at + min(self._timeout, REPORT_SECONDS)
+        if _essence(new) != _essence(self._reported) or (new is not None and is_old and scene.at_work):
+            self._reported, self._reported_at = new, scene.now
+            yield WorkersCounted(new)
 
-    def __init__(self, hang_timeout: float | None, read: Callable[[int], Sample | None]) -> None:
-        self._timeout = hang_timeout or 0.0
-        self._interval = min(max(INTERVAL, self._timeout / 10), LONGEST_INTERVAL)
-        self._read = read
-        self._workers: dict[int, _Worker] = {}
-        self._looked_at = self._reported_at = self._excused_at = self._withdrawn_at = -math.inf
-        self.reported: Standstill | None = None
-        """What :meth:`has_news` found last."""
+    def needs_stacks(self, scene: Scene, /) -> bool:
+        return self._reported is not None and scene.restart is Restart.STALL
 
-    @property
-    def has_samples(self) -> bool:
-        """Whether a worker has begun to count."""
-        return any(worker.sample for worker in self._workers.values())
+    def explain(self, scene: Scene, places: Mapping[int, Place], /) -> Iterator[Action]:
+        has_counts = all(signs.has_joined and not signs.blindness for signs in scene.at_work.values())
+        if self._reported is None and not has_counts:
+            return
+        if self._reported is not None:
+            yield from _say_why(self._reported, self._timeout)
+        standstill, where = self._describe(scene), {rank: place.where for rank, place in places.items()}
+        positions = tuple(replace(p, where=where.get(p.rank) or p.where) for p in standstill.positions)
+        yield WorkersCounted(replace(standstill, positions=positions), is_last=True)
 
-    @property
-    def unreadable(self) -> list[int]:
-        """The ranks whose torch does not tell which collectives are complete."""
-        return [rank for rank, worker in self._workers.items() if worker.sample and not worker.sample.is_readable]
+    def _stands_still(self, scene: Scene) -> bool:
+        if not scene.at_work or self._is_overdue(scene):
+            return bool(scene.workers)
+        proof = AGAINST_HANG if scene.round.world == 1 else MOVE  # one worker alone has no collectives
+        return any(_quiet_seconds(signs, proof, scene) >= self._timeout for signs in scene.at_work.values())
 
-    def excuse(self, now: float) -> None:
-        """Do not count the time until now against the workers."""
-        self._excused_at = now
+    def _is_overdue(self, scene: Scene) -> bool:
+        """A node without a program at work says so in any case, since it cannot know whether others report steps."""
+        limit = math.inf if self._has_had_steps and scene.at_work else limit_without_steps(self.options, scene)
+        moved = max(scene.round.began, scene.timers_reset, *(s.last(AGAINST_LIMIT) for s in scene.workers.values()))
+        pause_end = max((signs.pause_end(AGAINST_LIMIT) for signs in scene.at_work.values()), default=NEVER)
+        return scene.now >= max(moved + limit, pause_end)
 
-    def has_news(self, slots: Mapping[int, Slot], now: float, state_of: Callable[[int], str]) -> bool:
-        """With ``hang_timeout``: look at the living workers. Return whether :attr:`reported` has changed.
-
-        ``state_of`` says what is odd about the process of a rank.
-        """
-        if not self._timeout or now < self._looked_at + self._interval:
-            return False
-        self._look(slots, now, state_of)
-        is_still = any(self._seconds_still(worker, now) >= self._timeout for worker in self._workers.values())
-        new = self._describe(now) if is_still else None
-        is_due = new is not None and now >= self._reported_at + min(self._timeout, REPORT_SECONDS)
-        if _essence(new) == _essence(self.reported) and not is_due:
-            return False
-        if new is None:
-            self._withdrawn_at = now
-        self.reported, self._reported_at = new, now
-        return True
-
-    def finish(self, now: float) -> float:
-        """The workers have finished. Withdraw the report; return the seconds until the others have withdrawn theirs.
-
-        The leader leaves out a member that is done. If that one has kept the others waiting until just now, their
-        last reports alone look like a hang.
-        """
-        if self.reported is not None:
-            self.reported, self._withdrawn_at = None, now
-        return max(0.0, self._withdrawn_at + self._interval + INTERVAL + WRITE_SECONDS - now)
-
-    def at_stall(self, slots: Mapping[int, Slot], now: float, state_of: Callable[[int], str]) -> Standstill | None:
-        """Describe the workers of a round that has stalled; None unless all have counts."""
-        if self.reported is not None:
-            return self.reported
-        self._look(slots, now, state_of)
-        has_counts = all(worker.sample and worker.sample.is_readable for worker in self._workers.values())
-        return self._describe(now) if has_counts else None
-
-    def _look(self, slots: Mapping[int, Slot], now: float, state_of: Callable[[int], str]) -> None:
-        self._looked_at = now
-        self._workers = {rank: self._workers.get(rank) or _Worker(worked_at=now) for rank in slots}
-        for rank, worker in self._workers.items():
-            sample = worker.sample = self._read(rank) or worker.sample
-            worker.state = state_of(rank)
-            if sample is None or not sample.is_readable or not processes.is_alive(sample.pid):
-                works = worker.state != processes.STOPPED  # unknown is not guilt
-            elif now - sample.counted_at < self._interval + INTERVAL:
-                worker.activity, works = None, False  # its counts say enough, and cost less
-            else:
-                worker.activity = worker.activity or Activity(self._timeout / 4)
-                usage = read_usage(sample.pid)
-                usage = usage._replace(bytes=usage.bytes + sample.traffic)
-                works = worker.activity.shows_work(usage, now, is_pending=_waits(sample, now))
-            if works or now < slots[rank].at + slots[rank].pause:
-                worker.worked_at = now
-
-    def _seconds_still(self, worker: _Worker, now: float) -> float:
-        """For how long its counts have not changed."""
-        sample = worker.sample
-        return now - max(sample.counted_at if sample and sample.is_readable else worker.worked_at, self._excused_at)
-
-    def _describe(self, now: float) -> Standstill:
-        positions = {rank: self._position(rank, worker, now) for rank, worker in self._workers.items()}
-        waiting = [rank for rank, position in positions.items() if position.waits] or positions
-        seconds = max((self._seconds_still(self._workers[rank], now) for rank in waiting), default=0.0)
-        return Standstill(seconds=seconds, positions=tuple(positions.values()))
-
-    def _position(self, rank: int, worker: _Worker, now: float) -> Position:
-        sample = worker.sample or Sample(0, 0.0, 0.0, 0.0, {}, [])
-        waits = _waits(sample, now)
-        last_sign = max(sample.counted_at, sample.moved_at, worker.worked_at, self._excused_at)
-        return Position(
-            rank=rank,
-            where=stacks.place_of(rank, sample.stack).where if now - sample.at < MUTE_SECONDS else "",
-            waits=waits,
-            works=now - last_sign < self._timeout,
-            state=worker.state,
-            begun={group: count for group, count in sample.begun.items() if not waits or group in sample.pending},
+    def _describe(self, scene: Scene) -> Standstill:
+        positions = tuple(self._position(rank, signs, scene) for rank, signs in scene.workers.items())
+        still = {rank: _quiet_seconds(signs, MOVE, scene) for rank, signs in scene.workers.items()}
+        waiting = [position.rank for position in positions if position.waits] or scene.at_work or still
+        return Standstill(
+            seconds=max(still[rank] for rank in waiting),
+            positions=positions,
+            moves=min(still.values()) < self._timeout,
+            overdue=self._is_overdue(scene),
         )
 
+    def _position(self, rank: int, signs: Signs, scene: Scene) -> Position:
+        works = _quiet_seconds(signs, AGAINST_HANG, scene) < self._timeout
+        sign = _name_sign(signs, scene.now - self._timeout) if works else ""
+        begun = dict(signs.begun) if signs.has_joined or signs.blindness else {FIRST_GROUP: 0}
+        if not signs.is_at_work:
+            return Position(rank=rank, works=works, sign=sign, begun=begun, exited=True)
+        if waits := signs.awaited is Awaited.PEERS:
+            begun = {group: begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
+        loads = signs.awaited is Awaited.LOADER
+        where = describe_place(signs.stack, loads=loads)
+        return Position(
+            rank=rank, where=where, waits=waits, loads=loads, works=works, sign=sign, state=signs.state, begun=begun
+        )
 
-def _waits(sample: Sample, now: float) -> bool:
-    return bool(sample.pending) and now - sample.at < MUTE_SECONDS
+    def _warn_of_blindness(self, scene: Scene) -> Iterator[Action]:
+        """Say each thing once that the option cannot see."""
+        has_started = scene.now - scene.round.began > max(self._timeout, START_SECONDS)
+        for rank, signs in scene.at_work.items():
+            for gap in sorted(signs.gaps):
+                yield from self._once(gap, WARNING, f"sees less here: rank {rank} {_GAPS[gap]}")
+            if signs.blindness == "no counters":
+                text = (
+                    f"cannot work: the torch of rank {rank} does not tell which collectives are complete. torch 2.6 "
+                    "does so only for NCCL. Use a newer torch, or report the steps and set stall_timeout."
+                )
+                yield from self._once(signs.blindness, ERROR, text)
+            elif signs.blindness == "no sample" and has_started:
+                text = (
+                    f"has no effect so far: the launcher does not see the program of rank {rank}. A wrapper may have "
+                    "replaced PYTHONPATH, or is itself written in Python. Then import rdzv_core.worker in the program."
+                )
+                yield from self._once(signs.blindness, WARNING, text)
+
+    def _once(self, about: object, level: int, text: str) -> Iterator[Action]:
+        if about not in self._warned:
+            self._warned.add(about)
+            yield Say(level, f"Option 'hang_timeout' {text}")
+
+
+def limit_without_steps(options: Mapping[str, Any], scene: Scene) -> float:
+    """Return the seconds for which a program that reports no steps may stand still, whatever it does."""
+    limit = options["stall_timeout"]
+    return float(limit) if options["hang_timeout"] and limit and limit != "auto" and scene.round.world > 1 else math.inf
+
+
+def _quiet_seconds(signs: Signs, proof: Proof, scene: Scene) -> float:
+    return scene.now - max(signs.quiet_since(proof), scene.round.began, scene.timers_reset)
+
+
+def _name_sign(signs: Signs, since: float) -> str:
+    """Of the signs after ``since``, say the first in the table."""
+    name = next((name for name in _SIGNS if getattr(signs, name) > since), None)
+    return _SIGNS[name].format(signs.doers.get(name, "it")) if name else "its time has just begun"
 
 
 def _essence(standstill: Standstill | None) -> object:
     """What the leader decides by."""
-    return standstill and [(p.rank, p.waits, p.works, None if p.works else p.begun) for p in standstill.positions]
+    if standstill is None:
+        return None
+    kinds = [(p.rank, p.waits, p.loads, p.exited, p.works, None if p.works else p.begun) for p in standstill.positions]
+    return standstill.moves, standstill.overdue, kinds
 
 
-@contextmanager
-def entering_workers(spec: Any) -> Iterator[None]:
-    """Let the workers of torch's ``WorkerSpec`` import ``rdzv_core.worker``, and let their torch count."""
-    variables = assumptions.recorder_variables()
-    if not callable(spec.entrypoint):  # a function is wrapped instead
-        paths = str(files("rdzv_core.worker") / "site"), os.environ.get("PYTHONPATH")
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-    before = {name: os.environ.get(name) for name in variables}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            os.environ.pop(name, None)
-            if value is not None:
-                os.environ[name] = value
+def _say_why(standstill: Standstill, timeout: float) -> Iterator[Action]:
+    still = f"The job hangs: no collective of this node has begun or ended for {standstill.seconds:.0f} s"
+    if standstill.overdue:
+        remedy = "raise stall_timeout, or announce it with worker.progress(pause=SECONDS)"
+        yield Say(WARNING, f"{still}, which is the limit of stall_timeout. If that was a healthy pause, {remedy}.")
+    elif standstill.seconds >= timeout and not any(position.works for position in standstill.positions):
+        yield Say(
+            WARNING, f"{still}, and no rank shows a sign of work. If that was a healthy pause, raise hang_timeout."
+        )

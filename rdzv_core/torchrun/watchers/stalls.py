@@ -1,149 +1,173 @@
-"""Finds out from the steps of a node's workers whether they stall, and how fast they are. It reads no clock."""
+"""Follows ``stall_timeout`` for workers that report their steps. ``hangs`` does so for those that report none."""
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from logging import INFO, WARNING
 from statistics import median
 from typing import Literal
 
-from rdzv_core.dynamic.door import Stall
-from rdzv_core.worker.board import Slot
+from rdzv_core.dynamic.door import Place, Restart, Stall, WorkersStalled
+from rdzv_core.torchrun.rules.signs import AGAINST_STALL, NEVER, Signs
+from rdzv_core.torchrun.watchers.hangs import START_SECONDS, limit_without_steps
+from rdzv_core.torchrun.watchers.interface import Action, Round, Say, Scene, Watcher
+from rdzv_core.torchrun.watchers.steps import NOT_STARTED, SAMPLES, announced_pause, time_between
 
 AUTO_STEPS, AUTO_SHORTEST = 10, 30.0
 """``stall_timeout=auto`` is so many usual steps, but at least so many seconds, and twice the longest step so far."""
 
-SAMPLES, FEWEST_SAMPLES = 50, 10
-"""The usual time is the median of the last so many samples; a pace needs at least so many."""
+_HEALTHY = WorkersStalled(None)
 
-LEAST_WORK = 0.1
-"""Less work counts as this part of its step: it delays nobody, and its differences are noise."""
 
-PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
-"""A pace costs a write to the store. So a new one is due only after this time, and if it differs by this part."""
+class Stalls(Watcher):
+    """Has any worker made a step within ``stall_timeout``?"""
+
+    _first_steps_timeout = 0.0
+    """Seconds that are enough for each of the first steps of a round; 0 until a round has got beyond them."""
+    _has_checked_use = _has_had_steps = False
+
+    def begin(self, this: Round, /) -> Iterable[Action]:
+        self._times = StepTimes(self.options["stall_timeout"], this.check_interval)
+        self._last_pause = 0.0
+        self._reported = _HEALTHY
+        return ()
+
+    def look(self, scene: Scene, /) -> Iterator[Action]:
+        if not self.options["stall_timeout"]:
+            return
+        self._times.see(scene)
+        for signs in scene.workers.values():
+            self._last_pause = announced_pause(signs) or self._last_pause
+            self._has_had_steps |= signs.reports_steps
+        news, before = self._judge(scene), self._reported
+        if _essence(news) != _essence(before):
+            self._reported = news
+            yield news
+        if news.stall and not before.stall:
+            yield Say(WARNING, _describe(news.stall))
+        elif before.stall and not news.stall:
+            yield Say(INFO, "The workers of this node no longer count as stalled.")
+        if news.silent and scene.now - scene.round.began > START_SECONDS:
+            yield from self._check_use(scene)
+
+    def needs_stacks(self, scene: Scene, /) -> bool:
+        return self._reported.stall is not None or (self._reported.silent and scene.restart is Restart.STALL)
+
+    def explain(self, scene: Scene, places: Mapping[int, Place], /) -> Iterator[Action]:
+        yield WorkersStalled(replace(_hindmost(scene), places=tuple(places.values())))
+
+    def end(self, scene: Scene, /) -> Iterator[Action]:
+        self._first_steps_timeout = max(self._first_steps_timeout, self._times.first_steps_timeout)
+        # Workers that were stopped may not have got to their first call.
+        if _has_calls(scene) or (scene.workers and not scene.at_work and scene.restart is None):
+            yield from self._check_use(scene)
+
+    def _judge(self, scene: Scene) -> WorkersStalled:
+        timeout, at_work = self._times.timeout, scene.at_work.values()
+        allowed = timeout or AUTO_SHORTEST
+        if any(scene.now <= signs.ended + allowed for signs in scene.workers.values()):
+            return WorkersStalled(None, just_ended=True)  # the others may have waited for this worker until now
+        pauses = [self._pause(signs, timeout) for signs in at_work]
+        if not any(pauses) and not any(_counts(signs, timeout) for signs in at_work):
+            return WorkersStalled(None, silent=scene.now - scene.round.began > allowed)
+        for signs, pause in zip(at_work, pauses, strict=True):
+            seconds = scene.now - max(signs.last(AGAINST_STALL), scene.timers_reset)
+            if signs.stepped > NEVER and seconds <= max(allowed, pause):
+                return _HEALTHY
+        if not self._has_had_steps and limit_without_steps(self.options, scene) < math.inf:
+            return WorkersStalled(None, silent=True)  # it has only announced pauses, so its collectives decide
+        return WorkersStalled(_hindmost(scene))
+
+    def _pause(self, signs: Signs, timeout: float | None) -> float:
+        """After a restart, limit the first steps by the pause announced at the start: a bad host may hang in them."""
+        if (pause := announced_pause(signs)) or signs.stepped == NEVER or _counts(signs, timeout):
+            return pause
+        return max(self._last_pause, self._first_steps_timeout) if self._last_pause and self._first_steps_timeout else 0
+
+    def _check_use(self, scene: Scene) -> Iterator[Action]:
+        """Say once if the option has no effect."""
+        is_due, self._has_checked_use = self.options["stall_timeout"] and not self._has_checked_use, True
+        if not is_due or _has_calls(scene) or limit_without_steps(self.options, scene) < math.inf:
+            return
+        if scene.round.world == 1:
+            remedy = "A job of one worker needs such calls."
+        elif self.options["stall_timeout"] == "auto":
+            remedy = "For a program without such calls, give it a time such as 1h, and set hang_timeout too."
+        else:
+            remedy = "For a program without such calls, set hang_timeout too."
+        text = "no worker of this node has called rdzv_core.worker.progress()"
+        yield Say(WARNING, f"Option 'stall_timeout' has no effect so far: {text}. {remedy}")
 
 
 class StepTimes:
-    """The steps of one node's workers in one round, as a check sees them every ``check_interval`` seconds.
+    """Learns the timeout from the steps of one round, which a look sees every ``check_interval`` seconds."""
 
-    ``first_steps_timeout`` is what the property of that name gave at the end of the last round.
-    """
-
-    def __init__(
-        self,
-        stall_timeout: float | Literal["auto"] | None,
-        check_interval: float = 0.1,
-        first_steps_timeout: float = 0.0,
-    ) -> None:
-        self._first_steps_timeout = first_steps_timeout
-        self._check_interval = check_interval
-        self._stall_timeout = stall_timeout
-        self._slots: Mapping[int, Slot] = {}
+    def __init__(self, option: float | Literal["auto"] | None, check_interval: float) -> None:
+        self._option, self._check_interval = option, check_interval
+        self._before: Mapping[int, Signs] = {}
         self._intervals: deque[float] = deque(maxlen=SAMPLES)
         self._longest = self._first = 0.0
-        self._work: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
-        self._pace, self._pace_due = 0.0, 0.0
-        self._excused_at = 0.0
-        self._says_work = False
-        self._last_pause = 0.0
 
     @property
-    def first_steps_timeout(self) -> float:
-        """Seconds that are enough for each of the first steps of a round; 0 until a round has got beyond them."""
-        if not self._intervals:
-            return self._first_steps_timeout
-        return max(self._first_steps_timeout, 2 * self._first, self._timeout() or 0.0)
-
-    def see(self, slots: Mapping[int, Slot]) -> None:
-        """Take in what the living workers have said last, by rank."""
-        for rank, slot in slots.items():
-            before = self._slots.get(rank, Slot())
-            self._last_pause = slot.pause or self._last_pause
-            is_timed = slot.at > before.at > self._excused_at and not before.pause
-            if is_timed and before.calls == 1:
-                self._first = max(self._first, slot.at - before.at)
-            elif is_timed:  # no mean: short steps may have followed a long one since the last check
-                self._longest = max(self._longest, slot.at - before.at)
-            if is_timed and slot.calls > before.calls > 1:
-                interval = (slot.at - before.at) / (slot.calls - before.calls)
-                self._intervals.append(interval)
-                if 0 < slot.work < math.inf:
-                    if not self._says_work:
-                        self._work.clear()
-                    self._says_work = True
-                    self._work[rank].append(max(slot.work, LEAST_WORK * interval))
-                elif not self._says_work and (slot.step != before.step or slot.step < 0):  # else it may evaluate alone
-                    self._work[rank].append(interval)
-            elif slot.calls > 2 > before.calls:  # whole steps since the last check, which took at most so long
-                self._intervals.append(self._check_interval / (slot.calls - 2))
-        self._slots = slots
-
-    def excuse(self, now: float) -> None:
-        """Do not count the time until now against the workers."""
-        self._excused_at = now
-
-    def is_silent(self, seconds: float) -> bool:
-        """Whether the time of no worker counts yet, although they have run for so many ``seconds``."""
-        timeout = self._timeout()
-        return seconds > (timeout or AUTO_SHORTEST) and not any(_counts(slot, timeout) for slot in self._limited())
-
-    def stall(self, now: float, state_of: Callable[[int], str]) -> Stall | None:
-        """If no worker progresses, describe one. ``state_of`` says what is odd about a rank."""
-        timeout = self._timeout()
-        slots, allowed = self._limited(), timeout or AUTO_SHORTEST
-        if not any(_counts(slot, timeout) for slot in slots):
-            return None
-        if any(now - max(slot.at, self._excused_at) <= max(allowed, slot.pause) for slot in slots if slot.at):
-            return None
-        return self.hindmost(now, state_of)
-
-    def hindmost(self, now: float, state_of: Callable[[int], str]) -> Stall:
-        """Describe a worker in an odd state; else the one that has stopped first. There must be a worker."""
-        slots = self._slots
-        last = max(slot.at for slot in slots.values())
-        stalls = [
-            Stall(rank=rank, step=furthest_step([slot]) or 0, seconds=now - (slot.at or last or now), state=state)
-            for rank, slot in slots.items()
-            if (state := state_of(rank)) or slot.at or not last
-        ]
-        return min(stalls, key=lambda stall: (not stall.state, stall.step, -stall.seconds))
-
-    def new_pace(self, now: float) -> float | None:
-        """Return the usual seconds of work in a step of the slowest worker, if it is time to report them."""
-        if now < self._pace_due:
-            return None
-        pace = max((median(work) for work in self._work.values() if len(work) >= FEWEST_SAMPLES), default=0.0)
-        if abs(pace - self._pace) <= PACE_CHANGE * self._pace:
-            return None
-        self._pace, self._pace_due = pace, now + PACE_SECONDS
-        return pace
-
-    def _limited(self) -> list[Slot]:
-        """The slots. A bad host may hang in the first steps of each round: a pause before them holds for them too."""
-        timeout = self._timeout()
-        pause = (
-            max(self._last_pause, self._first_steps_timeout) if self._last_pause and self._first_steps_timeout else 0.0
-        )
-        return [
-            slot._replace(pause=pause) if slot.at and not _counts(slot, timeout) else slot
-            for slot in self._slots.values()
-        ]
-
-    def _timeout(self) -> float | None:
-        if self._stall_timeout != "auto":
-            return self._stall_timeout or math.inf
+    def timeout(self) -> float | None:
+        """None while ``auto`` has seen no whole step."""
+        if self._option != "auto":
+            return self._option or math.inf
         if not self._intervals:
             return None
         first = self._first if len(self._intervals) < SAMPLES else 0.0  # it may have compiled the model
         return max(AUTO_SHORTEST, AUTO_STEPS * median(self._intervals), 2 * self._longest, 2 * first)
 
+    @property
+    def first_steps_timeout(self) -> float:
+        """Seconds that would have been enough for each of the first steps; 0 until the round has got beyond them."""
+        return max(2 * self._first, self.timeout or 0.0) if self._intervals else 0.0
 
-def _counts(slot: Slot, timeout: float | None) -> bool:
+    def see(self, scene: Scene) -> None:
+        """Take in the steps since the last look."""
+        for rank, signs in scene.workers.items():
+            before = self._before.get(rank, NOT_STARTED)
+            seconds = time_between(before, signs, scene.timers_reset)
+            if seconds is not None and before.calls == 1:
+                self._first = max(self._first, seconds)
+            elif seconds is not None:  # no mean: short steps may have followed a long one since the last look
+                self._longest = max(self._longest, seconds)
+            if seconds is not None and signs.calls > before.calls > 1:
+                self._intervals.append(seconds / (signs.calls - before.calls))
+            elif signs.calls > 2 > before.calls:  # whole steps since the last look, which took at most so long
+                self._intervals.append(self._check_interval / (signs.calls - 2))
+        self._before = scene.workers
+
+
+def _counts(signs: Signs, timeout: float | None) -> bool:
     """Whether a worker's time counts. Its first call may come before its first step, and ``auto`` must learn first."""
-    return bool(slot.pause) or (slot.calls >= 2 and timeout is not None)
+    return signs.calls >= 2 and timeout is not None
 
 
-def furthest_step(slots: Iterable[Slot]) -> int | None:
-    """Return the highest step that a worker has said; None if none has."""
-    return max((int(slot.step) for slot in slots if 0 <= slot.step < math.inf), default=None)
+def _has_calls(scene: Scene) -> bool:
+    return any(signs.stepped > NEVER for signs in scene.workers.values())
+
+
+def _hindmost(scene: Scene) -> Stall:
+    """Describe a worker in an odd state; else the one that has stopped first. One must be at work."""
+    last = max(signs.stepped for signs in scene.at_work.values())
+    stalls = []
+    for rank, signs in scene.at_work.items():
+        if signs.state or signs.stepped > NEVER or last == NEVER:
+            since = next((at for at in (signs.stepped, last) if at > NEVER), scene.now)
+            stalls.append(Stall(rank=rank, step=signs.step or 0, seconds=scene.now - since, state=signs.state))
+    return min(stalls, key=lambda stall: (not stall.state, stall.step, -stall.seconds))
+
+
+def _essence(news: WorkersStalled) -> object:
+    return news.stall is not None, news.silent, news.just_ended
+
+
+def _describe(stall: Stall) -> str:
+    return (
+        f"No worker of this node progresses: rank {stall.rank} has been at step {stall.step:,} for "
+        f"{stall.seconds:.0f} s{stall.state and f' ({stall.state})'}. The job restarts if no node progresses."
+    )

@@ -1,0 +1,1 @@
+"""Gathers the signs of the workers, and shows them to the watchers."""

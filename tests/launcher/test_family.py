@@ -1,0 +1,132 @@
+"""Which real processes belong to a worker."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from rdzv_core.torchrun.proc import processes
+from rdzv_core.torchrun.proc.family import Family
+from tests.launcher.puppets import SHELL, await_end, await_state, end
+
+pytestmark = pytest.mark.usefixtures("orphans")
+
+
+@pytest.fixture(params=["the kernel's lists", "no lists"])
+def either_kernel(request, monkeypatch):
+    if request.param == "no lists":
+        monkeypatch.setattr(processes, "_kernel_lists_children", lambda: False)
+        monkeypatch.delattr(processes, "_listed_children")
+
+
+def found(first: int) -> Family:
+    family = Family(first)
+    family.look()
+    return family
+
+
+@pytest.mark.usefixtures("either_kernel")
+def test_it_has_all_descendants_and_no_stranger(puppet):
+    worker, _stranger = puppet(*SHELL), puppet()
+    child, daemon = worker.fork(), worker.fork("first=os.setsid")
+    family = found(worker.process.pid)
+    assert set(family.living) == {worker.process.pid, worker.pid, child, daemon}
+    assert set(family.living) - set(family.attached) == {daemon}
+    assert list(family.ancestors(child)) == [worker.pid, worker.process.pid]
+    assert family.pythons() == [worker.pid]
+
+
+def test_a_child_of_another_thread_is_found(puppet):
+    worker = puppet()
+    worker.do("import _thread, _queue; pids = _queue.SimpleQueue()")
+    worker.do("_thread.start_new_thread(lambda: (pids.put(fork()), wait()), ())")
+    assert worker.own(worker.get("pids.get()")) in found(worker.pid).living
+
+
+@pytest.mark.usefixtures("either_kernel")
+def test_an_orphan_is_found_although_no_look_has_seen_it_before(puppet):
+    worker, other = puppet(), puppet()
+    family, child, _ = Family(worker.pid), worker.fork(), other.fork()
+    for parent in (worker, other):
+        parent.process.kill()
+        parent.process.wait()
+    family.look()
+    assert family.attached == [child]
+
+
+def test_a_function_in_the_session_of_its_launcher_gets_none_of_the_other_children(puppet):
+    worker, _sibling = puppet(new_session=False), puppet(new_session=False)
+    child = worker.fork()
+    assert set(found(worker.pid).attached) == {worker.pid, child}
+
+
+def test_a_look_reads_nothing_of_other_processes(puppet, monkeypatch):
+    if not processes._kernel_lists_children():
+        pytest.skip("this kernel has no lists of children")
+    worker, read, paths = puppet(), processes.read, []
+    puppet().fork()
+    monkeypatch.setattr(processes, "read", lambda path: paths.append(path) or read(path))
+    found(worker.pid)
+    assert {int(path.partition("/")[0]) for path in paths} == {os.getpid(), worker.pid}
+
+
+def test_a_process_that_has_got_the_id_of_a_member_is_not_signalled_and_is_no_member(puppet):
+    stranger = puppet()
+    family = Family(stranger.pid)
+    family.members[stranger.pid] = family.members[stranger.pid]._replace(started=1)
+    family.kill()
+    assert family.heir(stranger.pid) is None
+    family.look()
+    assert family.members == {}
+    stranger.process.terminate()
+    assert stranger.process.wait() == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("wrapper", ["timeout 600", "setsid"])
+def test_a_kill_reaches_a_program_in_a_group_of_its_own(puppet, wrapper):
+    worker = puppet("sh", "-c", f'{wrapper} "$@"; true', "sh")
+    found(worker.process.pid).kill()
+    await_end(worker.process.pid, worker.pid)
+
+
+def test_a_program_in_a_session_of_its_own_is_attached_once_it_is_included(puppet):
+    worker = puppet(*SHELL, "setsid")
+    family, loader = found(worker.process.pid), worker.fork()
+    assert family.attached == [worker.process.pid]
+    family.include(worker.pid)
+    family.include(os.getppid())  # no descendant of the launcher
+    family.look()
+    assert set(family.attached) == {worker.process.pid, worker.pid, loader}
+
+
+def test_the_heir_is_the_child_of_the_launcher_above_the_program(puppet):
+    worker = puppet(*SHELL)
+    program = worker.fork()
+    family = found(worker.process.pid)
+    assert family.heir(program) == worker.process.pid
+    end(worker.process.pid)
+    assert family.heir(program) == worker.pid
+    end(worker.pid)
+    assert family.heir(program) == program
+
+
+def test_a_zombie_is_a_member_that_does_not_live(puppet):
+    worker = puppet()
+    end(child := worker.fork())
+    family = found(worker.pid)
+    assert (set(family.members), family.living) == ({worker.pid, child}, [worker.pid])
+
+
+def test_a_process_lives_while_one_of_its_threads_does(puppet):
+    worker = puppet()
+    worker.tell("import _thread, ctypes; _thread.start_new_thread(wait, ()); ctypes.CDLL(None).pthread_exit(0)")
+    await_state(worker.pid, "Z")
+    assert found(worker.pid).living == [worker.pid]
+
+
+def test_any_name_of_a_process_can_be_read(puppet):
+    worker = puppet()
+    worker.do(r"with open('/proc/self/comm', 'wb') as file: file.write(b'a) Z (\xff')")
+    assert processes.stat(worker.pid)[:3] == ("a) Z (\ufffd", "S", os.getpid())

@@ -1,0 +1,139 @@
+"""How the signs of real workers get to the watchers, and how their answers are carried out."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv_core.dynamic.door import News, Restart, WorkersCounted, WorkersPaced, WorkersStalled
+from rdzv_core.events import StartedOver
+from rdzv_core.torchrun import watchers
+from rdzv_core.torchrun.sampling.monitor import Monitor, create_watchers
+from rdzv_core.torchrun.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
+from rdzv_core.worker import board
+from rdzv_core.worker.samples import VARIABLE, Awaited, Sample, find_samples
+from tests.launcher.puppets import await_state, end
+from tests.launcher.scenes import OPTIONS
+
+
+@pytest.fixture
+def create(monkeypatch, puppet, whole_stacks):
+    """Returns a monitor with these options, and its handler."""
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    with ExitStack() as stack:
+
+        def create(**options: Any) -> tuple[Monitor, Mock]:
+            handler = Mock(options=OPTIONS | options, notice=None, news=News(), get_run_id=lambda: "job")
+            monitor = Monitor(handler, create_watchers(handler), 2)
+            stack.callback(monitor.end, 1e9)
+            return monitor, handler
+
+        yield create
+
+
+def reported(handler: Mock, kind: type) -> list[Any]:
+    return [call.args[0] for call in handler.report_workers.call_args_list if isinstance(call.args[0], kind)]
+
+
+def test_a_new_watcher_needs_only_its_place_in_the_list(create, puppet, monkeypatch, caplog):
+    heard = []
+
+    class New(Watcher):
+        def begin(self, this: Round, /) -> Iterator[Action]:
+            yield Say(logging.WARNING, f"Round {this.number} has begun.")
+
+        def look(self, scene: Scene, /) -> Iterator[Action]:
+            yield WorkersPaced(scene.workers[5].work)
+            yield Emit(StartedOver, {"step": scene.workers[5].step})
+
+        def hear(self, event: Any, /) -> None:
+            heard.append(event)
+
+    monkeypatch.setattr(watchers, "BUILT_IN", (*watchers.BUILT_IN, New))
+    monitor, handler = create()
+    worker = puppet(rank=5)
+    monitor.begin(Round(number=3), {5: worker.pid})
+    worker.do("worker.progress(7, work=0.5)")
+    monitor.check(1)
+    handler.observe.call_args.args[0].events("an event")
+    assert (caplog.messages, heard) == (["Round 3 has begun."], ["an event"])
+    assert reported(handler, WorkersPaced) == [WorkersPaced(0.5)]
+    handler.report_event.assert_called_once_with(StartedOver, step=7)
+
+
+@pytest.mark.parametrize(("why", "hangs_at"), [("nothing", 101), ("suspension", 160), ("notice", 159)])
+def test_the_time_of_a_suspension_or_a_notice_does_not_count_towards_a_hang(create, puppet, why, hangs_at):
+    (monitor, handler), worker = create(hang_timeout=100.0), puppet()
+    monitor.begin(Round(), {0: worker.pid})
+    find_samples().write(0, Sample(worker.pid, 1.0, 1.0, 1.0, {"0g": 7}, []))
+    for now in range(1, 200):
+        handler.notice = board.Notice("gpu-07 leaves", 60) if why == "notice" and 50 <= now < 60 else None
+        if not (why == "suspension" and 50 <= now < 60):
+            monitor.check(now)
+        if reported(handler, WorkersCounted):
+            break
+    assert now == hangs_at
+
+
+def test_a_notice_reaches_the_workers(create, puppet):
+    monitor, handler = create()
+    monitor.begin(Round(), {0: puppet().pid})
+    handler.notice = board.Notice("gpu-07 leaves", 60)
+    monitor.check(1)
+    assert board.find_board().notice() == handler.notice
+
+
+def test_without_exit_statuses_a_worker_has_exited_when_its_process_has_gone(create, puppet):
+    (monitor, _), pids = create(), {0: puppet().pid, 1: puppet().pid, 2: 0}
+    monitor.begin(Round(), pids)
+    end(pids[1])
+    monitor.find_exits(1)
+    assert [sampler.signs.has_exited for sampler in monitor.samplers.values()] == [False, True, False]
+
+
+def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, puppet, tmp_path, caplog):
+    (tmp_path / "train.py").write_text("import os\ndef step():\n    print(flush=True); float(os.read(0, 1))")
+    (monitor, handler), worker = create(stall_timeout=10.0), puppet(rank=0)
+    monitor.begin(Round(check_interval=1e9), {0: worker.pid, 1: puppet().pid})
+    worker.tell("import train; worker.progress(1); worker.progress(2); train.step()")
+    worker.process.stdout.readline()
+    monitor.check(0)
+    monitor.explain(0)
+    assert not caplog.messages, "they have not stalled yet"
+    monitor.check(now := monitor.samplers[0].signs.stepped + 11)
+    monitor.explain(now)
+    monitor.explain(now)
+    places = reported(handler, WorkersStalled)[-1].stall.places
+    assert [(place.where, place.waits) for place in places] == [("step (train.py:3)", True), ("", False)]
+    assert [caplog.text.count(text) for text in ("The stacks of rank 0", "Rank 1 gave no stack")] == [1, 1]
+
+
+def test_the_place_of_a_hung_dataloader_has_the_line_in_its_own_process(create, puppet, tmp_path):
+    (tmp_path / "data.py").write_text("import signal\ndef fetch():\n    while True: signal.pause()")
+    monitor, handler = create(hang_timeout=100.0)
+    worker = puppet("env", "-u", VARIABLE, rank=0)  # so only the test writes samples
+    monitor.begin(Round(check_interval=1e9), {0: worker.pid})
+    worker.do("def _worker_loop(then): then()")
+    worker.do("import data")
+    for then in ("wait", "data.fetch"):
+        await_state(worker.fork(f"lambda: _worker_loop({then})"), "S")
+    find_samples().write(0, Sample(worker.pid, 200, 1.0, 1.0, {"0g": 7}, [], awaited=Awaited.LOADER))
+    monitor.check(200)
+    handler.news = News(restart=Restart.STALL)
+    monitor.explain(200)
+    (position,) = reported(handler, WorkersCounted)[-1].standstill.positions
+    assert position.where.endswith("waiting for a DataLoader in fetch (data.py:3)")
+
+
+def test_without_shared_memory_the_workers_seem_silent(create, puppet, monkeypatch, caplog):
+    monkeypatch.setattr(board, "share_memory", Mock(side_effect=OSError("no memory")))
+    monitor, handler = create(stall_timeout=10.0)
+    monitor.begin(Round(), {0: puppet().pid})
+    monitor.check(11)
+    assert reported(handler, WorkersStalled) == [WorkersStalled(None, silent=True)]
+    assert "Cannot share memory" in caplog.text

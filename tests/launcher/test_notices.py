@@ -1,0 +1,46 @@
+"""When the workers of a node have saved after a notice."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.dynamic.door import WorkersSaved
+from rdzv_core.torchrun.rules.signs import Signs
+from rdzv_core.torchrun.watchers.interface import Round
+from rdzv_core.torchrun.watchers.notices import Notices
+from rdzv_core.worker.board import Notice
+from tests.launcher.scenes import begun, look, said, unsaid
+
+NOTICE = Notice("gpu-07 leaves", 130.0)
+
+
+@pytest.mark.parametrize(
+    ("workers", "have_saved"),
+    [
+        pytest.param([Signs(saved=101), Signs(saved=102)], True, id="all"),
+        pytest.param([Signs(saved=101), Signs()], False, id="one of two"),
+        pytest.param([Signs(saved=99.5)], True, id="just before its launcher knew"),
+        pytest.param([Signs(saved=98)], False, id="long before"),
+        pytest.param([Signs(saved=101), Signs(ended=101, has_exited=True)], True, id="the other has exited"),
+        pytest.param([Signs(saved=101), Signs(ended=101, raised=101)], True, id="the other has raised"),
+        pytest.param([Signs(saved=101), Signs(ended=101)], False, id="the shell of the other goes on"),
+        pytest.param([Signs(ended=101, has_exited=True)], True, id="none is left"),
+    ],
+)
+def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(workers: list[Signs], have_saved: bool):
+    notices = begun(Notices)
+    assert look(notices, 100, *workers) == []
+    assert unsaid(look(notices, 105, *workers, notice=NOTICE)) == [NOTICE, *[WorkersSaved()] * have_saved]
+
+
+def test_the_leader_hears_it_once_in_each_round():
+    notices = begun(Notices)
+    for _ in range(2):
+        assert WorkersSaved() in look(notices, 105, Signs(saved=101), notice=NOTICE)
+        assert look(notices, 106, Signs(saved=101), notice=NOTICE) == []
+        list(notices.begin(Round()))
+
+
+def test_the_log_says_what_sigterm_does_only_with_leave_notice():
+    assert "25 s" in said(begun(Notices, leave_notice=25.0).begin(Round()))
+    assert not said(begun(Notices).begin(Round()))

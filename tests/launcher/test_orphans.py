@@ -1,0 +1,72 @@
+"""Which children a launcher reaps."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from contextlib import closing
+
+import pytest
+
+from rdzv_core.torchrun.proc import processes
+from rdzv_core.torchrun.proc.family import Family
+from rdzv_core.torchrun.proc.orphans import UNCLAIMED_SECONDS, Orphans
+from tests.launcher.puppets import await_end, end
+
+
+def is_subreaper() -> bool:
+    ctypes.CDLL(None).prctl(37, ctypes.byref(answer := ctypes.c_int()), 0, 0, 0)
+    return bool(answer.value)
+
+
+@pytest.mark.usefixtures("puppet")
+def test_a_launcher_adopts_until_it_leaves_and_a_program_that_did_so_before_goes_on():
+    with closing(Orphans(owns_process=False)):
+        Orphans(owns_process=False).close()
+        assert is_subreaper()
+    assert not is_subreaper()
+
+
+def test_an_orphan_is_reaped_when_it_has_ended_unless_somebody_awaits_it(puppet, orphans):
+    worker = puppet()
+    child, awaited = worker.fork(), worker.fork()
+    end(worker.pid)
+    orphans.reap(0, [], [])
+    assert processes.stat(child).parent == os.getpid()
+    end(child)
+    end(awaited)
+    orphans.reap(1, [], [awaited])
+    assert processes.stat(child) is None
+    assert processes.stat(awaited) is not None
+
+
+@pytest.mark.parametrize("new_session", [True, False], ids=["a daemon", "a child of a function"])
+def test_an_orphan_that_looks_like_an_own_child_is_reaped_if_its_family_knows_it(puppet, orphans, new_session):
+    worker = puppet(new_session=new_session)
+    family, child = Family(worker.pid), worker.fork("first=os.setsid" * new_session)
+    family.look()
+    end(worker.pid)
+    end(child)
+    orphans.reap(0, [family], [])
+    assert processes.stat(child) is None
+    assert worker.process.wait() == -9, "the status of a worker is for the agent"
+
+
+@pytest.mark.parametrize("new_session", [True, False])
+def test_a_program_that_uses_the_agent_as_a_library_keeps_the_status_of_its_own_children(puppet, orphans, new_session):
+    own = puppet(new_session=new_session)
+    own.tell("os._exit(7)")
+    await_end(own.pid)
+    for now in (0, 1e6):
+        orphans.reap(now, [], [])
+    assert own.process.wait() == 7
+
+
+def test_torchrun_reaps_any_child_that_nobody_has_claimed_for_long(puppet):
+    with closing(Orphans(owns_process=True)) as orphans:
+        end(child := puppet().pid)
+        is_left = []
+        for now in (0, UNCLAIMED_SECONDS - 1, UNCLAIMED_SECONDS):
+            orphans.reap(now, [], [])
+            is_left.append(processes.stat(child) is not None)
+    assert is_left == [True, True, False]

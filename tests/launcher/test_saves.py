@@ -1,0 +1,170 @@
+"""What counts as a save, in real processes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+import pytest
+from rdzv_testing.suite import eventually
+
+from rdzv_core.torchrun.proc import processes
+from rdzv_core.torchrun.proc.saves import WINDOW, Saves
+from rdzv_core.torchrun.proc.traffic import Bytes, Connections
+
+
+def saves(action: Callable[[], object], pids: list[int], connections: Connections | None = None) -> bool:
+    """Whether the look after an action finds a save. Connections count from the second look on."""
+    watch = Saves()
+    for now in (0.0, 0.5):
+        watch.look(pids, now, Connections())
+    action()
+    watch.look(pids, 1.0, connections or Connections())
+    return watch.last == 1.0
+
+
+@pytest.mark.parametrize(
+    ("before", "then", "writes"),
+    [
+        ("pass", "file = open('model', 'wb')", True),
+        ("file = open('model', 'wb', buffering=0)", "file.write(b'w')", True),
+        ("pass", "with open('model', 'wb') as file: file.write(bytes(2**20))", True),
+        ("file = open('model', 'ab', buffering=0)", "file.write(bytes(2**20))", True),
+        ("file = open('idle', 'wb')", "pass", False),
+        ("file = open('log', 'a', buffering=1); print(file=file)", "print('waiting', file=file)", False),
+        ("file = open('log', 'ab', buffering=0)", "for _ in range(8): file.write(b'line'); os.fsync(file)", False),
+        ("print(file=sys.stderr)", "print('waiting', file=sys.stderr)", False),
+        ("file = open(sys.executable, 'rb', buffering=0)", "file.read(2**20)", False),
+        ("pass", "import tempfile; file = tempfile.TemporaryFile()", False),
+        ("pass", "sum(range(10**6))", False),
+    ],
+)
+def test_what_shows_a_save(puppet, before, then, writes):
+    process = puppet()
+    process.do(f"import tempfile; tempfile.gettempdir(); {before}" if "tempfile" in then else before)
+    assert saves(lambda: process.do(then), [process.pid]) == writes
+
+
+@pytest.mark.parametrize(
+    ("path", "is_file"),
+    [
+        ("/system/model", True),
+        ("/processed/model", True),
+        ("/devel/model", True),
+        ("/dev/shm/model", True),
+        ("/sys/power/state", False),
+        ("/proc/7/oom_score_adj", False),
+        ("/dev/nvidia0", False),
+        ("/memfd:pool", False),
+        ("pipe:[7]", False),
+    ],
+)
+def test_which_paths_are_files(puppet, monkeypatch, path, is_file):
+    process = puppet()
+    number = process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")
+    assert (
+        saves(lambda: monkeypatch.setattr(processes, "open_files", lambda _: {number: path}), [process.pid]) == is_file
+    )
+
+
+def test_a_new_child_that_has_written_and_closed_its_file_saves(puppet):
+    process = puppet()
+    pids = [process.pid]
+    write = "first=lambda: os.write(os.open('model', os.O_WRONLY | os.O_CREAT | os.O_APPEND), bytes(2**20))"
+    assert saves(lambda: pids.append(process.fork(write)), pids)
+
+
+def test_what_was_written_before_the_first_look_does_not_count(puppet):
+    process, watch = puppet(), Saves()
+    process.do("with open('model', 'wb') as file: file.write(bytes(2**20))")
+    watch.look([process.pid], 0.0, Connections())
+    assert watch.last < 0
+
+
+@pytest.mark.parametrize(("seconds", "adds_up"), [(WINDOW / 10, True), (WINDOW, False)])
+def test_small_writes_add_up_only_within_a_short_time(puppet, seconds, adds_up):
+    process, watch = puppet(), Saves()
+    process.do("file = os.open(os.devnull, os.O_WRONLY)")
+    for number in range(5):
+        watch.look([process.pid], number * seconds, Connections())
+        process.do("os.write(file, bytes(100_000))")
+    assert (watch.last > 0) == adds_up
+
+
+class Carrying(Connections):
+    """Each connection has carried so much."""
+
+    def __init__(self, carried: Bytes) -> None:
+        self._carried = carried
+
+    def find(self, name: str) -> Bytes | None:
+        return self._carried if name.startswith("socket:") else None
+
+
+@pytest.mark.parametrize(
+    ("carried", "uploads"),
+    [
+        pytest.param(Bytes(10**6, 10**3), True, id="an upload"),
+        pytest.param(Bytes(10**6, 10**6), False, id="a collective"),
+        pytest.param(Bytes(10**3, 10**6), False, id="a download"),
+        pytest.param(Bytes(10**4, 0), False, id="a heartbeat"),
+    ],
+)
+def test_which_traffic_is_a_save(puppet, carried, uploads):
+    process = puppet()
+    assert (
+        saves(lambda: process.do("import _socket; one = _socket.socket()"), [process.pid], Carrying(carried)) == uploads
+    )
+
+
+def calls_of(pid: int) -> set[bytes]:
+    """The system calls in which the other threads of a process are."""
+    threads = set(processes.list_numbers(f"{pid}/task")) - {pid}
+    return {processes.read(f"{pid}/task/{thread}/syscall").partition(b" ")[0] for thread in threads}
+
+
+def test_a_thread_that_waits_in_close_saves(puppet):
+    """A socket that lingers over unread data stands in for a file on NFS."""
+    process = puppet()
+    close = {"x86_64": b"3", "aarch64": b"57"}.get(os.uname().machine)
+    if close is None or not processes.read(f"{process.pid}/syscall"):
+        pytest.skip("this system does not tell the calls of a thread")
+    process.do("import _thread, socket, struct; near, far = connect(); near.setblocking(False)")
+    process.do("near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 600))")
+    process.do("near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2**20); near.send(bytes(2**24))")
+    no_traffic = Carrying(Bytes())
+
+    def begin_to_close() -> None:
+        process.do("_thread.start_new_thread(near.close, ())")
+        eventually("it is in close()", lambda: close in calls_of(process.pid))
+
+    assert not saves(lambda: None, [process.pid], no_traffic)
+    assert saves(begin_to_close, [process.pid], no_traffic)
+
+
+@pytest.mark.skipif(os.uname().machine != "x86_64", reason="has the numbers of its system calls")
+@pytest.mark.parametrize(
+    ("call", "is_save"),
+    [
+        pytest.param("74 {file:#x} 0x0", True, id="fsync"),
+        pytest.param("82 0x7f00 0x7f80", True, id="rename"),
+        pytest.param("1 {file:#x} 0x7f00", True, id="write to a file"),
+        pytest.param("1 0x1 0x7f00", False, id="write to a full pipe"),
+        pytest.param("202 0x7f00 0x80", False, id="a lock"),
+        pytest.param("running", False, id="no call"),
+        pytest.param("", False, id="unknown"),
+    ],
+)
+def test_which_calls_wait_for_the_file_system(puppet, monkeypatch, call, is_save):
+    process, read = puppet(), processes.read
+    text = call.format(file=process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")).encode()
+    monkeypatch.setattr(processes, "read", lambda path: text if path.endswith("/syscall") else read(path))
+    assert saves(lambda: None, [process.pid]) == is_save
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+def test_a_process_that_is_stuck_in_the_kernel_saves_if_it_has_a_file_open(puppet, monkeypatch, has_file):
+    process = puppet()
+    process.do("file = open('model', 'wb')" if has_file else "pass")
+    monkeypatch.setattr(processes, "odd_state", lambda _: processes.IN_KERNEL)
+    assert saves(lambda: None, [process.pid]) == has_file

@@ -1,0 +1,59 @@
+"""The bytes on real TCP connections."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from rdzv_core.torchrun.proc.traffic import Bytes, Connections, Traffic
+
+
+@pytest.fixture
+def connected(puppet) -> Iterator[tuple]:
+    """A process with the socket ``near``, and the other end of that."""
+    process = puppet()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        process.do(f"import _socket; near = _socket.socket(); near.connect({server.getsockname()})")
+        with server.accept()[0] as far:
+            yield process, far
+
+
+def exchange(process, far: socket.socket, sent: int, received: int) -> None:
+    """The answer acknowledges what was sent, so both counts are final."""
+    process.do(f"near.sendall(bytes({sent}))")
+    far.recv(sent, socket.MSG_WAITALL)
+    far.sendall(bytes(received))
+    process.do(f"near.recv({received}, _socket.MSG_WAITALL)")
+
+
+def test_each_look_gives_the_bytes_since_the_last(connected):
+    (process, far), traffic = connected, Traffic()
+    exchange(process, far, 900, 900)
+    assert traffic.look([process.pid], Connections()) == {process.pid: Bytes()}
+    exchange(process, far, 5000, 70)
+    assert traffic.look([process.pid], Connections()) == {process.pid: Bytes(5000, 70)}
+    assert traffic.look([process.pid], Connections()) == {process.pid: Bytes()}
+
+
+def test_a_connection_that_a_fork_has_inherited_counts_once(connected):
+    (process, far), traffic = connected, Traffic()
+    pids = [process.pid, process.fork()]
+    traffic.look(pids, Connections())
+    exchange(process, far, 5000, 70)
+    assert list(traffic.look(pids, Connections()).values()) == [Bytes(5000, 70)]
+
+
+def test_a_new_connection_counts_from_its_start_and_a_closed_one_not_at_all(connected):
+    (process, far), traffic = connected, Traffic()
+    traffic.look([], Connections())
+    exchange(process, far, 5000, 70)
+    assert traffic.look([process.pid], Connections())[process.pid].received == 70
+    process.do("near.close()")
+    assert traffic.look([process.pid], Connections()) == {}
+
+
+def test_a_system_that_does_not_tell_shows_no_traffic(connected, monkeypatch):
+    monkeypatch.delattr(socket, "AF_NETLINK")
+    assert Traffic().look([connected[0].pid], Connections()) == {}

@@ -1,0 +1,309 @@
+"""When real workers have ended, and how they are stopped. They are in torch's own context, but no agent runs."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import signal
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from rdzv_testing.suite import eventually
+
+from rdzv_core.dynamic.door import News
+from rdzv_core.torchrun.proc import processes
+from rdzv_core.torchrun.rules.supervise import Limits, Rejoin, Terminate, Work
+from rdzv_core.torchrun.sampling.sampler import WorkerSampler
+from rdzv_core.worker.board import Sigterm, find_board
+from tests.launcher.puppets import SHELL, Puppet, await_end, await_state, end
+from tests.launcher.scenes import OPTIONS
+
+if importlib.util.find_spec("torch") is not None:
+    from torch.distributed.elastic.agent.server import RunResult, WorkerState
+    from torch.distributed.elastic.multiprocessing.api import SubprocessContext
+    from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
+
+    from rdzv_core.torchrun.supervisor import worker_processes
+    from rdzv_core.torchrun.supervisor.supervision import Supervision
+    from rdzv_core.torchrun.supervisor.worker_processes import WorkerProcesses
+
+pytestmark = pytest.mark.needs_torch
+
+IGNORES = "signal.signal(signal.SIGTERM, signal.SIG_IGN)"
+EXITS_WITH_0 = "signal.signal(signal.SIGTERM, lambda *_: os._exit(0))"
+
+
+class Node:
+    """The workers of one launcher. Each look is ten seconds after the last."""
+
+    def __init__(self, puppets: tuple[Puppet, ...], memory, orphans) -> None:
+        context = self.context = SubprocessContext.__new__(SubprocessContext)
+        context.entrypoint, context.nprocs, context.stdouts, context.stderrs = "python", len(puppets), {}, {}
+        context.error_files = {rank: one.error_file for rank, one in enumerate(puppets)}
+        context.subprocess_handlers = {rank: _handler_of(one) for rank, one in enumerate(puppets)}
+        context._running_local_ranks, context._failures = set(range(len(puppets))), {}
+        context.close = lambda: context._close(death_sig=signal.SIGTERM, timeout=60)
+        ranks = [SimpleNamespace(global_rank=rank, local_rank=rank) for rank in range(len(puppets))]
+        group = SimpleNamespace(workers=ranks, spec=SimpleNamespace(entrypoint="python"))
+        self.agent = SimpleNamespace(_pcontext=context, get_worker_group=lambda: group, _remaining_restarts=1)
+        self.samplers = {
+            rank: WorkerSampler(rank, one.process.pid, memory, OPTIONS) for rank, one in enumerate(puppets)
+        }
+        self.memory, self.workers, self.now = memory, WorkerProcesses(self.agent, self.samplers, orphans), 0.0
+
+    def ask_agent(self) -> RunResult:
+        if (result := self.context._poll()) is None:
+            return RunResult(state=WorkerState.HEALTHY)
+        state = WorkerState.FAILED if result.is_failed() else WorkerState.SUCCEEDED
+        return RunResult(state=state, failures=result.failures)
+
+    def look(self, *, has_notice: bool = False) -> Work:
+        self.now += 10
+        self.workers.look(self.ask_agent, self.now, has_notice=has_notice)
+        return self.workers.work
+
+    def has_processes(self) -> bool:
+        self.now += 10
+        self.workers.look_at_processes(self.now)
+        return self.workers.has_processes
+
+
+def _handler_of(puppet: Puppet) -> SubprocessHandler:
+    handler = SubprocessHandler.__new__(SubprocessHandler)
+    handler.proc, handler._stdout, handler._stderr = puppet.process, None, None
+    return handler
+
+
+@pytest.fixture
+def launch(share, orphans):
+    memory = share(leave_notice=25.0)
+    return lambda *puppets: Node(puppets, memory, orphans)
+
+
+def exits(worker: Puppet, status: int) -> None:
+    worker.tell(f"os._exit({status})")
+    await_end(worker.pid)
+
+
+# --- how they end --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("status", "work"), [(0, Work.FINISHED), (3, Work.FAILED)])
+def test_the_work_ends_with_the_last_worker(launch, puppet, status, work):
+    node = launch(first := puppet(), last := puppet())
+    exits(first, 0)
+    assert (node.look(), node.workers.has_workers) == (Work.RUNNING, True)
+    exits(last, status)
+    assert (node.look(), node.workers.has_workers, node.workers.died_of_sigterm) == (work, False, False)
+    assert {rank: one.exitcode for rank, one in node.workers.result().failures.items()} == ({1: 3} if status else {})
+
+
+def test_a_worker_that_fails_during_the_check_of_the_agent_does_not_let_torch_stop_the_others(launch, puppet):
+    node = launch(fails := puppet(), other := puppet())
+    node.workers.look(lambda: exits(fails, 3) or node.ask_agent(), 0)
+    assert (node.workers.work, list(node.workers.result().failures)) == (Work.FAILED, [0])
+    assert other.get("'it lives'")
+
+
+def test_a_worker_that_hangs_after_its_exception_has_failed(launch, puppet):
+    node = launch(worker := puppet(rank=0))
+    worker.tell("import atexit; atexit.register(lambda: (print(flush=True), wait())); raise ValueError('no step')")
+    worker.process.stdout.readline()
+    node.samplers[0].look(0, Mock())
+    assert node.look() is Work.FAILED
+    assert node.workers.failure().text == "rank 0 raised an exception (ValueError: no step)"
+
+
+def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, puppet):
+    node = launch(worker := puppet(rank=0))
+    worker.do(EXITS_WITH_0)
+    end(worker.pid, signal.SIGTERM)
+    assert (node.look(), node.workers.died_of_sigterm) == (Work.FINISHED, True)
+    node.workers.fail_terminated()
+    assert node.workers.failure().text == "rank 0 exited with status 0 after SIGTERM"
+    assert node.workers.result().failures[0].exitcode == 1
+
+
+@pytest.mark.parametrize(
+    ("ends_wrapper", "status", "failure"),
+    [
+        (signal.SIGUSR1, 0, None),
+        (signal.SIGUSR1, 3, "rank 0 exited with status 3"),
+        (signal.SIGTERM, 0, "rank 0 was killed by SIGTERM"),
+    ],
+)
+def test_a_worker_has_ended_when_its_program_has_and_succeeds_only_with_its_wrapper(
+    launch, puppet, ends_wrapper, status, failure
+):
+    node = launch(worker := puppet(*SHELL, rank=0))
+    worker.do("worker.progress(1)")
+    end(worker.process.pid, ends_wrapper)
+    assert (node.look(), node.look(), node.workers.has_workers) == (Work.RUNNING, Work.RUNNING, True)
+    exits(worker, status)
+    assert node.look() is (Work.FAILED if failure else Work.FINISHED)
+    assert (node.workers.failure() and node.workers.failure().text) == failure
+    assert node.workers.died_of_sigterm == (ends_wrapper == signal.SIGTERM)
+    assert processes.stat(worker.pid) is None
+
+
+@pytest.mark.parametrize(("has_notice", "work"), [(True, Work.RUNNING), (False, Work.FAILED)])
+def test_at_a_notice_a_python_without_our_module_may_outlive_its_shell_too(launch, puppet, has_notice, work):
+    node = launch(worker := puppet(*SHELL))
+    end(worker.process.pid, signal.SIGTERM)
+    assert node.look(has_notice=has_notice) is work
+    assert node.has_processes()
+
+
+@pytest.mark.parametrize("rank", [None, 0], ids=["any", "with our module"])
+def test_a_helper_that_a_script_leaves_behind_neither_delays_its_success_nor_is_stopped(launch, puppet, rank):
+    node = launch(helper := puppet(*SHELL, rank=rank))
+    end(helper.process.pid, signal.SIGUSR1)
+    assert node.look() is Work.FINISHED
+    node.context.close()
+    assert helper.get("'it lives'")
+
+
+def test_orphans_are_reaped_while_the_workers_run(launch, puppet):
+    node = launch(worker := puppet(), puppet())
+    orphan = worker.fork()
+    exits(worker, 0)
+    end(orphan)
+    assert node.look() is Work.RUNNING
+    assert processes.stat(orphan) is None
+
+
+# --- stopping them -------------------------------------------------------------------------------------------
+
+
+def test_sigterm_reaches_all_processes_but_daemons_and_their_end_is_no_failure(launch, puppet):
+    node = launch(worker := puppet(*SHELL))
+    child, daemon = worker.fork("first=os.setpgrp"), worker.fork("first=os.setsid")
+    node.workers.terminate()
+    await_end(worker.process.pid, worker.pid, child)
+    assert (node.look(), node.workers.failure(), node.has_processes()) == (Work.RUNNING, None, False)
+    end(daemon, signal.SIGUSR2)
+    assert os.waitpid(daemon, 0)[1] == signal.SIGUSR2
+
+
+def test_a_stopped_worker_is_continued_so_that_its_handler_runs(launch, puppet):
+    node = launch(worker := puppet())
+    worker.do(EXITS_WITH_0)
+    worker.process.send_signal(signal.SIGSTOP)
+    await_state(worker.pid, "T")
+    node.workers.terminate()
+    assert worker.process.wait(20) == 0
+
+
+def test_sigkill_reaches_the_workers_that_are_left_and_their_daemons(launch, puppet):
+    node = launch(obeys := puppet(), stays := puppet())
+    daemon = stays.fork("first=os.setsid")
+    stays.do(IGNORES)
+    node.workers.terminate()
+    await_end(obeys.pid)
+    assert node.has_processes()
+    assert node.workers.kill() == [1]
+    await_end(stays.pid, daemon)
+    assert not node.has_processes()
+
+
+def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, puppet):
+    node = launch(saves := puppet(), pauses := puppet(rank=1))
+    node.has_processes()
+    saves.do("file = open('model', 'wb')")
+    node.has_processes()
+    assert node.workers.wrote_at(99) == node.now
+    exits(saves, 0)
+    node.has_processes()
+    assert node.workers.wrote_at(99) < 0
+    pauses.do("worker.progress(pause=600)")
+    node.has_processes()
+    assert node.workers.wrote_at(99) == 99
+
+
+def test_the_workers_know_before_the_launchers_sigterm_that_it_is_no_notice(launch, puppet, monkeypatch):
+    node, meanings = launch(puppet()), []
+    node.memory.explain_sigterm(is_notice=True)
+    monkeypatch.setattr(node.workers, "terminate", lambda: meanings.append(find_board().sigterm))
+    supervision = Supervision(Mock(news=News()), Limits(), Mock(), Mock(memory=node.memory), lambda: None)
+    supervision._carry_out(Terminate(), node.workers)
+    node.memory.explain_sigterm(is_notice=True)
+    assert [*meanings, find_board().sigterm] == [Sigterm.ENDS, Sigterm.ENDS]
+
+
+def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_restart(launch, puppet):
+    node, handler = launch(worker := puppet(rank=0)), Mock(news=News(), notice=None)
+    supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
+    supervision.workers = node.workers
+    worker.do(EXITS_WITH_0)
+    end(worker.pid, signal.SIGTERM)
+    supervision.steer(node.agent, node.ask_agent)
+    assert (supervision.end, supervision.state.is_charged, handler.finish.called) == (Rejoin(), True, False)
+    assert "status 0 after SIGTERM" in handler.report_workers.call_args.args[0].failure.text
+
+
+# --- the launcher gets a signal ------------------------------------------------------------------------------
+
+
+def test_each_process_gets_the_signal_of_the_launcher(launch, puppet, caplog, monkeypatch):
+    monkeypatch.setattr(worker_processes, "LEFTOVER_SECONDS", 60.0)
+    node = launch(worker := puppet(*SHELL))
+    child = worker.fork("first=os.setpgrp")
+    node.context._close(death_sig=signal.SIGHUP, timeout=60)
+    assert not any(map(processes.is_alive, (worker.process.pid, worker.pid, child)))
+    assert "Killing" not in caplog.text
+
+
+def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, puppet):
+    worker = puppet(*SHELL)
+    end(worker.process.pid, signal.SIGUSR1)
+    launch(worker).context.close()
+    await_end(worker.pid)
+
+
+@pytest.fixture
+def clock(monkeypatch) -> SimpleNamespace:
+    """Each sleep of the launcher takes a second, and calls ``tick``."""
+
+    def sleep(_: float) -> None:
+        clock.now += 1
+        clock.tick()
+
+    clock = SimpleNamespace(now=0.0, tick=lambda: None, monotonic=lambda: clock.now, sleep=sleep)
+    monkeypatch.setattr(worker_processes, "time", clock)
+    return clock
+
+
+def test_a_program_that_outlives_its_shell_gets_the_whole_timeout(launch, puppet, clock):
+    node = launch(worker := puppet(*SHELL))
+    worker.do(IGNORES)
+    node.context._close(death_sig=signal.SIGTERM, timeout=30)
+    assert clock.now == 30
+    await_end(worker.pid)
+
+
+@pytest.mark.parametrize(("saves", "seconds"), [(False, 2), (True, 30)])
+def test_a_process_that_outlives_its_program_is_soon_killed_unless_it_saves(launch, puppet, clock, saves, seconds):
+    node = launch(worker := puppet())
+    worker.do("def save(*_): os.write(file, b'w')")
+    worker.do("file = os.open('model', os.O_WRONLY | os.O_CREAT)")
+    child = worker.fork(f"first=lambda: ({IGNORES}, signal.signal(signal.SIGUSR1, save))")
+
+    def let_it_write() -> None:
+        await_state(child, "S")
+        before = processes.read_io(child, b"wchar")
+        os.kill(child, signal.SIGUSR1)
+        eventually("it has written", lambda: processes.read_io(child, b"wchar") > before, every=0.001)
+
+    if saves:
+        clock.tick = let_it_write
+    node.context._close(death_sig=signal.SIGTERM, timeout=30)
+    assert clock.now == seconds
+    await_end(child)
+
+
+def test_torch_does_not_wait_for_processes_that_were_abandoned(launch, puppet):
+    node = launch(worker := puppet())
+    assert node.workers.abandon() == [worker.pid]
+    node.context.close()
+    assert worker.get("'it lives'")
