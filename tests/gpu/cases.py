@@ -43,9 +43,10 @@ class Scene:
             environment={"NCCL_SOCKET_IFNAME": "lo", "GLOO_SOCKET_IFNAME": "lo"},
             patience=PATIENCE,
         )
+        self.is_stand_in = stand_in
         self.fault_at: float | None = None
         self.seconds: float | None = None
-        """From the fault until the job trains again, or has ended."""
+        """From the fault until the job trains again, or has ended. Without a fault: how long it was watched."""
 
     def begin(self, *arguments: str, **options: object) -> tuple[Node, Node]:
         """Start both nodes with these arguments for their workers, and wait until they train."""
@@ -136,6 +137,39 @@ def _blame(scene: Scene, *arguments: str, **options: object) -> str:
     return f"{training}; {host} is blamed; {reason}"
 
 
+def _uncounted_hang(scene: Scene, use: str, warning: str) -> str:
+    good, _ = scene.begin("--fault=sleep", "--plain", f"--nccl={use}", hang_timeout=3, stall_timeout=90)
+    scene.cause_fault()
+    training = scene.await_training()
+    host, reason = scene.await_verdict()
+    blame = f"{GOOD} is blamed" if host == GOOD else f"{GOOD} is not blamed"
+    option = "stall_timeout" if "the limit of stall_timeout" in good.log() else "hang_timeout"
+    return f"{training}; {_warned(good, warning)}; {blame}; {option} has ended the hang; {reason}"
+
+
+def _blocking_wait(scene: Scene) -> str:
+    scene.job.environment = {**scene.job.environment, "TORCH_NCCL_BLOCKING_WAIT": "1"}
+    return _uncounted_hang(scene, "blocking", "has TORCH_NCCL_BLOCKING_WAIT=1")
+
+
+def _graph(scene: Scene) -> str:
+    limit = 10 if scene.is_stand_in else 60  # the workers' start counts against it too
+    good, _ = scene.begin("--plain", "--nccl=graph", hang_timeout=3, stall_timeout=limit)
+    lives, began = good.lives(), time.monotonic()
+
+    def replayed_seconds() -> float:
+        return float(good.progress("step")[-1]["at"] - began)
+
+    # A launcher needs some seconds after the limit to stop its workers.
+    scene.wait(lambda: good.lives() > lives or replayed_seconds() > limit + 4, "the end of the replays", good)
+    scene.seconds = time.monotonic() - began
+    return f"{good.lives() - lives} restarts; {_warned(good, 'replays CUDA graphs')}"
+
+
+def _warned(node: Node, text: str) -> str:
+    return "the launcher has warned" if text in node.log() else "no warning"
+
+
 def _notice(scene: Scene) -> str:
     good, bad = scene.begin(leave_notice=120)
     scene.wait(lambda: "SIGTERM gives the workers" in bad.log(), "the launcher's first look", bad)
@@ -205,6 +239,13 @@ CASES = (
         name="nccl-timeout",
         expected=f"{_BOTH}; nobody is blamed; the workers on {GOOD} lost a peer",
         play=lambda scene: _blame(scene, "--fault=timeout", "--plain"),
+    ),
+    Case(name="blocking-wait", expected=f"{_BOTH}; the launcher has warned; {GOOD} is not blamed", play=_blocking_wait),
+    Case(name="cuda-graph", expected="0 restarts; the launcher has warned", play=_graph),
+    Case(
+        name="send-recv",
+        expected=f"{_BOTH}; the launcher has warned; {GOOD} is not blamed; hang_timeout has ended the hang",
+        play=lambda scene: _uncounted_hang(scene, "transfers", "uses send and recv of NCCL"),
     ),
     Case(name="notice", expected=f"{_ALONE}; 2 nodes have saved; 0 steps ran twice", play=_notice),
     Case(name="last-save", expected="rank 0's save is complete; the launchers exit with 1 and 1", play=_last_save),

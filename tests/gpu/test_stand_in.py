@@ -20,6 +20,7 @@ DETAILS = {
     "out-of-memory": "out-of-memory: [rank1]: torch.OutOfMemoryError: CUDA out of memory.",
     "sleeping-loader": "rank 1 on 127.0.0.2",
     "nccl-timeout": "rank 0 was killed by SIGABRT (Watchdog caught collective operation timeout",
+    "blocking-wait": "hang_timeout has ended the hang; rank 1 on 127.0.0.2",
 }
 """What the report must say of the stand-in. A real card may differ in these and still be right."""
 

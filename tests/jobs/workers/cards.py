@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import signal
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NoReturn
 
 import torch
@@ -28,6 +31,26 @@ class Gpu:
         """Return the sums over all workers. The wait is where the result is read."""
         dist.all_reduce(values, group=self._group)
         return list(values.tolist())
+
+    def pass_around(self, values: torch.Tensor) -> None:
+        """Send values from rank 0 to rank 1, and back. The wait is where the result is read."""
+        rank = dist.get_rank()
+        for transfer in (dist.recv, dist.send) if rank else (dist.send, dist.recv):
+            transfer(values, 1 - rank)
+        values.tolist()
+
+    def capture_graph(self) -> Callable[[], None]:
+        """Capture a collective in a CUDA graph. Return what replays it, and waits for the result."""
+        values, graph = torch.zeros(1, device=self.device), torch.cuda.CUDAGraph()
+        self.add_up(values)  # NCCL must not connect during a capture
+        with torch.cuda.graph(graph):
+            dist.all_reduce(values)
+
+        def replay() -> None:
+            graph.replay()
+            values.tolist()
+
+        return replay
 
     def shorten_timeout(self) -> None:
         """Let the watchdog give the next collectives up soon. All workers call this in the same step."""
@@ -94,3 +117,42 @@ class StandIn:
         line = f"[rank{dist.get_rank()}]: Process group watchdog thread terminated with exception: {error}\n"
         os.write(2, line.encode())
         os.abort()
+
+
+class NcclStandIn(StandIn):
+    """Also replaces what torch tells about the backend, so that rdzv-core reads the counters as those of NCCL.
+
+    With blocking waits, the recorder has no status. Transfers have numbers of their own. A graph counts nothing.
+    """
+
+    def __init__(self, index: int, folder: Path) -> None:
+        self._collectives = self._transfers = self._enqueued = self._completed = 0
+        dist.ProcessGroupGloo.name = lambda _: "nccl"
+        dist.ProcessGroupGloo._get_sequence_number_for_group = lambda _: self._collectives
+        torch._C._distributed_c10d._dump_nccl_trace_json = self._dump
+        super().__init__(index, folder)
+
+    def add_up(self, values: torch.Tensor) -> list[float]:
+        self._enqueued = self._collectives = self._collectives + 1
+        sums = super().add_up(values)
+        self._completed = self._enqueued
+        return sums
+
+    def pass_around(self, values: torch.Tensor) -> None:
+        rank = dist.get_rank()
+        for transfer in (dist.irecv, dist.isend) if rank else (dist.isend, dist.irecv):
+            self._enqueued = self._transfers = self._transfers + 1
+            read_result = transfer(values, 1 - rank).wait
+            read_result()  # as on a GPU, this line does not show that it waits for a peer
+            self._completed = self._enqueued
+
+    def capture_graph(self) -> Callable[[], None]:
+        # No graph can be created without a GPU. So this object stands for the graph, and for its native base class.
+        graph = SimpleNamespace(_tracker=None, replay=lambda: None)
+        torch.cuda.graphs.super = lambda: graph
+        return lambda: torch.cuda.CUDAGraph.replay(graph)
+
+    def _dump(self, *_: bool) -> bytes:
+        status = {"last_enqueued_collective": self._enqueued, "last_completed_collective": self._completed}
+        statuses = {} if os.getenv("TORCH_NCCL_BLOCKING_WAIT") == "1" else {"0": status}
+        return json.dumps({"pg_status": statuses}).encode()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import resource
 import signal
@@ -11,7 +12,7 @@ import time
 from pathlib import Path
 
 import torch
-from cards import Gpu, StandIn
+from cards import Gpu, NcclStandIn, StandIn
 from progress import Progress
 from torch.utils.data import DataLoader
 
@@ -41,7 +42,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--card", type=int, required=True)
     parser.add_argument("--stand-in", action="store_true")
-    parser.add_argument("--fault", choices=["loader", "assert", "memory", "timeout", "exit", "save"])
+    parser.add_argument("--fault", choices=["loader", "assert", "memory", "timeout", "sleep", "exit", "save"])
+    parser.add_argument("--nccl", choices=["blocking", "graph", "transfers"], help="a use that torch does not count")
     parser.add_argument("--plain", action="store_true", help="import nothing of rdzv-core")
     parser.add_argument("--handler", action="store_true", help="at SIGTERM, end after the step, as Lightning does")
     parser.add_argument("--large", action="store_true", help="take most memory of the card")
@@ -53,7 +55,7 @@ def misbehave(fault: str, card: Gpu | StandIn) -> None:
         card.index_out_of_range()
     elif fault == "memory":
         card.take_too_much_memory()
-    elif fault == "timeout":
+    elif fault in ("timeout", "sleep"):
         time.sleep(FOR_EVER)
     elif fault == "exit":
         os._exit(1)
@@ -70,6 +72,14 @@ def save_slowly(weights: torch.Tensor, progress: Progress, path: Path) -> None:
     progress.say("saved")
 
 
+def replay_for_ever(card: Gpu | NcclStandIn, progress: Progress) -> None:
+    replay = card.capture_graph()
+    for step in itertools.count():
+        replay()
+        progress.say("step", step=step, life=progress.life)
+        time.sleep(PACE)
+
+
 def main() -> None:
     arguments, progress, signals = parse(), Progress(), []
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -77,7 +87,10 @@ def main() -> None:
         from rdzv_core import worker
     if arguments.handler:
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    card = (StandIn if arguments.stand_in else Gpu)(arguments.card, arguments.folder)
+    stand_in = NcclStandIn if arguments.nccl else StandIn
+    card = (stand_in if arguments.stand_in else Gpu)(arguments.card, arguments.folder)
+    if arguments.nccl == "graph":
+        replay_for_ever(card, progress)
     if arguments.large:
         card.take_most_memory()
     trigger, checkpoint = arguments.folder / "fault", arguments.folder / "checkpoint"
@@ -99,6 +112,8 @@ def main() -> None:
             card.shorten_timeout()
         if is_due and is_bad:
             misbehave(arguments.fault, card)
+        if arguments.nccl == "transfers":
+            card.pass_around(outputs)
         if is_due and arguments.fault == "save":
             save_slowly(weights, progress, arguments.folder / "model")
             return
