@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := usual
 .PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
-	programs simulate-meanwhile FORCE
+	programs hang-libraries simulate-meanwhile FORCE
 
 list_verbs = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
@@ -122,6 +122,11 @@ programs: trainers ## Also install datasets, TRL, Hydra and more into build/, to
 		$(RUN) -m pip install -q --no-deps --target build/programs -r requirements/programs.txt && \
 		cp requirements/programs.txt build/programs/; }
 
+hang-libraries: programs ## Not in CI: also install wandb and torchdata into build/, for `benchmarks.verdicts --kinds`
+	@cmp -s requirements/hangs.txt build/hangs/hangs.txt || { rm -rf build/hangs && \
+		$(RUN) -m pip install -q --no-deps --target build/hangs -r requirements/hangs.txt && \
+		cp requirements/hangs.txt build/hangs/; }
+
 test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
@@ -157,6 +162,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) benchmarks/beside_torch.py
 	$(RUN) benchmarks/imports.py
 	$(RUN) -m benchmarks.launch
+	$(RUN) -m benchmarks.busy_host
 	$(RUN) -m benchmarks.recovery
 	$(RUN) -m benchmarks.progress
 	$(RUN) -m benchmarks.counting

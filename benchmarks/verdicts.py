@@ -2,6 +2,7 @@
 
     python -m benchmarks.verdicts [--programs ddp ...] [--scenarios hang "bad sample" ...] [--json]
     python -m benchmarks.verdicts --without-calls
+    python -m benchmarks.verdicts --kinds [file-lock ...] [--long] [--json]
     python -m benchmarks.verdicts --add part1.json part2.json
 
 Needs `make trainers`. Each job has four real launchers with one worker each, and runs to its end. The options are those
@@ -11,6 +12,15 @@ job was disturbed, an innocent host was drained without need, or fewer than 9 of
 
 With ``--without-calls`` the programs use nothing of rdzv-core, and ``hang_timeout`` replaces ``stall_timeout``. The
 hang of the second round is then in its first step. In further healthy jobs, rank 0 works alone for five timeouts.
+
+With ``--kinds``, small jobs of two nodes hang in the ways that people report, or pause for three timeouts. They use
+nothing of rdzv-core, and need `make hang-libraries`. Each hang runs with ``hang_timeout=10s`` alone, and also with
+``stall_timeout=2m``; a healthy job has both. The exit status is 1 unless all hangs are reported, all end with both
+timeouts, 85 % end with ``hang_timeout`` alone, no innocent host is named, and no healthy job restarts except in a
+silent wait.
+
+A short timeout flatters, because one sign of work in it prevents the restart. So ``--long`` runs the lock polls and
+wandb with ``hang_timeout=5m``, beside 1,000 idle processes.
 """
 
 from __future__ import annotations
@@ -23,7 +33,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -208,17 +218,32 @@ def is_accepted(results: Sequence[Result]) -> bool:
     return not any(result.did_harm for result in results) and 10 * sum(named) >= 9 * len(named)
 
 
+@contextmanager
+def folder_for(logs: Path | None) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as folder:
+        logs = (logs or Path(folder)).absolute()
+        logs.mkdir(parents=True, exist_ok=True)
+        yield logs
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=[*PROGRAMS])
     parser.add_argument("--scenarios", nargs="+", choices=[*KINDS, *KIND_OF], help="or their kinds")
     parser.add_argument("--without-calls", action="store_true", help="hang_timeout, and no call or callback")
+    parser.add_argument("--kinds", nargs="*", metavar="KIND", help="hangs and pauses as people report them; or these")
+    parser.add_argument("--long", action="store_true", help="with --kinds: 5m, beside 1,000 idle processes")
     parser.add_argument("--seed", type=int, default=0, help="chooses the hosts, and the steps of the faults")
     parser.add_argument("--together", type=int, default=6, help="jobs side by side; each takes 25 s of CPU time")
     parser.add_argument("--logs", type=Path, help="keep the logs and histories in this folder")
     parser.add_argument("--json", action="store_true", help="print a line for each job, as soon as it has ended")
     parser.add_argument("--add", nargs="+", type=Path, help="run nothing: add up these outputs of --json")
     given = parser.parse_args()
+    if given.kinds is not None or given.long:
+        from benchmarks.hang_kinds import measure  # it imports torch
+
+        with folder_for(given.logs) as logs:
+            return measure(given.kinds, max(1, given.together), logs, is_long=given.long, as_json=given.json)
     if given.add:
         results = [Result(**json.loads(line)) for path in given.add for line in path.read_text().splitlines()]
     else:
@@ -230,9 +255,7 @@ def main() -> int:
             key=lambda scenario: scenario not in (*KINDS["pause"], *KINDS["hang"], *LONG, "deadlock on rank 0")
         )
         jobs, results = [(program, scenario) for scenario in scenarios for program in given.programs], []
-        with tempfile.TemporaryDirectory() as folder:
-            logs = (given.logs or Path(folder)).absolute()
-            logs.mkdir(parents=True, exist_ok=True)
+        with folder_for(given.logs) as logs:
             print(f"Running {len(jobs)} jobs of some minutes each, {given.together} side by side.", file=sys.stderr)
             for result in run(jobs, given.seed, max(1, given.together), logs, calls=not given.without_calls):
                 results.append(result)
