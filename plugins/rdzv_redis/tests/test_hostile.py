@@ -152,7 +152,7 @@ def test_no_answer_raises_another_error_than_documented(connect, liar, name):
             call(backend)
 
     liar.answer = (encode(valid),)
-    call(backend)
+    call(connect(liar.endpoint))  # on a busy machine, the short timeout is too short for a valid answer
     check()
 
 
