@@ -83,16 +83,18 @@ def is_running(process: psutil.Process) -> bool:
         return False
 
 
-@pytest.mark.parametrize(("restarts", "status"), [(0, 1), (1, 0)])
-def test_a_worker_that_exits_with_0_at_sigterm_has_not_finished(start, restarts, status):
+@pytest.mark.parametrize(("workers", "restarts", "status"), [(1, 0, 1), (1, 1, 0), (2, 1, 0)])
+def test_a_worker_that_exits_with_0_at_sigterm_has_not_finished(start, monkeypatch, workers, restarts, status):
+    monkeypatch.setenv("PET_NPROC_PER_NODE", str(workers))
     program = """
 from rdzv_core import worker
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); ready(); life or wait_for("never")
 """
     job, node = start(program, restarts=restarts)
+    job.wait(lambda: node.log().count("READY") == workers, "all workers")
     below(node)[0].terminate()
     assert job.statuses() == {"a": status}
-    assert "rank 0 exited with status 0 after SIGTERM" in node.log()
+    assert "exited with status 0 after SIGTERM" in node.log()
 
 
 def test_a_restart_leaves_no_zombie(start):

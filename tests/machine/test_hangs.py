@@ -116,6 +116,8 @@ def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
         "No restart, because rank 0 may be at work"
     )
     assert find_delay(with_standstill(standing(works(a=7), rests(a=7)), moves=True), 1) is None
+    assert delay.is_complete
+    assert not find_delay(with_standstill(standing(works(a=7), waits(a=8)), moves=True), 1).is_complete
     assert find_delay(standing({**works(a=7), "sign": "process 9 (wandb) reads"}, rests(a=7)), 1).reason == (
         "the job has not moved for 60 s: rank 0 on h0 is in save; rank 1 on h1 is in load. "
         "No restart, because rank 0 may be at work: process 9 (wandb) reads"

@@ -92,7 +92,7 @@ class Delay:
     """The member that they wait for; None if its report does not show that."""
     seconds: float
     is_complete: bool
-    """All members have reported, so the number of ranks is final."""
+    """All members have reported that none of their workers moves, so the number of ranks and the reason are final."""
     reason: str
 
 
@@ -104,7 +104,7 @@ def find_delay(members: Sequence[Record], number: int, *, are_all: bool = True) 
         return None
     node, what = _describe_wait(counts) or (None, _describe_standstill(counts))
     reason = f"{what}. No restart, because {_why_it_goes_on(counts)}"
-    return Delay(node=node, seconds=counts.seconds, is_complete=counts.is_complete, reason=reason)
+    return Delay(node=node, seconds=counts.seconds, is_complete=stands_still, reason=reason)
 
 
 def _describe_wait(counts: Counts) -> tuple[Record, str] | None:

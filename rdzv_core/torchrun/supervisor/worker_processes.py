@@ -195,7 +195,9 @@ class WorkerProcesses:
                 continue
             if worker.status is None:
                 worker.sampler.look_for_error(worker.error_file, now, connections)
-            if worker.status or (worker.status is None and hangs_at_exit(worker.sampler.signs, now)):
+            # The others may wait for it for ever. If all have ended, the supervisor judges them together.
+            is_missed = worker.status == 0 and worker.sampler.signs.got_sigterm and not has_notice and self.has_workers
+            if worker.status or is_missed or (worker.status is None and hangs_at_exit(worker.sampler.signs, now)):
                 self._fail(worker)
 
     def _note_end(self, worker: _Worker, status: int, now: float, *, has_notice: bool) -> None:
