@@ -196,6 +196,7 @@ class Laws:
             and register.round_id == seat.round_id
             and not register.disturbed
             and not register.done_bits >> seat.rank & 1  # a member that had finished is listed instead
+            and register.notice is None  # the others keep their time to save, and Verdicts checks its end
             and not self.world.is_closed
         ):
             raise Broken("I7", f"{node} left at {at:.3f}, and {AT_ONCE} s later nobody has told the others")
