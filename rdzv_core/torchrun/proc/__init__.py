@@ -1,1 +1,1 @@
-"""What Linux tells about the processes of the workers. Only this part reads ``/proc``."""
+"""What Linux tells about the processes of the workers."""

@@ -47,7 +47,7 @@ class Orphans:
     def reap(self, now: float, families: Iterable[Family], awaited: Container[int]) -> None:
         """Reap the orphans that have ended. The statuses of the ``awaited`` processes are for somebody else."""
         self._looked_at, before, self._zombies = now, self._zombies, {}
-        if not _has_zombie():
+        if not may_have_zombie():
             return
         of_workers = _descendants(families)
         for pid in processes.find_children()(os.getpid()):
@@ -69,10 +69,11 @@ def _descendants(families: Iterable[Family]) -> Collection[tuple[int, int]]:
     return {(pid, stat.started) for family in families for pid, stat in family.members.items() if pid != family.first}
 
 
-def _has_zombie() -> bool:
+def may_have_zombie() -> bool:
+    """Return False if this process has children, and none has ended. It takes no status away."""
     with suppress(ChildProcessError, AttributeError):
         return os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-    return False
+    return True
 
 
 def _prctl(option: int, argument: int) -> None:

@@ -24,7 +24,7 @@ from rdzv_core.torchrun.private_torch import assumptions
 from rdzv_core.torchrun.private_torch.agent import under_the_launcher
 from rdzv_core.torchrun.proc import processes, saves
 from rdzv_core.torchrun.proc.family import Family
-from rdzv_core.torchrun.proc.orphans import Orphans
+from rdzv_core.torchrun.proc.orphans import Orphans, may_have_zombie
 from rdzv_core.torchrun.proc.traffic import Connections
 from rdzv_core.torchrun.rules.exits import hangs_at_exit, may_hang_at_exit
 from rdzv_core.torchrun.rules.signs import NEVER, SAVE
@@ -180,7 +180,7 @@ class WorkerProcesses:
 
     def _is_unchanged(self) -> bool:
         """Whether all workers still run well. This takes one system call, and a poll takes two for each worker."""
-        if not self._ends_leave_zombies or self._is_stopping or _may_have_zombie():
+        if not self._ends_leave_zombies or self._is_stopping or may_have_zombie():
             return False
         return not any(w.status is not None or w.heir or may_hang_at_exit(w.sampler.signs) for w in self._workers)
 
@@ -353,12 +353,6 @@ def _find_heir(worker: _Worker, status: int, *, has_notice: bool) -> int | None:
 def _is_child(worker: _Worker) -> bool:
     first = worker.family.members.get(worker.family.first)
     return first is not None and first.parent == os.getpid()
-
-
-def _may_have_zombie() -> bool:
-    with suppress(ChildProcessError):
-        return os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-    return True
 
 
 def _reap(pid: int) -> int | None:
