@@ -22,7 +22,7 @@ COMMAND_ATTRIBUTE = "rdzv-command"
 ONCE_ATTRIBUTE = "rdzv-once"
 """A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
 
-MINOR = 5
+MINOR = 6
 """The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
 
 
