@@ -63,7 +63,7 @@ def test_survivors_of_a_killed_node_spend_one_restart_at_most_and_go_on(redis_jo
 
     victim.kill()
     wait_for_world(job, 2, *survivors)
-    spent = [job.nodes[name].progress("begun")[-1]["restart_count"] for name in survivors]
+    spent = [job.nodes[name].log().count("This node has used") for name in survivors]
     assert max(spent) <= 1, "whose worker fails spends one; who is told before its own does, none"
 
     end.touch()

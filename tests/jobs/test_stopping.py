@@ -11,6 +11,8 @@ import psutil
 import pytest
 from rdzv_redis import RedisServer
 
+from rdzv_core.command import main
+from rdzv_core.torchrun.supervisor.logs import KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 
@@ -280,9 +282,22 @@ def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, tmp_p
     second.signal(number)
     second.signal(signal.SIGCONT)
     job.expect_to_end_well("a")
-    assert [life["restart_count"] for life in first.progress("begun")] == [0, 0]
+    assert [life["restart_count"] for life in first.progress("begun")] == [0, 1]
+    assert "This node has used" not in first.log()
     assert "set max_rounds_without_progress" in first.log()
-    assert any(tmp_path.glob("logs/*/attempt_0_round_1/0"))
+    assert {path.name for path in tmp_path.glob("logs/*/*")} == {"attempt_0", "attempt_1"}
+
+
+def test_all_workers_are_told_the_restarts_of_the_job_and_temporary_logs_do_not_pile_up(run, endpoint):
+    program = "print('errors:', os.environ['TORCHELASTIC_ERROR_FILE']); ready(); wait_for('never')"
+    job, first = run(program, "1:2", 1, {"last_call_timeout": 0.1})
+    logs, second = Path(first.log().partition("errors: ")[2].splitlines()[0]).parents[2], add(job)
+    for lives in range(1, KEPT_ROUNDS + 1):
+        job.wait(lambda lives=lives: (first.lives(), second.lives()) == (lives + 1, lives), "the next round")
+        assert [node.progress("begun")[-1]["restart_count"] for node in (first, second)] == [lives, lives]
+        assert main(["restart", job.run_id, f"--endpoint=redis://{endpoint}", "--yes"]) == 0
+    job.wait(lambda: not (logs / "attempt_1").exists(), "the end of old logs")
+    assert {path.name for path in logs.iterdir()} == {f"attempt_{count + 2}" for count in range(KEPT_ROUNDS)}
 
 
 def test_each_failure_costs_one_restart(run):

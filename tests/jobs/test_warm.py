@@ -62,7 +62,7 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
         assert all(ours[what] == theirs[what] for what in ("arguments", "signals", "threads"))
         assert ours["variables"].keys() ^ theirs["variables"].keys() == {*WARM}
         assert {name for name, _ in theirs["variables"].items() - ours["variables"].items()} == {
-            *("RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RESTART_COUNT"),
+            *("RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_ERROR_FILE"),
             *("RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK", "PET_LOG_DIR", "RDZV_TEST_NODE", "RDZV_TEST_PROGRESS"),
         }
     for node in (warm, cold):

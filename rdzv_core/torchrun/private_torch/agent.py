@@ -6,12 +6,13 @@ import os
 import sys
 import weakref
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from rdzv_core.torchrun.private_torch.assumptions import LAUNCHER, MADE_UP_ID, torch_module
+from rdzv_core.torchrun.private_torch.assumptions import LAUNCHER, MADE_UP_ID, RESTART_COUNT, torch_module
 
 SHUTDOWN_TIMEOUT, SHUTDOWN_VARIABLE = 30, "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 """torch's default for ``--shutdown-timeout``, and its variable."""
@@ -55,6 +56,24 @@ def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
     # A reference cycle would keep the agent, and with it rank 0's store and port, after the job.
     find = weakref.WeakMethod(method) if getattr(method, "__self__", None) is agent else lambda: method
     setattr(agent, name, lambda *arguments: around(find(), *arguments))
+
+
+@contextmanager
+def telling_restarts(agent: Any, count: int) -> Iterator[None]:
+    """Let the workers that start meanwhile get this ``TORCHELASTIC_RESTART_COUNT``. torch names their logs by it."""
+    if not RESTART_COUNT.holds:
+        yield
+        return
+    left, agent._remaining_restarts = agent._remaining_restarts, agent.get_worker_group().spec.max_restarts - count
+    try:
+        yield
+    finally:
+        agent._remaining_restarts = left
+
+
+def first_error_file(agent: Any) -> str:
+    """Return where the first of the agent's workers records its error; empty if that is unknown."""
+    return str(getattr(getattr(agent, "_pcontext", None), "error_files", {}).get(0, ""))
 
 
 def has_set_shutdown_timeout(agent: Any) -> bool:

@@ -184,6 +184,16 @@ def _check_start() -> bool:
     return _calls(_agent(), "_start_workers", 1)
 
 
+def _check_restart_count() -> bool:
+    """The agent derives the variable from ``_remaining_restarts``."""
+    return any("TORCHELASTIC_RESTART_COUNT" in _texts(code) for code in _methods(_agent(), "_remaining_restarts"))
+
+
+def _texts(code: CodeType) -> list[object]:
+    """Return the constants of a function. The keys of a dictionary may be one tuple."""
+    return [one for constant in code.co_consts for one in (constant if isinstance(constant, tuple) else [constant])]
+
+
 def _check_error_files() -> bool:
     return _sets(_agent(), "_pcontext") and _sets(torch_module("elastic.multiprocessing").PContext, "error_files")
 
@@ -265,6 +275,11 @@ MONITOR = Assumption(
 )
 PROCESSES = Assumption(_check_processes, "the processes of the workers", "torch stops them, and may wait 30 s for that")
 START = Assumption(_check_start, "when the agent starts its workers", "a signal meanwhile may leave a worker running")
+RESTART_COUNT = Assumption(
+    _check_restart_count,
+    "how workers learn of restarts",
+    "TORCHELASTIC_RESTART_COUNT may differ between nodes, and may be 0 after the loss of one",
+)
 ROLES = Assumption(_check_roles, "how agents exchange their roles", "a node that dies just then ends the others")
 COUNTERS = Assumption(
     _check_counters,
@@ -277,6 +292,7 @@ AT_START = (
     MONITOR,
     PROCESSES,
     START,
+    RESTART_COUNT,
     ROLES,
     Assumption(
         _check_signals,

@@ -21,6 +21,7 @@ from rdzv_core.torchrun.private_torch.torch_errors import torch_errors
 from rdzv_core.torchrun.proc.orphans import Orphans
 from rdzv_core.torchrun.rules.supervise import Ending, Exit, Rejoin, Work, costs_restart
 from rdzv_core.torchrun.sampling.monitor import Monitor
+from rdzv_core.torchrun.supervisor.logs import prune_temporary_logs
 from rdzv_core.torchrun.supervisor.supervision import Supervision, limits_of
 from rdzv_core.torchrun.supervisor.worker_processes import WorkerProcesses, failures_in
 from rdzv_core.torchrun.watchers.interface import Round, Watcher
@@ -81,8 +82,10 @@ class Rounds:
 
     def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
         """Let the agent start its workers, and watch them from then on."""
-        ids = start(group)
+        with torch_agent.telling_restarts(self.agent, self._handler.round - 1):
+            ids = start(group)
         self._watch_workers(ids)
+        prune_temporary_logs(torch_agent.first_error_file(self.agent))
         return ids
 
     def count_waiting(self) -> int:
@@ -163,7 +166,7 @@ class SteeredRounds(Rounds):
 
     is_steered = True
     _orphans: Orphans | None = None
-    _last: tuple[int, Supervision] | None = None
+    _last: Supervision | None = None
     """The round that has ended, until the next one has formed."""
 
     def begin(self, info: RendezvousInfo) -> AgentStore:
@@ -171,7 +174,7 @@ class SteeredRounds(Rounds):
         self._orphans = self._orphans or Orphans(owns_process=torch_agent.under_the_launcher())
         last, self._last = self._last, None
         if last is not None:
-            self._count_restart(*last)
+            self._count_restart(last)
         return super().begin(info)
 
     def check_workers(
@@ -205,7 +208,7 @@ class SteeredRounds(Rounds):
 
     def end(self) -> None:
         """Also keep what is needed to count the restart."""
-        self._last = (self._handler.round, self.current) if self.current else None
+        self._last = self.current
         super().end()
 
     def close(self) -> None:
@@ -220,16 +223,13 @@ class SteeredRounds(Rounds):
         if self.current is not None and self.current.workers is None and self._monitor and self._orphans:
             self.current.workers = WorkerProcesses(self.agent, self._monitor.samplers, self._orphans)
 
-    def _count_restart(self, number: int, last: Supervision) -> None:
+    def _count_restart(self, last: Supervision) -> None:
         """The next round has formed, so it is known what the end of the last one costs."""
         if costs_restart(last.state, follows_loss=self._handler.follows_loss):
             self.agent._remaining_restarts -= 1
             most = self.agent.get_worker_group().spec.max_restarts
             logger.info("This node has used %d of its %d restarts.", most - self.agent._remaining_restarts, most)
-            return
-        if last.state.work is Work.FAILED and last.workers is not None:
-            last.workers.keep_logs(number)
-        if self._handler.follows_loss:
+        elif self._handler.follows_loss:
             self._say_it_is_free(logging.INFO, "The loss of a node", "only loses nodes")
 
 

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from torch.distributed.elastic.agent.server import RunResult, WorkerState
@@ -287,13 +286,6 @@ class WorkerProcesses:
         """Return the processes that SIGKILL has not ended, and keep torch from waiting for them."""
         self._is_abandoned = True
         return sorted(pid for worker in self._workers for pid in worker.family.attached)
-
-    def keep_logs(self, number: int) -> None:
-        """Rename torch's folder for this attempt. It deletes that if the next round has the same count of restarts."""
-        attempt = Path(self._workers[0].error_file).parent.parent if self._workers else Path()
-        if attempt.name.startswith("attempt_"):
-            with suppress(OSError):
-                attempt.rename(attempt.with_name(f"{attempt.name}_round_{number}"))
 
     def _find_processes(self) -> list[_Worker]:
         """Return the workers that still have some."""
