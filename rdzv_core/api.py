@@ -13,12 +13,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
-from typing import Any, ClassVar, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
 from rdzv_core.errors import RendezvousStateError, RendezvousTimeoutError
-from rdzv_core.events import EventSink
 from rdzv_core.text import clean, mask_secrets, show, unexpanded
 
+if TYPE_CHECKING:
+    from rdzv_core.events import EventSink
 __all__ = [
     "Candidate",
     "JoinedRound",

@@ -213,6 +213,21 @@ def count_nodes(number: int) -> str:
     return f"{number} {'node' if number == 1 else 'nodes'}"
 
 
+def counted(number: int, singular: str, plural: str = "") -> str:
+    """Return ``1 round`` or ``1,200 rounds``."""
+    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
+
+
+def show_duration(seconds: float) -> str:
+    """Return ``2.5 s``, ``95 s``, ``12 min``, ``2 h 10 min`` or ``3 d 4 h``."""
+    if seconds < 120:
+        return f"{seconds:.{int(seconds < 9.95)}f} s"
+    hours, minutes = divmod(round(seconds / 60), 60)
+    if hours >= 48:
+        return "{} d {} h".format(*divmod(hours, 24))
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min"
+
+
 def some(names: Sequence[str], most: int) -> str:
     """List the first ``most`` names, and count the rest."""
     more = f" and {len(names) - most} more" if len(names) > most else ""

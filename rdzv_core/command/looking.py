@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import select
 import sys
+import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict, replace
+from textwrap import shorten
+from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.command.parser import Action, add_store_arguments
-from rdzv_core.command.screen import print_json, screen, table
+from rdzv_core.command.screen import account_lines, print_json, screen, table
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
-from rdzv_core.runs import Overview, look, open_run, read_history, sentences
+from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, sentences
 
 SECONDS = 1.0
 """Between two looks of ``rdzv watch``."""
+
+LONGEST_SENTENCE = 160
+"""Characters about one run in ``rdzv list``."""
 
 
 def list_command(parser: ArgumentParser) -> Action:
@@ -36,7 +42,10 @@ def _list(given: Namespace) -> None:
     if given.json:
         print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, seen in found.items()])
     elif found:
-        rows = [(visible(run), seen.state, str(seen.alive), seen.sentence) for run, seen in found.items()]
+        rows = [
+            (visible(run), seen.label, str(seen.alive), shorten(seen.sentence, LONGEST_SENTENCE, placeholder=" ..."))
+            for run, seen in sorted(found.items(), key=lambda item: (not item[1].since, item[1].since))
+        ]
         sys.stdout.write("\n".join(table(("RUN", "STATE", "NODES", ""), rows)) + "\n")
     else:
         sys.stderr.write(f"rdzv: there are no runs{'' if given.all else '; --all lists those that have ended'}\n")
@@ -115,15 +124,24 @@ def history_command(parser: ArgumentParser) -> Action:
 
 def _history(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        events = list(read_history(handler.backend))
+        entries, has_nodes = handler.backend.history(), handler.backend.count() > 0
+    events, account = list(read_events(entries)), read_account(entries, time.time() if has_nodes else None)
     told = zip(events, sentences(events), strict=True)
     if given.json:
-        print_json([{**event.to_dict(), "sentence": sentence} for event, sentence in told])
+        listed = [{**event.to_dict(), "sentence": sentence} for event, sentence in told]
+        print_json([*listed, _as_entry(account, listed[-1])] if account and listed else listed)
     elif events:
         sys.stdout.writelines(f"{visible(event.at)}  {sentence}\n" for event, sentence in told)
+        sys.stdout.writelines(f"{line}\n" for line in (account_lines(account) if account else ()))
     else:
         sys.stderr.write(
             f"rdzv: there is no history of run '{given.run}', or the backend keeps none, or the run has another "
             "RDZV_RUN_KEY\n"
         )
     return int(not events)
+
+
+def _as_entry(account: Account, last: dict[str, Any]) -> dict[str, Any]:
+    """Programs that read the list expect the fields of every event."""
+    common = {"level": "INFO", "run_id": last["run_id"], "node_id": "", "backend": last["backend"], "at": last["at"]}
+    return {"event": "account", **common, **account.to_dict()}

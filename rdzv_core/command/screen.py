@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from rdzv_core.dynamic.machine.overview import NodeOverview, Overview
 from rdzv_core.errors import visible
+from rdzv_core.runs import Account
 
 MANY = 30
 """The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""
@@ -44,6 +45,14 @@ def _lines(run: str, seen: Overview, many: int) -> list[str]:
 def _row(node: NodeOverview) -> tuple[str, ...]:
     rank, pid = ("" if number is None else str(number) for number in (node.rank, node.pid))
     return rank, node.host, node.trouble or node.state, node.node_id, pid, node.reason
+
+
+def account_lines(account: Account) -> list[str]:
+    """The end of ``rdzv history``."""
+    lines = ["", account.sentence]
+    if account.causes:
+        lines += ["", *table(("CAUSE", "FAULTS", "RESTARTS", "TIME LOST"), account.table)]
+    return [*lines, "", *account.remarks] if account.remarks else lines
 
 
 def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> list[str]:

@@ -41,6 +41,10 @@ class RoundDecided(Event):
     """The ids of ``joined``, in the same order."""
     keep: float = 0.0
     """Seconds that the register outlives the leader's last keep-alive."""
+    idle: float = 0.0
+    """Seconds since this leader first saw that the round before must end."""
+    short: float = 0.0
+    """For how many of them too few nodes were there."""
 
     def _text(self) -> str:
         changes = [
@@ -92,6 +96,8 @@ class RoundStalled(Event):
     host: str
     """The cause; empty if no single host can be named."""
     reason: str
+    seconds: float = 0.0
+    """For how long no worker had moved when the leader ended the round; 0 if that is not known."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +158,9 @@ class NoticeGiven(Event):
 
     round: int
     reason: str
+    node_ids: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
+    """The ids and the addresses of the nodes that leave."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

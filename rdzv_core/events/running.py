@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias
 
 from rdzv_core.errors import see
 from rdzv_core.events.base import Event
+from rdzv_core.text import counted
 
 LeaveKind: TypeAlias = Literal["preempted", "finish_timeout", "unfit", "other"]
 """Why a node leaves: a scheduler has sent a signal; its workers have finished, and it waits no longer for the others;
@@ -42,6 +43,14 @@ class ProgressResumed(Event):
     rank: int
     outage: float
     """Seconds since the last ``progress()`` on this node before the restart."""
+    last_round: int = 0
+    """The round of that call; 0 if it is not known."""
+    repeated: int | None = None
+    """How many steps the workers must do a second time; None if their steps do not show that."""
+
+    def _text(self) -> str:
+        steps = f", and {counted(self.repeated, 'step')} to do again" if self.repeated else ""
+        return self.template.format(**self._facts()) + steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,8 +6,10 @@ import atexit
 import logging
 import queue
 import threading
+from typing import TYPE_CHECKING
 
-from rdzv_core.events import Event, EventSink
+if TYPE_CHECKING:
+    from rdzv_core.events import Event, EventSink
 
 __all__ = ["Background"]
 

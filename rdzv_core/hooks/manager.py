@@ -12,7 +12,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pluggy
 
@@ -20,7 +20,6 @@ from rdzv_core._old.options import BEFORE_HOOKS
 from rdzv_core._old.overrides import Extensible, gained
 from rdzv_core.api import Candidate, JoinedRound, Observers, Placed
 from rdzv_core.discovery import HOOKS, Discovery
-from rdzv_core.events import Event
 from rdzv_core.hooks import specs
 from rdzv_core.hooks.background import Background
 from rdzv_core.options import Option, OptionValues
@@ -28,6 +27,8 @@ from rdzv_core.options.plugins import shares_name
 from rdzv_core.options.reading import read_declared
 from rdzv_core.text import clean, is_on, mask_secrets
 
+if TYPE_CHECKING:
+    from rdzv_core.events import Event
 __all__ = ["Hooks"]
 
 log = logging.getLogger(__name__)

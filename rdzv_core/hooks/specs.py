@@ -8,14 +8,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pluggy
 
 from rdzv_core.api import JoinedRound
-from rdzv_core.events import Event
 from rdzv_core.options import Option, OptionValues
 
+if TYPE_CHECKING:
+    from rdzv_core.events import Event
 __all__ = ["PROJECT", "Member", "hookimpl", "hookspec"]
 
 PROJECT = "rdzv_core"

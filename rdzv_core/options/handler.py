@@ -156,7 +156,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     _seconds(
         "history_ttl",
-        86400.0,
+        7 * 86400.0,
         "How long the store keeps the history of the run that `rdzv history` shows, after the run has ended. 0: none.",
         or_zero=True,
     ),

@@ -5,24 +5,23 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 
-import msgspec
-
 from rdzv_core.backend import CoordinationBackend
+from rdzv_core.dynamic.history.entries import decode_event
 from rdzv_core.dynamic.machine.attendance import NAMED
 from rdzv_core.dynamic.machine.overview import GAVE_UP, NodeOverview, Past
 from rdzv_core.dynamic.machine.register import Closed
-from rdzv_core.dynamic.runtime.history import KINDS
 from rdzv_core.errors import visible
 from rdzv_core.events import (
     Event,
+    HostDrained,
     JoinGivenUp,
     JoinVetoed,
     MembersLost,
     NodeFailed,
+    NoticeGiven,
     ProgressResumed,
     RoundCompleted,
     RoundDecided,
@@ -33,8 +32,6 @@ from rdzv_core.events import (
 )
 from rdzv_core.text import count_nodes, some
 
-_KINDS = {kind.__name__: kind for kind in KINDS}
-
 
 def read_history(backend: CoordinationBackend) -> Iterator[Event]:
     """The events of a run, oldest first, without what others may have stored."""
@@ -44,13 +41,24 @@ def read_history(backend: CoordinationBackend) -> Iterator[Event]:
 def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
     """Read events from JSON; leave out other things, and events that are not in a history."""
     seen: set[tuple[str, int]] = set()
-    for event in _put_decisions_first(_decode(entries)):
+    left: set[str] = set()
+    events = filter(None, map(decode_event, dict.fromkeys(entries)))  # a write whose answer was lost is repeated
+    for event in _put_decisions_first(events):
         if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
-            seen.clear()
+            seen, left = set(), set()
         elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged):  # several nodes write it
             if (event.name, event.round) in seen:
                 continue
             seen.add((event.name, event.round))
+        elif isinstance(event, MembersLost | NoticeGiven) and event.node_ids:  # a new leader may report them again
+            new = [pair for pair in zip(event.node_ids, event.hosts, strict=False) if pair[0] not in left]
+            left.update(event.node_ids)
+            if not new:
+                continue
+            if isinstance(event, MembersLost) and len(new) < len(event.node_ids):
+                node_ids, hosts = zip(*new, strict=True)
+                yield replace(event, lost=len(new), node_ids=node_ids, hosts=hosts)
+                continue
         yield event
 
 
@@ -66,14 +74,6 @@ def _put_decisions_first(events: Iterable[Event]) -> Iterator[Event]:
         if isinstance(event, RoundCompleted):
             completions[event.round, event.round_id] = groups[-1]
     return chain.from_iterable(groups)
-
-
-def _decode(entries: Iterable[bytes]) -> Iterator[Event]:
-    for entry in entries:
-        with suppress(ValueError, LookupError, TypeError, RecursionError):
-            event = msgspec.json.decode(entry)
-            kind = str(event["event"]).title().replace("_", "")  # round_decided is a RoundDecided
-            yield msgspec.convert(event, _KINDS[kind])
 
 
 def hosts_of(events: Iterable[Event]) -> dict[str, str]:
@@ -117,6 +117,7 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
                 failure=past.failure if event.round > 1 else "",
                 warnings=past.warnings if event.round > 1 else {},
                 unfit=tuple(node for node in past.unfit if node.host not in event.joined),
+                drained=tuple(node for node in past.drained if node.host not in event.joined and event.round > 1),
             )
         case MembersLost():
             lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)
@@ -129,6 +130,12 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             host, node_id, reason = map(visible, (event.addr, event.node_id, f"{event.reason} ({_time(event)})"))
             node = NodeOverview(state="unfit", rank=None, host=host, node_id=node_id, pid=None, reason=reason)
             return replace(past, unfit=(*(other for other in past.unfit if other.host != host), node))
+        case HostDrained():
+            host, reason = hosts.get(event.host, visible(event.host)), visible(event.reason)
+            node = NodeOverview(state="drained", rank=None, host=host, node_id="", pid=None, reason=reason)
+            return replace(past, drained=(*(other for other in past.drained if other.host != host), node))
+        case JoinGivenUp() if past.end is not None and past.end.outcome != GAVE_UP:  # such as a spare that came late
+            return replace(past, gave_up_at=_time(event))
         case RunClosed() | JoinGivenUp():
             outcome = event.outcome if isinstance(event, RunClosed) else GAVE_UP
             by, outcome, reason = map(visible, (event.node_id, outcome, event.reason))

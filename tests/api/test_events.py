@@ -58,6 +58,10 @@ VALUES: dict[str, Any] = {
     "step": 1,
     "reached": 420,
     "left_out": 160,
+    "idle": 2.5,
+    "short": 1.5,
+    "seconds": 61.0,
+    "repeated": 14,
 }
 
 
@@ -95,6 +99,9 @@ class TestEveryEvent:
             "last_call",
             "outlook",
             "kind",
+            "idle",
+            "short",
+            "seconds",
         }
         if kind in (events.RoundStalled, events.NodeFailed, events.RanksWaiting):
             elsewhere.add("host")  # its reason names it

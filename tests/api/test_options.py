@@ -61,7 +61,7 @@ def test_defaults():
         "store_outage_timeout": 300.0,
         "store_poll_interval": 0.5,
         "closed_ttl": 60.0,
-        "history_ttl": 86400.0,
+        "history_ttl": 604800.0,
         "restart_on_node_loss": "always",
         "placement": "natural",
         "rank_hint": None,

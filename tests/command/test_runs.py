@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+from dataclasses import replace
 
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
@@ -12,7 +13,16 @@ from rdzv_core.dynamic.engine.lists import publish
 from rdzv_core.dynamic.machine.register import Page, Register
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.wire import encode_register
-from rdzv_core.events import Event, JoinGivenUp, JoinVetoed, MembersLost, RoundCompleted, RoundDecided, RunClosed
+from rdzv_core.events import (
+    Event,
+    HostDrained,
+    JoinGivenUp,
+    JoinVetoed,
+    MembersLost,
+    RoundCompleted,
+    RoundDecided,
+    RunClosed,
+)
 from rdzv_core.runs import look, read_history, sentences
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
@@ -70,6 +80,7 @@ FIRST = RoundDecided(
 )
 LOSS = MembersLost(**ABOUT, round=1, lost=1, hosts=("n2",))
 SECOND = RoundDecided(**ABOUT, round=2, round_id="r2", world=1, reason="round 2", left=("n2",))
+DRAIN = HostDrained(**ABOUT, round=1, host="n2", reason="it has ended 3 rounds")
 END = RunClosed(**ABOUT, by="n1", outcome="success", reason="done\x1b")
 TIMEOUT = JoinGivenUp(**ABOUT, error="RendezvousTimeoutError", reason="1 of 2 came.", waited=9)
 LOST = "All nodes are lost since 15:31:07 UTC or later"
@@ -91,8 +102,19 @@ def remembering(*events: Event) -> MemoryBackend:
     [
         ([FIRST, END], "ended", "The run ended at 15:31:07 UTC (success), on gpu-1: done?."),
         ([TIMEOUT], "ended", "The run ended at 15:31:07 UTC (gave up), on node n1: 1 of 2 came."),
+        (
+            [FIRST, END, TIMEOUT],
+            "ended",
+            "The run ended at 15:31:07 UTC (success), on gpu-1: done?. Nodes that came later formed no round, and gave "
+            "up at 15:31:07 UTC.",
+        ),
+        (
+            [FIRST, DRAIN, SECOND, END],
+            "ended",
+            "The run ended at 15:31:07 UTC (success), on gpu-1: done?. Kept out: gpu-2.",
+        ),
         ([FIRST, LOSS, SECOND], "lost", f"{LOST}: gpu-1. Last failure: lost gpu-2 (15:31:07 UTC)."),
-        ([veto("gpu-3"), FIRST, LOSS, END, FIRST], "lost", f"{LOST}: gpu-1, gpu-2."),
+        ([veto("gpu-3"), FIRST, LOSS, END, replace(FIRST, round_id="r3")], "lost", f"{LOST}: gpu-1, gpu-2."),
         ([veto("gpu-2"), veto("gpu-3"), FIRST], "lost", f"{LOST}: gpu-1, gpu-2. Unfit: gpu-3."),
         ([veto("gpu-3"), veto("gpu-3")], "unfit", "No node is here. Unfit: gpu-3."),
     ],

@@ -15,15 +15,15 @@ from tests.launcher.scenes import begun, look, scene
 
 
 def resumed(outage: float) -> list[Emit]:
-    return [Emit(ProgressResumed, {"rank": 0, "outage": outage})]
+    return [Emit(ProgressResumed, {"rank": 0, "outage": outage, "last_round": 1, "repeated": None})]
 
 
 def test_it_runs_from_the_last_progress_to_the_next_over_rounds_without_any():
     downtime, only_paused = begun(Downtime), Signs(stepped=11, paused_until=71)
     assert look(downtime, 1, Signs(stepped=1, calls=1)) == [], "the first start is no restart"
-    downtime.end(scene(10, Signs(stepped=9, calls=5), Signs(stepped=10, calls=6)))
+    list(downtime.end(scene(10, Signs(stepped=9, calls=5), Signs(stepped=10, calls=6))))
     assert look(downtime, 11, Signs(), only_paused) == []
-    downtime.end(scene(12, Signs(), only_paused))
+    list(downtime.end(scene(12, Signs(), only_paused)))
     assert look(downtime, 20, Signs(), Signs(stepped=14, calls=1), Signs(stepped=15, calls=1)) == resumed(4)
     assert look(downtime, 21, Signs(), Signs(stepped=15, calls=2)) == []
 
@@ -31,10 +31,38 @@ def test_it_runs_from_the_last_progress_to_the_next_over_rounds_without_any():
 @pytest.mark.parametrize(("rounds", "actions"), [((2, 3), resumed(600)), ((3,), [])])
 def test_a_node_that_has_missed_a_round_does_not_know_the_cost(rounds: tuple[int, ...], actions: list[Emit]):
     downtime = begun(Downtime)
-    downtime.end(scene(1, Signs(stepped=1, calls=1)))
+    list(downtime.end(scene(1, Signs(stepped=1, calls=1))))
     for number in (1, *rounds):
         downtime.hear(RankAssigned(run_id="job", node_id="a", backend="redis", round=number, rank=1, world=2))
     assert look(downtime, 601, Signs(stepped=601, calls=1)) == actions
+
+
+def stepping(first: int, step: int, calls: int, **more: bool) -> Signs:
+    return Signs(stepped=20, first_step=first, step=step, calls=calls, **more)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "repeated"),
+    [
+        pytest.param(stepping(1, 57, 57), stepping(51, 51, 1), 7, id="from a checkpoint"),
+        pytest.param(stepping(1, 57, 57), stepping(58, 60, 3), 0, id="saved at a notice"),
+        pytest.param(stepping(10, 70, 7), stepping(60, 60, 1), 20, id="each tenth step is reported"),
+        pytest.param(stepping(1, 57, 57), stepping(1, 2, 2), 57, id="no checkpoint"),
+        pytest.param(stepping(0, 57, 58), stepping(0, 52, 3), 7, id="step 0 is said before the checkpoint is loaded"),
+        pytest.param(stepping(1, 7, 57, recounts=True), stepping(3, 3, 1), None, id="each epoch counts anew"),
+    ],
+)
+def test_steps_that_are_done_twice(before: Signs, after: Signs, repeated: int | None):
+    downtime = begun(Downtime)
+    list(downtime.end(scene(10, before)))
+    assert [action.facts["repeated"] for action in look(downtime, 21, after)] == [repeated]
+
+
+def test_a_first_step_of_0_says_nothing_until_the_second():
+    downtime, first = begun(Downtime), Signs(stepped=14, first_step=0, step=0, calls=1)
+    list(downtime.end(scene(10, Signs(stepped=10, first_step=0, step=57, calls=58))))
+    assert look(downtime, 15, first) == []
+    assert list(downtime.end(scene(16, first))) == resumed(4)
 
 
 def test_a_history_shows_each_restart_once():

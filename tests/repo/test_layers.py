@@ -15,7 +15,7 @@ PARTS = (
     ("_old", "tokens"),
     CONTRACT,
     ("kit", "worker"),
-    ("dynamic.machine", "dynamic.wire"),
+    ("dynamic.machine", "dynamic.wire", "dynamic.history"),
     ("dynamic.engine",),
     ("dynamic",),
     ("runs",),
@@ -34,7 +34,7 @@ PARTS = (
 WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal", "select", "queue"}
 PURE = {
     ("text", "tokens", "errors", "dynamic.machine", "dynamic.wire", "torchrun.rules"): WORLD | {"random", "logging"},
-    ("endpoint", "options", "events", "backend"): WORLD | {"random"},
+    ("endpoint", "options", "events", "backend", "dynamic.history"): WORLD | {"random"},
     ("torchrun.watchers",): WORLD | {"random", "pathlib", "linecache", "datetime"},
     ("dynamic.engine",): WORLD | {"logging", "datetime"},  # it is given a seeded Random
 }

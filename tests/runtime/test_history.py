@@ -8,9 +8,20 @@ import pytest
 from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
+from rdzv_core.backend import HISTORY_LENGTH
 from rdzv_core.dynamic.runtime.history import History
-from rdzv_core.events import JoinGivenUp, NodeLeft, RoundAwaited, RoundCompleted, RunClosed
-from rdzv_core.runs import read_history
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.events import (
+    JoinGivenUp,
+    JoinVetoed,
+    NodeFailed,
+    NodeLeft,
+    RoundAwaited,
+    RoundCompleted,
+    RoundDecided,
+    RunClosed,
+)
+from rdzv_core.runs import Cost, read_account, read_history
 
 ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "memory", "at": "noon"}
 CLOSED = RunClosed(**ABOUT, by="n1", outcome="success", reason="done")
@@ -54,6 +65,40 @@ def test_the_leader_writes_why_no_round_formed(present, error: str, written: lis
     history(JoinGivenUp(**ABOUT, error=error, reason="2 of at least 3", waited=60.0))
     history.close()
     assert [event.reason for event in read_history(backend)] == written
+
+
+def test_an_entry_waits_for_a_store_that_is_away(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.history.RETRY_PAUSES", (0.0,) * 5)
+    remember, calls = backend.remember, []
+
+    def flaky(entry: bytes, keep: float) -> None:
+        calls.append(entry)
+        if len(calls) > 1:
+            remember(entry, keep)
+        if len(calls) < 3:
+            raise RendezvousConnectionError("No answer.")
+
+    backend.remember = flaky
+    history = History(backend, 60.0)
+    history(CLOSED)
+    eventually("it is stored twice", lambda: len(backend.history()) == 2)
+    history.close()
+    assert list(read_history(backend)) == [CLOSED]
+
+
+@pytest.mark.parametrize("vetoes", [0, 300])
+def test_the_totals_outlive_the_entries(backend: MemoryBackend, vetoes: int):
+    history = History(backend, 60.0)
+    for number in range(1, 301):
+        history(RoundDecided(**ABOUT, round=number, round_id=f"r{number}", world=1, reason="", idle=2.0))
+        history(NodeFailed(**ABOUT, round=number, host="gpu-7", reason="it failed"))
+    for number in range(vetoes):
+        history(JoinVetoed(**ABOUT, reason=f"it is unfit for the {number}th time"))
+    history.close()
+    account = read_account(backend.history())
+    assert account.causes == {"failure": Cost(faults=300, restarts=299, seconds=598.0)}
+    assert account.dropped + len(list(read_history(backend))) == 600 + vetoes
+    assert len(backend.history()) == HISTORY_LENGTH
 
 
 def test_the_history_of_a_long_round_is_kept(backend: MemoryBackend):

@@ -139,6 +139,7 @@ def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, 
     label = run.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
     values = dict(line.rsplit(" ", 1) for line in metrics.split("\n") if line and not line.startswith("#"))
     assert float(values.pop(f'rdzv_round_wait_seconds{{run="{label}"}}')) > 0
+    assert float(values.pop(f'rdzv_job_seconds{{run="{label}"}}')) > 0
     assert values.pop(f'rdzv_run_state{{run="{label}",state="running",outcome=""}}') == "1"
     assert values == {
         f'rdzv_{name}{{run="{label}"}}': value
@@ -155,13 +156,17 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
             RunClosed(**about, by="n1", outcome="failed", reason="no restart is left"),
         ):
             handler.backend.remember(json.dumps(event.to_dict()).encode(), 600.0)
-    assert next(watch(dashboard))["runs"][0][:3] == ["old", "ended", 0]
-    assert next(watch(dashboard, "old"))["nodes"][0][1:3] == ["gpu-1", "unfit"]
+    assert next(watch(dashboard))["runs"][0][:3] == ["old", "failed", 0]
+    page = next(watch(dashboard, "old"))
+    assert page["nodes"][0][1:3] == ["gpu-1", "unfit"]
+    assert page["account"]["causes"] == [["failures", "2", "1", ""]]
     assert {
         'rdzv_run_state{run="old",state="ended",outcome="failed"} 1',
         'rdzv_run_end_timestamp_seconds{run="old"} 60.0',
         'rdzv_bad_nodes{run="old",host="gpu-1",state="unfit"} 1',
         'rdzv_host_failures{run="old",host="gpu-2",kind="failed"} 2',
+        'rdzv_faults{run="old",cause="failure"} 2',
+        'rdzv_restarts{run="old",cause="failure"} 1',
     } <= {*get(dashboard, "/metrics")[1].splitlines()}
 
 
@@ -203,7 +208,7 @@ def test_one_look_at_the_store_serves_all_pages(redis: RedisServer, monkeypatch:
     monkeypatch.setattr(rdzv_dashboard.store, "FRESH", 1000.0)
     monkeypatch.setattr(rdzv_dashboard.store, "open_run", counted)
     store = Store(f"redis://{redis.endpoint}", None)
-    pages = [Waiting(lambda: store.overview("job")) for _ in range(20)]
+    pages = [Waiting(lambda: store.run("job").seen) for _ in range(20)]
     assert {page.result().state for page in pages} == {"unknown"}
     assert [endpoint for endpoint, *_ in looks].count(f"redis://{redis.endpoint}") == 1  # others may still look
 

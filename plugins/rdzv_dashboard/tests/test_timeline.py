@@ -14,7 +14,16 @@ from hypothesis import strategies as st
 from rdzv_dashboard.timeline import draw, phases
 
 from rdzv_core.command import main
-from rdzv_core.events import Event, MembersLost, NodesWaiting, RoundCompleted, RoundDecided, RunClosed
+from rdzv_core.events import (
+    Event,
+    MembersLost,
+    NodeFailed,
+    NodesWaiting,
+    RoundCompleted,
+    RoundDecided,
+    RoundStalled,
+    RunClosed,
+)
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -123,6 +132,30 @@ def test_hosts_with_the_same_history_share_a_row():
     assert {"host-000 and 198 more", "host-007"} <= {*labels}
 
 
+def test_a_hang_and_a_failure_stand_on_the_row_of_their_host():
+    def ended(kind: type[Event], second: int, number: int, host: str) -> Event:
+        return kind(run_id="job", node_id="a", backend="redis", at=at(second), round=number, host=host, reason="")
+
+    events = [
+        *(decided(100, 1, 4, joined=("a", "b", "c", "d")), completed(110, 1), ended(RoundStalled, 200, 1, "b")),
+        *(decided(200, 2, 4, idle=30.0), completed(201, 2), ended(NodeFailed, 300, 2, "")),
+        *(decided(300, 3, 4), completed(301, 3), ended(NodeFailed, 400, 3, "c"), closed(400)),
+    ]
+    troubles = [(phase.end, *phase.trouble) for phase in phases(events) if phase.trouble[1]]
+    assert troubles == [(170, "b", "hung"), (300, "no single host", "failed"), (400, "c", "failed")]
+    marks, row = {}, "legend"
+    for element in fromstring(draw("job", events)):
+        row = element.text if element.find(f"{SVG}title") is not None and element.text else row
+        marks.setdefault(row, []).extend({element.get("class")} & {"hung", "failed"})
+    assert marks == {
+        "legend": ["failed", "hung"],
+        "a and 1 more": [],
+        "b": ["hung"],
+        "c": ["failed"],
+        "no single host": ["failed"],
+    }
+
+
 def test_text_from_the_store_stays_text():
     evil = "</text><script>alert(1)</script>\x1b[2J\ud800\0"
     events = [decided(100, 1, 1, joined=(evil,)), completed(110, 1), lost(200, evil), closed(300)]
@@ -139,9 +172,10 @@ common["at"] = st.one_of(
     st.text(), st.sampled_from([at(0), at(9), "0001-01-01 00:00:00.000 UTC", "9999-12-31 23:59:59.999 UTC"])
 )
 one = st.one_of(
-    st.builds(RoundDecided, **common, world=st.integers(), joined=names, left=names),
+    st.builds(RoundDecided, **common, world=st.integers(), idle=st.floats(allow_nan=False), joined=names, left=names),
     st.builds(RoundCompleted, **common, round=st.integers(), waited=st.floats(allow_nan=False)),
     st.builds(MembersLost, **common, hosts=names),
+    st.builds(NodeFailed, **common, round=st.integers(0, 2)),
     st.builds(NodesWaiting, **common),
     st.builds(RunClosed, **common),
 )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
+from rdzv_core.dynamic.engine.chronicle import Chronicle
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
-from rdzv_core.dynamic.machine.causes import stall_cause
-from rdzv_core.dynamic.machine.fitness import cause_of_end, stragglers
+from rdzv_core.dynamic.machine.fitness import stragglers
 from rdzv_core.dynamic.machine.hangs import find_delay
 from rdzv_core.dynamic.machine.placement import shared_hints
 from rdzv_core.dynamic.machine.register import Register
@@ -19,14 +19,9 @@ from rdzv_core.events import (
     HintShared,
     HostCrowded,
     HostDrained,
-    MembersLost,
-    NodeFailed,
     NodeSlow,
-    NodesWaiting,
-    NoticeGiven,
     RanksWaiting,
     RoundDecided,
-    RoundStalled,
 )
 
 
@@ -36,20 +31,25 @@ class Bulletin:
     def __init__(self, settings: SessionSettings, reporter: Reporter) -> None:
         self._settings = settings
         self._node_id = reporter.node_id
+        self._reporter = reporter
         self._tell = reporter.tell
+        self._round_id, self._chronicle = "", Chronicle(0, reporter)
         self._has_told_of_crowd = False
         self._slow: set[tuple[int, str]] = set()
         """Round and id of the nodes that were reported as slow."""
         self._delay: tuple[int, float] | None = None
         """The round of the present delay, and after how many seconds it is told; never, once it was."""
 
-    def saw(self, view: View) -> None:
+    def saw(self, view: View, now: float) -> None:
         """Warn of slow nodes, of long waits and of too many launchers."""
         register = view.register
         if register is not None and register.closed is not None:
             return  # old nodes may still be leaving
         self._crowd(view)
-        if register is None or register.disturbed:
+        if register is None:
+            return
+        self._chronicle_of(register).saw(register, view, now)
+        if register.disturbed:
             return
         for node_id, factor in stragglers(view).items():
             if (register.round, node_id) not in self._slow:
@@ -70,15 +70,19 @@ class Bulletin:
             self._tell(RanksWaiting, round=number, host=delay.node.addr if delay.node else "", reason=delay.reason)
         self._delay = number, due
 
-    def wrote(self, register: Register, view: View, seats: Sequence[str]) -> None:
+    def wrote(self, register: Register, view: View, seats: Sequence[str], now: float) -> None:
         """Report the write that followed from ``view``. ``seats`` are the members of a new round."""
-        before = view.register
+        before, chronicle = view.register, Chronicle(0, self._reporter)
         if before is not None and before.closed is None:
-            self._verdicts(before, register, view)
+            chronicle = self._chronicle_of(before)
+            if register.round != before.round or register.closed is not None:
+                chronicle.end(before, view, self._settings.policy, is_closed=register.closed is not None)
+            else:
+                chronicle.wrote(before, register, view, now)
+            for name in register.drained.keys() - before.drained.keys():
+                self._tell(HostDrained, round=before.round, host=name, reason=register.drained[name].reason)
         if seats:
-            self._round(register, view, seats)
-        elif before is not None:
-            self._restart(before, register, view)
+            self._round(register, view, seats, chronicle)
 
     def hints(self, number: int, view: View, seats: Sequence[str]) -> None:
         """Warn if members of a new round ask for the same rank."""
@@ -96,7 +100,7 @@ class Bulletin:
             self._has_told_of_crowd = True
             self._tell(HostCrowded, host=host, launchers=launchers, max_nodes=most)
 
-    def _round(self, register: Register, view: View, seats: Sequence[str]) -> None:
+    def _round(self, register: Register, view: View, seats: Sequence[str], last: Chronicle) -> None:
         old = view.members or {}
         joined = sorted((n for n in seats if n not in old), key=view.hosts.__getitem__)
         self._tell(
@@ -105,38 +109,16 @@ class Bulletin:
             round_id=register.round_id,
             world=register.world,
             reason=register.reason,
-            joined=_hosts(view, joined),
+            joined=view.hosts_of(joined),
             joined_ids=tuple(joined),
-            left=tuple(sorted(_hosts(view, old.keys() - seats))),
+            left=tuple(sorted(view.hosts_of(old.keys() - seats))),
             addr=view.hosts.get(self._node_id, ""),
             keep=self._settings.keep,
+            idle=round(last.idle, 3),
+            short=round(last.short, 3),
         )
 
-    def _restart(self, before: Register, register: Register, view: View) -> None:
-        if register.lost and not before.lost and not (before.notice and before.restart):
-            lost = tuple(n for n in view.gone if not register.drain_reason(n, view.hosts.get(n, "")))
-            count = register.lost - (len(view.gone) - len(lost))
-            if count > 0:  # else they were to leave
-                self._tell(MembersLost, round=register.round, lost=count, node_ids=lost, hosts=_hosts(view, lost))
-        if register.waiting and not register.lost and not before.disturbed:
-            new = len(view.records) - len(view.live_members)
-            if new:  # else only members have come back
-                self._tell(NodesWaiting, round=register.round, waiting=new)
-
-    def _verdicts(self, before: Register, register: Register, view: View) -> None:
-        number = before.round
-        if register.notice and not before.notice:
-            self._tell(NoticeGiven, round=number, reason=register.notice.reason)
-        if register.round != number or register.closed is not None:  # all members have added their evidence
-            stall = stall_cause(view.live_members, number) if view.reporting else None
-            if cause := cause_of_end(view, self._settings.policy):
-                self._tell(RoundStalled if stall else NodeFailed, round=number, host=cause.host, reason=cause.reason)
-            elif stall:
-                self._tell(RoundStalled, round=number, host="", reason=stall.reason)
-        for name in register.drained.keys() - before.drained.keys():
-            self._tell(HostDrained, round=number, host=name, reason=register.drained[name].reason)
-
-
-def _hosts(view: View, node_ids: Iterable[str]) -> tuple[str, ...]:
-    """Their addresses; the id of one whose address this leader does not know."""
-    return tuple(view.hosts.get(node_id, node_id) for node_id in node_ids)
+    def _chronicle_of(self, register: Register) -> Chronicle:
+        if register.round_id != self._round_id:
+            self._round_id, self._chronicle = register.round_id, Chronicle(register.round, self._reporter)
+        return self._chronicle

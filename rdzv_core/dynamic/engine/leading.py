@@ -186,7 +186,7 @@ class Tenure:
         for _ in range(8):  # the roster may change under us; then the next wake-up decides
             now = self._clock.monotonic()
             view = self._view(register, fit, leaving)
-            self._bulletin.saw(view)
+            self._bulletin.saw(view, now)
             decision = self._decide(view, now)
             if decision.register is None:
                 self._review_late(decision)
@@ -306,7 +306,7 @@ class Tenure:
         seats: tuple[str, ...] = ()
         if draft is not None:
             self.held, seats = draft.members, draft.seats
-        self._bulletin.wrote(register, view, seats)
+        self._bulletin.wrote(register, view, seats, self._clock.monotonic())
         if seats and seats == decision.seats and self._settings.policy.placement == "hint":
             self._bulletin.hints(register.round, view, seats)
         return seats

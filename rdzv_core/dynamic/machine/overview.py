@@ -19,6 +19,8 @@ from rdzv_core.text import count_nodes, some
 GAVE_UP = "gave up"
 """The outcome of a run whose nodes stopped waiting for a round."""
 
+_LABELS = {"success": "succeeded", "failed": "failed", "closed": "closed", "ended": "ended", GAVE_UP: GAVE_UP}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOverview:
@@ -56,6 +58,11 @@ class Overview:
     """When it ended or was lost, in UTC; empty if that is unknown."""
 
     @property
+    def label(self) -> str:
+        """The state for a list: of a job that is over, how it has ended."""
+        return _LABELS.get(self.outcome, self.state)
+
+    @property
     def alive(self) -> int:
         """The number of live nodes."""
         return sum(node.state != "lost" for node in self.nodes)
@@ -72,7 +79,11 @@ class Past:
     warnings: Mapping[str, str] = field(default_factory=dict)
     """The last sentence of each kind of event that says that a restart has spoilt the training."""
     unfit: tuple[NodeOverview, ...] = ()
+    drained: tuple[NodeOverview, ...] = ()
+    """Those that leaders have drained. The register lists them too, but expires much sooner."""
     end: Closed | None = None
+    gave_up_at: str = ""
+    """When nodes that came after the end last gave up waiting for others."""
     last_heard: str = ""
     """The time of the last entry in the history."""
     lost_at: str = ""
@@ -88,13 +99,14 @@ def overview(view: View, past: Past | None = None) -> Overview:
         seen = _without_nodes(view, past)
     else:
         seen = _with_nodes(view)
-    kept_out = (*_drained(view), *past.unfit)
+    kept_out = (*(past.drained if register is None and not view.records else _drained(view)), *past.unfit)
+    is_told = seen.state in ("waiting", "restarting") or past.failure.rpartition(" (")[0] in seen.sentence
     remarks = {
         "Stalled": [node.host for node in seen.nodes if node.trouble == "stalled"],
         "Slow": [node.host for node in seen.nodes if node.trouble == "slow"],
         "Kept out": [node.host for node in kept_out if node.state == "drained"],
         "Unfit": [node.host for node in kept_out if node.state == "unfit"],
-        "Last failure": [past.failure] if past.failure and seen.state not in ("waiting", "restarting") else [],
+        "Last failure": [past.failure] if past.failure and not is_told else [],
     }
     more = "".join(f" {what}: {some(names, NAMED)}." for what, names in remarks.items() if names)
     more += "".join(f" Warning: {sentence}" for sentence in past.warnings.values())
@@ -142,6 +154,8 @@ def _without_nodes(view: View, past: Past) -> Overview:
     if (end := past.end) is not None:
         sentence = f"The run ended at {end.at} ({end.outcome}), on {view.hosts.get(end.by, f'node {end.by}')}: "
         sentence += f"{end.reason.rstrip('.')}."
+        if past.gave_up_at:
+            sentence += f" Nodes that came later formed no round, and gave up at {past.gave_up_at}."
         return Overview(state="ended", sentence=sentence, nodes=nodes, outcome=end.outcome, since=end.at)
     if past.members or (view.register is not None and view.register.round_id):
         named = [node.host or node.node_id for node in nodes]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from rdzv_core.dynamic.machine.record import Record
@@ -63,6 +63,10 @@ class View:
             return set()
         done = self.register.done_bits
         return {name for name in self._not_live if name in self.seen_done or done >> self.members[name] & 1}
+
+    def hosts_of(self, node_ids: Iterable[str]) -> tuple[str, ...]:
+        """Their addresses; the id of one whose address this leader does not know."""
+        return tuple(self.hosts.get(node_id, node_id) for node_id in node_ids)
 
     def describe_loss(self) -> str:
         """Name the members that are gone."""

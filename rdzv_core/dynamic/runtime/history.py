@@ -2,54 +2,35 @@
 
 from __future__ import annotations
 
-import json
 import threading
 from contextlib import suppress
 from queue import Empty, Queue
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.errors import RendezvousError
+from rdzv_core.dynamic.history.entries import KINDS, encode_event
+from rdzv_core.dynamic.history.totals import add_up
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import (
     Event,
-    HostDrained,
     JoinGivenUp,
     JoinVetoed,
-    MembersLost,
-    NodeFailed,
-    NodeSlow,
-    NodesWaiting,
-    NoticeGiven,
     ProgressResumed,
     RoundAwaited,
     RoundCompleted,
     RoundDecided,
-    RoundStalled,
     RunClosed,
     StartedOver,
     TrainingChanged,
 )
-
-KINDS: tuple[type[Event], ...] = (
-    HostDrained,
-    JoinGivenUp,
-    JoinVetoed,
-    MembersLost,
-    NodeFailed,
-    NodeSlow,
-    NodesWaiting,
-    NoticeGiven,
-    ProgressResumed,
-    RoundCompleted,
-    RoundDecided,
-    RoundStalled,
-    RunClosed,
-    StartedOver,
-    TrainingChanged,
-)
-"""The events that a history consists of."""
 
 CLOSE_SECONDS = 2.0
 """Seconds to write what is left at the end."""
+
+RETRY_PAUSES = (0.2, 1.0, 2.0, *[5.0] * 120)
+"""Seconds between the tries to write an entry while the store is away."""
+
+REVIEW_ROUNDS = 4
+"""After so many rounds the leader checks whether new totals are due. A round of 10,000 nodes has about 20 entries."""
 
 
 class History:
@@ -69,6 +50,7 @@ class History:
         """This node led the run when it last said what it waits for."""
         self._events: Queue[Event | None] = Queue()  # CPython's SimpleQueue.get() can miss its timeout for good
         self._first_entry = threading.Lock()
+        self._closing = threading.Event()
         self._writer = threading.Thread(target=self._write, name="rdzv-history", daemon=True)
 
     def __call__(self, event: Event) -> None:
@@ -82,20 +64,42 @@ class History:
 
     def _write(self) -> None:
         while True:
-            entry = b""
-            with suppress(Empty):
+            try:
                 event = self._events.get(timeout=self._ttl / 4)
-                if event is None:
-                    return
-                entry = json.dumps(event.to_dict()).encode()
-            with suppress(RendezvousError):
+            except Empty:
+                self._remember(b"")
+                continue
+            if event is None:
+                return
+            self._remember(encode_event(event))
+            if _calls_for_review(event):
+                with suppress(RendezvousError):
+                    if totals := add_up(self._backend.history()).new_totals:
+                        self._remember(totals)
+
+    def _remember(self, entry: bytes) -> None:
+        """Try again while the store is away. Readers drop an entry that has come twice."""
+        for pause in RETRY_PAUSES:
+            try:
                 self._backend.remember(entry, self._ttl)
+            except RendezvousConnectionError as error:
+                if not (error.permanent or self._closing.wait(pause)):
+                    continue
+            except RendezvousError:
+                pass
+            return
 
     def close(self) -> None:
         """Write what is left, unless that takes too long."""
         if self._writer.ident:
             self._events.put(None)
+            self._closing.set()
             self._writer.join(CLOSE_SECONDS)
+
+
+def _calls_for_review(event: Event) -> bool:
+    """An unfit node that is started again and again fills the history without any round."""
+    return isinstance(event, JoinVetoed) or (isinstance(event, RoundDecided) and event.round % REVIEW_ROUNDS == 0)
 
 
 def _is_author(event: Event, *, has_led: bool) -> bool:

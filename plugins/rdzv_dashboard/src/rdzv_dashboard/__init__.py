@@ -6,7 +6,6 @@ Functions import what takes long, because ``rdzv --help`` imports this module.
 from __future__ import annotations
 
 import sys
-import time
 from argparse import ArgumentParser
 from pathlib import Path
 
@@ -36,13 +35,14 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
     Raises:
         ValueError: The store has no history of the run.
     """
-    from rdzv_core.runs import look, open_run, read_history
+    from rdzv_core.runs import open_run
+    from rdzv_dashboard.store import read_run
 
     with open_run(endpoint, run, backend) as handler:
-        events, seen = tuple(read_history(handler.backend)), look(handler.backend)
-    if not events:
+        found = read_run(handler.backend)
+    if not found.events:
         raise ValueError(f"The store has no history of run '{run}'.")
-    picture = draw(run, events, time.time() if seen.alive else None)
+    picture = draw(run, found.events, found.now, found.account)
     if output:
         Path(output).write_text(picture, encoding="utf-8")
     else:

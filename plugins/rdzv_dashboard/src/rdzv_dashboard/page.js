@@ -24,7 +24,7 @@ function link(run) {
 
 function badge(state) {
   const made = document.createElement("span");
-  made.className = `state ${state}`;
+  made.className = `state ${state.replace(" ", "-")}`;
   made.append(state);
   return made;
 }
@@ -32,6 +32,16 @@ function badge(state) {
 function draw() {
   element("timeline").src = `timeline.svg${query}&at=${Date.now()}`;
 }
+
+function showAccount(account) {
+  element("account").hidden = !account;
+  element("summary").textContent = account?.sentence ?? "";
+  element("causes").hidden = !account?.causes.length;
+  fill("causes", account?.causes ?? []);
+  element("remarks").textContent = account?.remarks.join("\n") ?? "";
+}
+
+let drawn;
 
 function show(seen) {
   element("error").textContent = seen.error ?? "";
@@ -45,7 +55,11 @@ function show(seen) {
     element("state").replaceChildren(badge(seen.state));
     element("sentence").textContent = seen.sentence;
     element("timeline").hidden = !seen.history.length;
-    draw();
+    const news = JSON.stringify([seen.state, seen.history.at(-1)]); // the account's time changes each second
+    if (news !== drawn) draw();
+    drawn = news;
+    showAccount(seen.account);
+    element("here").hidden = !seen.nodes.length;
     fill("nodes", seen.nodes.map(([rank, host, state, ...rest]) => [rank, host, badge(state), ...rest]));
     fill("history", seen.history.reverse());
   }

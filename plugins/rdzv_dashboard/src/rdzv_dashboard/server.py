@@ -80,7 +80,8 @@ class _Request(BaseHTTPRequestHandler):
             kind, name = FILES[path]
             return 200, kind, files(__package__).joinpath(name).read_text("utf-8")
         if path == "/timeline.svg":
-            return 200, SVG, draw(run, store.history(run), time.time() if store.overview(run).alive else None)
+            found = store.run(run)
+            return 200, SVG, draw(run, found.events, found.now, found.account)
         if path == "/metrics":
             return 200, "text/plain; version=0.0.4", metrics(store.everything())
         return 404, "text/plain", "There is no such page.\n"
@@ -101,19 +102,20 @@ class _Request(BaseHTTPRequestHandler):
 
     def _runs(self) -> dict[str, Any]:
         runs = self.server.store.everything()
-        return {"runs": [[run, seen.state, seen.alive, seen.sentence] for run, (seen, _) in runs.items()]}
+        return {"runs": [[run, seen.label, seen.alive, seen.sentence] for run, (seen, *_) in runs.items()]}
 
     def _run(self, run: str) -> dict[str, Any]:
-        seen, events = self.server.store.overview(run), self.server.store.history(run)
+        seen, events, account = self.server.store.run(run)
         return {
             "run": run,
-            "state": seen.state,
+            "state": seen.label,
             "sentence": seen.sentence,
             "nodes": [
                 [node.rank, node.host, node.trouble or node.state, node.node_id, node.pid, node.reason]
                 for node in (*seen.nodes, *seen.kept_out)
             ],
             "history": [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)],
+            "account": account and {"sentence": account.sentence, "causes": account.table, "remarks": account.remarks},
         }
 
     def _answer(self, status: int, kind: str, text: str) -> None:

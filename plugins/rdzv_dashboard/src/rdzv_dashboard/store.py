@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from time import monotonic
-from typing import Any, TypeVar
+from time import monotonic, time
+from typing import Any, NamedTuple, TypeVar
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import Event
-from rdzv_core.runs import Overview, look, open_run, read_history
+from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events
 
 FRESH = 1.0
 """Seconds in which nothing is read again."""
@@ -20,7 +20,20 @@ ENDED_FRESH = 30.0
 """The same for runs of which only the history is left: a store may have thousands."""
 
 T = TypeVar("T")
-Listed = tuple[Overview, tuple[Event, ...]]
+
+
+class Run(NamedTuple):
+    """All that is shown of one run."""
+
+    seen: Overview
+    events: tuple[Event, ...] = ()
+    """Oldest first."""
+    account: Account | None = None
+
+    @property
+    def now(self) -> float | None:
+        """Where its timeline ends; None if it has no nodes any more."""
+        return time() if self.seen.alive else None
 
 
 class Store:
@@ -39,27 +52,23 @@ class Store:
         """The ids of all runs; none if the backend cannot list them."""
         return self._read("rdzv", _runs)
 
-    def overview(self, run: str) -> Overview:
-        """What a run is doing."""
-        return self._read(run, look)
+    def run(self, run: str) -> Run:
+        """What a run is doing, and what has happened to it."""
+        return self._read(run, read_run)
 
-    def history(self, run: str) -> tuple[Event, ...]:
-        """The events of a run, oldest first."""
-        return self._read(run, _history)
-
-    def everything(self) -> dict[str, Listed]:
+    def everything(self) -> dict[str, Run]:
         """All runs with their histories; those that have ended come last. One damaged run hides no other."""
-        found = {run: self._read_listed(run, _present) for run in self.runs()}
+        found = {run: self._read_listed(run, read_run) for run in self.runs()}
         ended = [run for run in self._read("rdzv", _remembered_runs) if run not in found]
         return found | {run: self._read_listed(run, _ended) for run in ended}
 
-    def _read_listed(self, run: str, read: Callable[[CoordinationBackend], Listed]) -> Listed:
+    def _read_listed(self, run: str, read: Callable[[CoordinationBackend], Run]) -> Run:
         try:
             return self._read(run, read)
         except ValueError as error:
             if isinstance(self._ask("rdzv", _runs), ValueError):
                 raise  # the store is away
-            return Overview(state="unreadable", sentence=str(error), nodes=()), ()
+            return Run(Overview(state="unreadable", sentence=str(error), nodes=()))
 
     def _read(self, run: str, read: Callable[[CoordinationBackend], T]) -> T:
         with self._lock:
@@ -90,16 +99,15 @@ def _remembered_runs(backend: CoordinationBackend) -> tuple[str, ...]:
     return backend.remembered_runs() or ()
 
 
-def _present(backend: CoordinationBackend) -> Listed:
-    seen = look(backend)
+def read_run(backend: CoordinationBackend) -> Run:
+    """Read the present and the past of a run."""
+    run = Run(look(backend))
     with suppress(RendezvousError):  # the present is worth showing without the past
-        return seen, _history(backend)
-    return seen, ()
+        entries = backend.history()
+        return Run(run.seen, tuple(read_events(entries)), read_account(entries, run.now))
+    return run
 
 
-def _ended(backend: CoordinationBackend) -> Listed:
-    return look(backend), _history(backend)
-
-
-def _history(backend: CoordinationBackend) -> tuple[Event, ...]:
-    return tuple(read_history(backend))
+def _ended(backend: CoordinationBackend) -> Run:
+    """The answers of this function are kept for longer."""
+    return read_run(backend)

@@ -1,4 +1,4 @@
-"""Draws the history of a run as SVG: its hosts over time, its rounds, its losses and its waits."""
+"""Draws the history of a run as SVG: its hosts over time, its rounds, its faults and its waits."""
 
 from __future__ import annotations
 
@@ -6,22 +6,47 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import TypeAlias
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, TypeAlias
 from xml.etree.ElementTree import Element, SubElement, tostring
 
 from rdzv_core.errors import visible
-from rdzv_core.events import Event, MembersLost, NodesWaiting, RoundCompleted, RoundDecided, RunClosed
+from rdzv_core.events import (
+    Event,
+    MembersLost,
+    NodeFailed,
+    NodesWaiting,
+    RoundCompleted,
+    RoundDecided,
+    RoundStalled,
+    RunClosed,
+)
 from rdzv_core.text import read_time
+
+if TYPE_CHECKING:
+    from rdzv_core.runs import Account
 
 _Scale: TypeAlias = Callable[[float], float]
 """From a time to its place in the picture."""
+
+_Fate: TypeAlias = tuple[bool, str]
+"""Whether a node was there in a phase, and its fault at the end of it; empty without one."""
+
+NO_HOST = "no single host"
+"""The row for the faults that no host is blamed for."""
+
+MARKS = {
+    "lost": "m-5 -5l10 10m0 -10l-10 10",
+    "failed": "m0 -7l7 13h-14z",
+    "hung": "m-6 -6h4v12h-4zm8 0h4v12h-4z",
+}
+"""The shape of each fault, from its middle. Colour alone does not tell them apart."""
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 STEPS = (1, 5, 15, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, DAY, 7 * DAY)
 """Seconds between two of the at most eight times on the axis."""
 
-WIDTH, LEFT, RIGHT, TOP = 960, 200, 944, 96
+WIDTH, LEFT, RIGHT, TOP = 960, 200, 944, 116
 """The picture's width; where the bars begin and end; where the first host is. In pixels."""
 LAST_LABEL = 932
 """The rightmost place for the middle of a time on the axis, so that the picture does not cut it off."""
@@ -30,12 +55,13 @@ GAP = 8
 
 STYLE = """
 svg { font: 13px system-ui, sans-serif; --paper: #fff; --ink: #1f2328; --soft: #59636e; --line: #d8dee4;
-  --runs: #4a90d9; --waits: #d9a200; --lost: #cf222e }
+  --runs: #4a90d9; --waits: #d9a200; --lost: #cf222e; --hung: #8250df }
 @media (prefers-color-scheme: dark) { svg { --paper: #0d1117; --ink: #e6edf3; --soft: #9198a1; --line: #30363d;
-  --runs: #3f7fc4; --waits: #bb8009; --lost: #ff7b72 } }
+  --runs: #3f7fc4; --waits: #bb8009; --lost: #ff7b72; --hung: #d2a8ff } }
 text { fill: var(--ink) } .soft { fill: var(--soft); font-size: 11px } .title { font-size: 16px; font-weight: 600 }
 .paper { fill: var(--paper) } .line { stroke: var(--line) } .runs { fill: var(--runs) } .waits { fill: var(--waits) }
 .lost { stroke: var(--lost); stroke-width: 2.5 } .phase { fill: transparent }
+.failed { fill: var(--lost) } .hung { fill: var(--hung) } .failed, .hung { stroke: var(--paper); stroke-width: 1 }
 .middle { text-anchor: middle }
 """
 
@@ -52,6 +78,8 @@ class Phase:
     """How many nodes each host had."""
     lost: Counter[str]
     """Those that were lost at the end."""
+    trouble: tuple[str, str] = ("", "")
+    """The host whose workers ended the round, and ``failed`` or ``hung``."""
 
 
 def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
@@ -66,12 +94,23 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
     begin: float | None = None
     number: int | None = None
     at = -math.inf
+    trouble: NodeFailed | RoundStalled | None = None
 
-    def end_phase(dead: Iterable[str] = ()) -> None:
+    def end_phase(dead: Iterable[str] = (), ago: float = 0.0) -> None:
         nonlocal begin
         if begin is not None:
-            found.append(Phase(begin=begin, end=at, round=number, hosts=hosts.copy(), lost=Counter(dead)))
-            begin = at
+            end = max(begin, at - ago)
+            found.append(Phase(begin=begin, end=end, round=number, hosts=hosts.copy(), lost=Counter(dead)))
+            begin = end
+
+    def mark_trouble() -> None:
+        """The leader reports it only when the next round forms, or when the run ends."""
+        nonlocal trouble
+        event, trouble = trouble, None
+        last = max((index for index, phase in enumerate(found) if event and phase.round == event.round), default=None)
+        if event is not None and last is not None:
+            kind = "failed" if isinstance(event, NodeFailed) else "hung"
+            found[last] = replace(found[last], trouble=(event.host or NO_HOST, kind))
 
     def leaving(names: Iterable[str]) -> Counter[str]:
         gone = Counter(leaders.get(name, name) for name in names)
@@ -85,7 +124,11 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
         match event:
             case RoundDecided():
                 gone = leaving(event.left)
+                if number is not None and event.idle > 0:
+                    end_phase(ago=event.idle)
+                    number = None
                 end_phase()
+                mark_trouble()
                 stayed = Counter[str]() if len(event.joined) == event.world else hosts + lost - gone
                 hosts, lost, number = stayed + Counter(event.joined), Counter(), None
                 leaders[event.node_id] = event.addr or event.node_id
@@ -99,19 +142,24 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
                 gone = leaving(event.hosts)
                 end_phase(gone.elements())
                 hosts, lost, number = hosts - gone, gone, None
+            case NodeFailed() | RoundStalled():
+                trouble = event
+                leaving([event.host] if event.host else [])
             case NodesWaiting():
                 end_phase()
                 number = None
             case RunClosed():
                 end_phase()
+                mark_trouble()
                 hosts, begin = Counter(), None
     at = max(at, now or at)
     end_phase()
+    mark_trouble()
     return found
 
 
-def draw(run: str, events: Sequence[Event], now: float | None = None) -> str:
-    """Draw the history of a run as SVG. The arguments are those of :func:`phases`."""
+def draw(run: str, events: Sequence[Event], now: float | None = None, account: Account | None = None) -> str:
+    """Draw the history of a run as SVG. ``events`` and ``now`` are those of :func:`phases`."""
     found = phases(events, now)
     begin, end = (found[0].begin, found[-1].end) if found else (0.0, 0.0)
     rows = _alike(found)
@@ -125,38 +173,48 @@ def draw(run: str, events: Sequence[Event], now: float | None = None) -> str:
     _add(svg, "style", text=STYLE)
     _add(svg, "rect", "paper", width=WIDTH, height=bottom + 28)
     _add(svg, "text", "title", _short(run, 70), x=16, y=28)
-    rounds = sum(isinstance(event, RoundCompleted) for event in events)
-    lost = sum(event.lost for event in events if isinstance(event, MembersLost))
-    since = f"{_clock(begin, '%Y-%m-%d %H:%M:%S')} to {_clock(end, '%Y-%m-%d %H:%M:%S')} UTC"
-    summary = f"{since}. Rounds: {rounds}. Lost nodes: {lost}." if found else "No round has completed."
-    _add(svg, "text", "soft", summary, x=16, y=48)
+    _add(svg, "text", "", account.sentence if account else "" if found else "No round has completed.", x=16, y=50)
+    if found:
+        since = f"{_clock(begin, '%Y-%m-%d %H:%M:%S')} to {_clock(end, '%Y-%m-%d %H:%M:%S')} UTC."
+        is_cut = account is not None and account.dropped != 0
+        _add(svg, "text", "soft", since + (" The store has dropped older entries." if is_cut else ""), x=16, y=70)
     _add_legend(svg)
     _add_axis(svg, begin, end, x, bottom)
     y = TOP
     for (presence, names), height in zip(rows.items(), heights, strict=True):
-        _add_row(svg, names, zip(found, presence, strict=True), x, y, height)
+        _add_row(svg, names, [*zip(found, presence, strict=True)], x, y, height)
         y += height + GAP
     _add_rounds(svg, found, x, bottom)
     return tostring(svg, encoding="unicode")
 
 
-def _alike(found: Sequence[Phase]) -> dict[tuple[tuple[bool, bool], ...], list[str]]:
-    """The hosts by what happened to them: per phase, whether they were there, and whether they were lost at its end."""
+def _alike(found: Sequence[Phase]) -> dict[tuple[_Fate, ...], list[str]]:
+    """The hosts by what happened to them in each phase."""
     rows = defaultdict(list)
     for name in dict.fromkeys(name for phase in found for name in phase.hosts):
         for node in range(max(phase.hosts[name] for phase in found)):
-            counts = ((phase.hosts[name], phase.lost[name]) for phase in found)
-            rows[tuple((node < here, here - lost <= node < here) for here, lost in counts)].append(name)
+            rows[tuple(_fate(phase, name, node) for phase in found)].append(name)
+    if any(phase.trouble[0] == NO_HOST for phase in found):
+        rows[tuple(_fate(phase, NO_HOST, 0) for phase in found)].append(NO_HOST)
     return rows
 
 
+def _fate(phase: Phase, host: str, node: int) -> _Fate:
+    """The nodes of one host have no names, so its last ones are the lost ones, and its first is the one in trouble."""
+    here, (troubled, trouble) = phase.hosts[host], phase.trouble
+    if here - phase.lost[host] <= node < here:
+        return True, "lost"
+    return node < here, trouble if (troubled, node) == (host, 0) else ""
+
+
 def _add_legend(svg: Element) -> None:
-    _add(svg, "rect", "runs", x=760, y=38, width=12, height=12, rx=2)
-    _add(svg, "text", "soft", "runs", x=777, y=48)
-    _add(svg, "rect", "waits", x=820, y=42, width=12, height=4, rx=2)
-    _add(svg, "text", "soft", "waits", x=837, y=48)
-    _add(svg, "path", "lost", d="M886 39l10 10m0 -10l-10 10")
-    _add(svg, "text", "soft", "lost", x=901, y=48)
+    _add(svg, "rect", "runs", x=640, y=60, width=12, height=12, rx=2)
+    _add(svg, "text", "soft", "runs", x=657, y=70)
+    _add(svg, "rect", "waits", x=700, y=64, width=12, height=4, rx=2)
+    _add(svg, "text", "soft", "waits", x=717, y=70)
+    for index, (fault, shape) in enumerate(MARKS.items()):
+        _add(svg, "path", fault, d=f"M{770 + 62 * index} 66{shape}")
+        _add(svg, "text", "soft", fault, x=781 + 62 * index, y=70)
 
 
 def _add_axis(svg: Element, begin: float, end: float, x: _Scale, bottom: int) -> None:
@@ -171,20 +229,21 @@ def _add_axis(svg: Element, begin: float, end: float, x: _Scale, bottom: int) ->
 def _add_row(
     svg: Element,
     names: Sequence[str],
-    presence: Iterable[tuple[Phase, tuple[bool, bool]]],
+    presence: Sequence[tuple[Phase, _Fate]],
     x: _Scale,
     y: int,
     height: int,
 ) -> None:
     label = _short(names[0], 26) if len(names) == 1 else f"{_short(names[0], 16)} and {len(names) - 1} more"
     _add(_add(svg, "text", "", label, x=16, y=y + height // 2 + 5), "title", text=", ".join(names))
-    for phase, (is_there, is_lost) in presence:
+    for phase, (is_there, _) in presence:
         if is_there:
             look, inset = ("runs", 0) if phase.round is not None else ("waits", height // 3)
             width = max(x(phase.end) - x(phase.begin) - 1, 1.5)
             _add(svg, "rect", look, x=x(phase.begin), y=y + inset, width=width, height=height - 2 * inset, rx=2)
-        if is_lost:
-            _add(svg, "path", "lost", d=f"M{x(phase.end) - 5:.1f} {y + height // 2 - 5}l10 10m0 -10l-10 10")
+    for phase, (_, fault) in presence:  # above the bars
+        if fault:
+            _add(svg, "path", fault, d=f"M{x(phase.end):.1f} {y + height // 2}{MARKS[fault]}")
 
 
 def _add_rounds(svg: Element, found: Sequence[Phase], x: _Scale, bottom: int) -> None:

@@ -1,0 +1,1 @@
+"""What the history of a run holds, and how its entries add up. ``runtime/history.py`` writes it."""

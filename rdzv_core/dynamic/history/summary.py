@@ -1,0 +1,27 @@
+"""The sentence that sums up a job: the last line of a launcher's log, and the first of an account."""
+
+from __future__ import annotations
+
+from rdzv_core.text import counted, show_duration
+
+_VERBS = {
+    "": "So far",
+    "success": "Succeeded after",
+    "failed": "Failed after",
+    "no progress": "Failed after",
+    "closed": "Closed by hand after",
+}
+
+
+def describe_job(outcome: str, rounds: int, seconds: float | None, lost: float, *, is_complete: bool) -> str:
+    """Return ``Succeeded after 3 rounds in 2 h 10 min; 95 s were lost to 2 restarts``. See :func:`describe_loss`."""
+    length = "" if seconds is None else f" in {show_duration(seconds)}"
+    loss = describe_loss(lost, rounds - 1, is_complete=is_complete)
+    return f"{_VERBS.get(outcome, 'Ended after')} {counted(rounds, 'round')}{length}{loss and f'; {loss}'}"
+
+
+def describe_loss(seconds: float, restarts: int, *, is_complete: bool) -> str:
+    """Say what the restarts have cost, if that is known. The time is a lower bound unless it is complete."""
+    if not restarts or (seconds < 0.05 and not is_complete):
+        return ""
+    return f"{'' if is_complete else 'at least '}{show_duration(seconds)} were lost to {counted(restarts, 'restart')}"
