@@ -206,6 +206,8 @@ class RunClosed(Event):
     outcome: str
     """How the job ended, in a word; ``closed`` if it was closed by hand."""
     reason: str
+    life: str = ""
+    """Tells this job from others with the same run id."""
 
     def _text(self) -> str:
         how = "" if self.outcome == "closed" else f" ({self.outcome})"

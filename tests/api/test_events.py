@@ -45,6 +45,7 @@ VALUES: dict[str, Any] = {
     "joined_ids": ("n3",),
     "keep": 330.0,
     "by": "n9",
+    "life": "6b1d",
     "outcome": "success",
     "error": "connection refused.",
     "outage": 12.34,
@@ -83,6 +84,7 @@ class TestEveryEvent:
         assert "\n" not in event.sentence
         elsewhere = {
             "round_id",
+            "life",
             "node_ids",
             "last_round",
             "leads",

@@ -45,10 +45,9 @@ def rdzv(endpoint: str, capsys: pytest.CaptureFixture[str]) -> Callable[..., str
 def node(backend: str, endpoint: str) -> Iterator[Callable]:
     handlers = []
 
-    def node(host: str, nodes: int = 1):
-        parameters = RendezvousParameters(
-            backend, endpoint, "job", nodes, nodes, host, closed_ttl=1, keep_alive_interval=1 if nodes == 1 else 5
-        )
+    def node(host: str, nodes: int = 1, **options: float):
+        times = {"closed_ttl": 1, "keep_alive_interval": 1 if nodes == 1 else 5, **options}
+        parameters = RendezvousParameters(backend, endpoint, "job", nodes, nodes, host, **times)
         handlers.append(registry.create_handler(parameters))
         return handlers[-1]
 
@@ -70,7 +69,7 @@ def test_a_run_whose_nodes_were_killed_is_lost(backend: str, endpoint: str, rdzv
 
 
 def test_a_run_that_has_ended_says_how_when_and_where(backend: str, node, rdzv):
-    handler = node("127.0.0.2")
+    handler = node("127.0.0.2", store_outage_timeout=1)
     handler.next_rendezvous()
     handler.end("success", "all is done")
     if backend != "c10d":  # its keys do not expire by themselves

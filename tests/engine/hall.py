@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -41,6 +42,7 @@ from rdzv_core.errors import (
 )
 from rdzv_core.events import (
     Event,
+    RunClosed,
 )
 
 RUN = "job-7"
@@ -57,6 +59,7 @@ class Hall:
         self.store.on_change(lambda _, change: self.changes.add(change))
         self.nodes: list[Puppet] = []
         self.pushes = True
+        self.history_ttl = 0.0
         self.events: list[tuple[float, Event]] = []
         """Of all nodes, in order, with their times."""
 
@@ -150,6 +153,8 @@ class Puppet:
     def _emit(self, event: Event) -> None:
         self.events.append(event)
         self.hall.events.append((self.hall.now, event))
+        if isinstance(event, RunClosed) and event.by == event.node_id and self.hall.history_ttl:
+            self.backend.remember(json.dumps(event.to_dict()).encode(), self.hall.history_ttl)
 
     def go(self) -> None:
         """Obey until it sleeps."""

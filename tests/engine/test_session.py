@@ -510,12 +510,13 @@ def test_the_end_of_a_run_is_told_once_however_often_it_is_looked_at(hall: Hall)
     assert [[e.by for e in node.events if isinstance(e, RunClosed)] for node in (a, b)] == [["a"], ["a"]]
 
 
-def test_the_news_that_a_run_is_closed_outlives_the_last_node_by_its_time(hall: Hall):
+@pytest.mark.parametrize(("outcome", "seconds"), [("closed", 60.0), ("success", 330.0), ("failed", 330.0)])
+def test_the_news_that_a_run_is_closed_outlives_the_last_node_by_its_time(hall: Hall, outcome: str, seconds: float):
     (a,) = in_a_round(hall, "a", closed_ttl=60.0)
-    a.close()
+    a.tell(Close(outcome, "it is over", outcome != "closed", 5.0, Future()))
     hall.settle()
     a.leave()
-    hall.advance(59.0)
+    hall.advance(seconds - 1.0)
     assert hall.register.closed is not None
     hall.advance(2.0)
     assert hall.register is None

@@ -57,6 +57,7 @@ def me(text: str) -> Me:
         last_round_id=said.get("last", ""),
         seat=seat,
         joining="joining" in said,
+        recorded_end=Closed(by="c", outcome=said["history"], reason="enough", at="one") if "history" in said else None,
     )
 
 

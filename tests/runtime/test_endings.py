@@ -93,7 +93,7 @@ def test_a_run_that_has_ended_begins_anew_with_nodes_that_come_later(party: Part
 
 
 def test_the_next_life_does_not_expire_with_the_news_that_the_last_has_ended(party: Party):
-    party.meet(first := party.guest(1, 1, keep_alive_interval=100.0))
+    party.meet(first := party.guest(1, 1, store_outage_timeout=1.0))
     first.handler.shutdown()
     soon = party.expires
     party.meet(party.guest(1, 1, keep_alive_interval=100.0))

@@ -13,7 +13,7 @@ from msgspec import structs
 from rdzv_core.dynamic.engine.clock import Clock
 from rdzv_core.dynamic.engine.leading import word
 from rdzv_core.dynamic.engine.lease import Lease
-from rdzv_core.dynamic.engine.lists import publish, read_page, read_roster, readable_records
+from rdzv_core.dynamic.engine.lists import publish, read_end, read_page, read_roster, readable_records
 from rdzv_core.dynamic.engine.orders import (
     Connect,
     Connected,
@@ -53,11 +53,12 @@ from rdzv_core.dynamic.machine.follow import (
     Superseded,
     Wait,
     follow,
+    may_have_missed_end,
 )
 from rdzv_core.dynamic.machine.jobs import are_different, is_in_use
 from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
 from rdzv_core.dynamic.machine.reach import ip_versions, no_connection
-from rdzv_core.dynamic.machine.register import Bootstrap, DrainKind, Register, Restart, rewritten
+from rdzv_core.dynamic.machine.register import Bootstrap, Closed, DrainKind, Register, Restart, rewritten
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.errors import (
     RendezvousConnectionError,
@@ -129,6 +130,9 @@ class Follower:
         self._versions: frozenset[int] = frozenset()
         self._mismatch_check_at = 0.0
         self._page = PageLookup()
+        self._recorded_end: Closed | None = None
+        self._history_read_for = -1
+        """``Replica.changes`` when this node last looked for its end in the history."""
         self._hosted: Hosted | None = None
         """The store that this node opens as rank 0. It has no address until it is open."""
 
@@ -227,12 +231,21 @@ class Follower:
         if self._fatal is not None:
             yield from self._report_and_fail(self._fatal)
         for _ in range(16):
+            yield from self._look_for_end()
             self._note_new_round()
             answer = self._ask()
-            if not isinstance(answer, Republish | Mismatch):
+            if not isinstance(answer, Republish | Mismatch) and self._recorded_end is None:
                 self._replica.remember()
             if not (yield from self._act(answer)):
                 return
+
+    def _look_for_end(self) -> Steps[None]:
+        """A missing register is no proof that data was lost: the history outlasts a closed one (rule 10)."""
+        replica = self._replica
+        is_new = self._recorded_end is None and self._history_read_for != replica.changes
+        if is_new and replica.known is not None and may_have_missed_end(replica.stored, replica.known):
+            self._recorded_end = yield from read_end(replica.known.life)
+            self._history_read_for = replica.changes
 
     def _note_new_round(self) -> None:
         """Begin anew if the register names another round than before."""
@@ -266,6 +279,7 @@ class Follower:
             seat=stage.member_of,
             joining=stage.join is not None,
             bootstrap_timeout=self._settings.bootstrap_timeout,
+            recorded_end=self._recorded_end,
         )
         return follow(me, self._replica.stored, self._replica.known, self._page, self._clock.monotonic())
 
@@ -580,8 +594,9 @@ class Follower:
         if seat is not None and stored is not None and stored.life != seat.life:
             self.claim()  # adrift: the next life must not take this node for a newcomer
         if self.news.closed is None:
-            self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason)
-        is_superseded = seat is not None and known is not None and known.round_id != seat.round_id
+            life = known.life if known is not None else ""
+            self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, life=life)
+        is_superseded = seat is not None and known is not None and (known.round_id != seat.round_id or not known.closed)
         must_stop = seat is not None and not stage.done and (closed.stops_workers or is_superseded)
         gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
         is_own = seat is None or known is None or known.life == seat.life
@@ -591,6 +606,7 @@ class Follower:
             waiting=int(must_stop),
             reason=answer.why,
             is_over=True,
+            is_left_behind=is_superseded,
             closed=closed,
             outcome=None if has_not_run else outcome,
         )

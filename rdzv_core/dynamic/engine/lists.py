@@ -11,10 +11,10 @@ from dataclasses import replace
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.dynamic.engine.orders import Steps, ask
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Page, Register, page_count, page_index, paginate
+from rdzv_core.dynamic.machine.register import Closed, Page, Register, page_count, page_index, paginate
 from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.dynamic.wire import decode_page, decode_record, encode_page
-from rdzv_core.errors import RendezvousError, RendezvousStateError, visible
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError, visible
 
 
 def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
@@ -67,6 +67,21 @@ def read_hosts() -> Steps[dict[str, str]]:
                 hosts[decided["node_id"]] = decided["addr"]
                 hosts.update(zip(decided["joined_ids"], decided["joined"], strict=True))
     return {node_id: visible(str(host)[:255]) for node_id, host in hosts.items() if host}
+
+
+def read_end(life: str) -> Steps[Closed | None]:
+    """Read from the history how a life of the run has ended; None if it does not say, or this node may not read it."""
+    try:
+        entries = yield from ask(CoordinationBackend.history)
+    except RendezvousError as error:
+        if isinstance(error, RendezvousConnectionError) and not error.permanent:
+            raise
+        return None
+    for entry in reversed(entries):
+        with suppress(ValueError, LookupError, TypeError, RecursionError):  # not a RunClosed
+            if (told := json.loads(entry))["event"] == "run_closed" and told["life"] == life:
+                return Closed(**{name: visible(str(told[name])[:1000]) for name in ("by", "outcome", "reason", "at")})
+    return None
 
 
 def read_view(register: Register | None, largest: float = math.inf) -> Steps[View]:

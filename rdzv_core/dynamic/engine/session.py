@@ -365,9 +365,8 @@ class Session:
         yield from self.lease.end("it withdraws")
         # Only a node of the closed run sets how long its register is kept, not one that was refused.
         known, stored = self.replica.known, self.replica.stored
-        ended = known is not None and known.closed is not None and (stored is None or stored.life == known.life)
-        keep = self._settings.closed_ttl if ended else None
-        yield from self.presence.withdraw(keep)
+        end = known.closed if known is not None and (stored is None or stored.life == known.life) else None
+        yield from self.presence.withdraw(None if end is None else self._settings.keep_after(end))
         self.contact.break_off()
         self._has_closed = False
 
@@ -428,7 +427,7 @@ class Session:
         if self.reporter.node_id in seats:
             self.follower.has_rank(seats.index(self.reporter.node_id))
         if seats and before is not None and before.closed is not None:
-            self.presence.keep_alive_soon()  # the register still has the short time to live of the run that had ended
+            self.presence.keep_alive_soon()  # the register still has the time to live of the job that had ended
         if seats or (self._is_closed and self.replica.stored is not before):
             yield from self.follower.react()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from rdzv_core.dynamic.machine.register import Closed
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 
 
@@ -28,3 +29,7 @@ class SessionSettings:
     def keep(self) -> float:
         """How long register and pages outlive the leader's last keep-alive: longer than any outage that we survive."""
         return self.store_outage_timeout + 2 * self.rules.ttl
+
+    def keep_after(self, end: Closed) -> float:
+        """How long a closed register outlives the last node (rule 10). A close by hand refuses newcomers meanwhile."""
+        return self.closed_ttl if end.by_hand else max(self.closed_ttl, self.keep)

@@ -3,8 +3,8 @@
 ``follow`` implements rules 6, 7 and 13 of the protocol for one node: is it in the round, is it a spare, has the run
 ended? It reads no clock: ``now`` is this node's monotonic time.
 
-If several rules apply, this order decides: an old register is replaced; then closed; then another life or round; then a
-lost member, even if this node is done.
+If several rules apply, this order decides: an end in the history; then an old register is replaced; then closed; then
+another life or round; then a lost member, even if this node is done.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class Me(Struct, frozen=True, kw_only=True):
     joining: bool = False
     """The node is at the barrier."""
     bootstrap_timeout: float = 60.0
+    recorded_end: Closed | None = None
+    """How this node's life has ended, if the history says so: see :func:`may_have_missed_end`."""
 
 
 class PageState(Enum):
@@ -159,11 +161,18 @@ class Mismatch(Answer, frozen=True, kw_only=True):
     theirs: Rules
 
 
+def may_have_missed_end(stored: Register | None, known: Register | None) -> bool:
+    """Whether the register of this node's life is gone. It may have been closed, and have expired since (rule 10)."""
+    return known is not None and known.closed is None and (stored is None or stored.life != known.life)
+
+
 def follow(me: Me, stored: Register | None, known: Register | None, page: PageLookup, now: float) -> Answer:
     """Say what ``stored``, the register as just read, means for a node that knows ``known``.
 
     ``known`` is the newest register that this node has seen, except one that was closed before the node came.
     """
+    if known is not None and me.recorded_end is not None:
+        return _ended(me, known, me.recorded_end, page)
     if stored is None:
         if known is None:
             return Wait(spare=False, why="no round has been formed yet")

@@ -24,6 +24,8 @@ class News(Struct, frozen=True, kw_only=True):
     outlook: Outlook = Outlook.READY
     is_over: bool = False
     """The register names another round, or is closed."""
+    is_left_behind: bool = False
+    """The job has ended in a later round, so what this node's workers still save would replace its result."""
     closed: Closed | None = None
     outcome: str | None = None
     """How this node's job has ended; None while that is open. See ``DynamicRendezvousHandler.outcome``."""

@@ -8,7 +8,7 @@ Workers are stopped only as fast as it buys something:
 
 ========================================== ==========================================================================
 no next round will come, or none can yet   ``exit_timeout`` to end by themselves; longer while they write files
-the next round waits for them              SIGTERM, and SIGKILL after ``kill_timeout``; later if they write files
+the next round waits for them, or has run  SIGTERM, and SIGKILL after ``kill_timeout``; later if they write files
 a planned restart                          SIGTERM on all nodes together, and SIGKILL after ``shutdown_timeout``
 ========================================== ==========================================================================
 
@@ -303,6 +303,8 @@ def _must_stop(state: State, facts: Facts, limits: Limits) -> bool:
 
 def _stop(state: State, facts: Facts, limits: Limits) -> Step:
     news = facts.news
+    if news.is_left_behind:
+        return _terminate(state, facts, limits.kill_timeout)
     is_ending = news.outcome is not None or facts.store_error is not None or _awaits_verdict(state, facts)
     is_planned = not is_ending and (news.is_planned or news.restart is Restart.REQUEST)
     if is_planned and news.is_planned and not state.has_gathered:

@@ -1,0 +1,100 @@
+"""A node that was cut off from the store, or is slow, never acts on old news."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+
+import pytest
+
+from rdzv_core.dynamic.engine.orders import Call, Close
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.events import RegisterRepublished
+from tests.engine.hall import Hall, Puppet
+
+DAY = 86400.0
+
+
+@pytest.fixture
+def hall() -> Hall:
+    return Hall()
+
+
+def members(hall: Hall, *names: str) -> list[Puppet]:
+    """They are in one round of a job that can go on with one node. The first leads."""
+    nodes = [hall.node(name, 1, len(names)) for name in names]
+    joins = [node.join() for node in nodes]
+    hall.advance(2.0)
+    assert all(join.result(0).seat.world == len(names) for join in joins)
+    return nodes
+
+
+def ends_job(hall: Hall, node: Puppet, outcome: str) -> None:
+    node.tell(Close(outcome, "it is over", outcome != "closed", 5.0, Future()))
+    hall.settle()
+    node.leave()
+    hall.settle()
+
+
+def left_behind(hall: Hall, outcome: str) -> Puppet:
+    """A member that was cut off while the other ran another round, and ended the job."""
+    stays, away = members(hall, "a", "b")
+    away.cut = True
+    hall.advance(20.0)
+    stays.join()
+    hall.advance(2.0)
+    ends_job(hall, stays, outcome)
+    return away
+
+
+# --- the end of a job -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("outcome", "history_ttl", "seconds"),
+    [("success", 0.0, 275.0), ("failed", 0.0, 275.0), ("closed", DAY, 75.0), ("success", DAY, 400.0)],
+)
+def test_a_node_that_returns_late_learns_of_the_end(hall: Hall, outcome: str, history_ttl: float, seconds: float):
+    hall.history_ttl = history_ttl
+    away = left_behind(hall, outcome)
+    hall.advance(seconds)
+    away.cut = False
+    hall.advance(20.0)
+    news = away.session.follower.news
+    assert (news.outcome, news.waiting, news.is_left_behind) == (outcome, 1, True)
+    assert not [event for event in away.events if isinstance(event, RegisterRepublished)]
+
+
+def test_a_node_that_returns_stays_out_of_the_next_job(hall: Hall):
+    hall.history_ttl = DAY
+    away = left_behind(hall, "closed")
+    hall.advance(61.0)
+    hall.node("c", 1, 2).join()
+    hall.advance(2.0)
+    away.cut = False
+    hall.advance(2.0)
+    assert away.session.follower.news.outcome == "closed"
+
+
+def test_the_end_of_an_earlier_job_does_not_end_one_whose_register_is_lost(hall: Hall):
+    hall.history_ttl = DAY
+    ends_job(hall, *members(hall, "a"), "success")
+    (node,) = members(hall, "b")
+    node.over = True  # suspended, for longer than anything but the history stays
+    hall.advance(3600.0)
+    assert hall.register is None
+    node.over = False
+    hall.advance(20.0)
+    assert (hall.register.round, hall.register.closed, node.session.follower.waiting) == (1, None, 0)
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_refuses_it(hall: Hall, is_refused: bool):
+    def fail(call: Call) -> None:
+        if call.name == "history":
+            raise RendezvousConnectionError("No history.", permanent=is_refused)
+
+    (node,) = members(hall, "a")
+    node.before = fail
+    hall.store.wipe()
+    hall.advance(6.0)
+    assert (hall.register is not None) == is_refused
