@@ -29,6 +29,7 @@ __all__ = [
     "LeaderChanged",
     "LeaveKind",
     "MembersLost",
+    "NewsRelayed",
     "NodeDrained",
     "NodeFailed",
     "NodeJoining",

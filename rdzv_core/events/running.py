@@ -178,6 +178,16 @@ class StoreBack(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NewsRelayed(Event):
+    """This node cannot reach the store, and another has told it that its round or its job ends."""
+
+    level = logging.WARNING
+    template = "{addr} cannot reach the store of run '{run_id}', but another node has told it that the round ends"
+
+    addr: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RegisterRepublished(Event):
     """The store had lost the run's register, and this node restored it."""
 

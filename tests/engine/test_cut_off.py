@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from rdzv_core.dynamic.engine.orders import Call, Close
-from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.dynamic.engine.orders import Call, Close, PeerTold
+from rdzv_core.dynamic.machine.register import rewritten
+from rdzv_core.dynamic.wire import encode_register
+from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError
 from rdzv_core.events import RegisterRepublished
-from tests.engine.hall import Hall, Puppet
+from tests.engine.hall import RUN, Hall, Puppet
 
 DAY = 86400.0
 
@@ -98,3 +102,48 @@ def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_re
     hall.store.wipe()
     hall.advance(6.0)
     assert (hall.register is not None) == is_refused
+
+
+# --- news from other nodes --------------------------------------------------------------------------------------
+
+
+def test_a_store_that_answers_counts_and_not_the_peer(hall: Hall):
+    _, node = members(hall, "a", "b")
+    before = hall.register
+    node.tell(PeerTold(rewritten(before, "peer", restart=True)))
+    hall.advance(1.0)
+    node.cut = True
+    hall.advance(6.0)
+    assert (node.session.follower.waiting, hall.register) == (0, before)
+
+
+@pytest.mark.parametrize("changes", [{"revision": 0}, {"life": "other", "revision": 99}])
+def test_old_news_and_that_of_another_job_stop_nobody(hall: Hall, changes: dict[str, Any]):
+    _, node = members(hall, "a", "b")
+    node.cut = True
+    hall.advance(6.0)
+    node.tell(PeerTold(replace(hall.register, restart=True, **changes)))
+    hall.advance(1.0)
+    assert node.session.follower.waiting == 0
+
+
+def test_news_that_the_store_brings_too_costs_no_call(hall: Hall):
+    _, node = members(hall, "a", "b")
+    register = rewritten(hall.register, "peer", restart=True)
+    node.count()
+    node.tell(PeerTold(register))
+    hall.settle()
+    hall.store.poke(RUN, encode_register(register))
+    hall.advance(1.0)
+    assert (node.session.follower.waiting, node.count()) == (1, {})
+
+
+def test_an_end_that_a_peer_has_told_is_not_undone_when_the_register_has_expired(hall: Hall):
+    away = left_behind(hall, "closed")
+    away.tell(PeerTold(hall.register))
+    joining = away.join()
+    hall.advance(75.0)
+    away.cut = False
+    hall.advance(20.0)
+    assert isinstance(joining.exception(0), RendezvousClosedError)
+    assert hall.register is None

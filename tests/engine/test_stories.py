@@ -14,6 +14,7 @@ import logging
 import shlex
 from ast import literal_eval
 from collections.abc import Iterator
+from concurrent.futures import Future
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -22,11 +23,13 @@ import pytest
 
 from rdzv_core.dynamic.engine.orders import (
     Call,
+    Close,
     Connected,
     Finish,
     PeerDied,
     PeerHeard,
     PeerSilent,
+    PeerTold,
     WorkersCounted,
     WorkersEnded,
     WorkersPaced,
@@ -168,6 +171,12 @@ class Play:
     def hear(self, node: Puppet, other: str) -> None:
         node.tell(PeerHeard(other))
 
+    def ask(self, node: Puppet, other: str) -> None:
+        node.tell(PeerTold(self.nodes[other].session.replica.known))
+
+    def close(self, node: Puppet) -> None:
+        node.tell(Close("closed", "it is enough", False, 5.0, Future()))
+
     def lose_pushes(self, node: Puppet) -> None:
         node.deaf = True
 
@@ -188,6 +197,9 @@ class Play:
 
     def have_waiting(self, node: Puppet, number: int) -> None:
         assert node.session.follower.waiting == number
+
+    def have_notice(self, node: Puppet) -> None:
+        assert node.session.follower.workers.notice is not None
 
     def readable_by_older_nodes(self) -> None:
         assert self.hall.register == self.hall.register.for_minor(0)

@@ -30,6 +30,9 @@ class Launcher:
         self.silent: list[tuple[str, bool]] = []
         self.heard: list[str] = []
         self.pleas: list[tuple[str, Plea]] = []
+        self.news = b""
+        self.told: list[bytes] = []
+        self.peers.share_news(lambda: self.news, self.told.append)
         self.peers.report_to(
             self.reported.append,
             lambda *said: self.silent.append(said),
@@ -145,7 +148,7 @@ def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, 
     def end_connection(name: bytes) -> None:
         with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as connection:
             connection.sendall(name + b"\n")
-            assert connection.recv(100) == b"rank 0 \n"
+            assert connection.recv(100) == b"rank 0  \n"
 
     end_connection(b"alone")
     rank_0.reports("alone")
@@ -175,7 +178,7 @@ def test_the_end_of_an_old_connection_is_no_death_if_there_is_a_new_one(rank_0):
             before = rank_0.peers._connected.get(name)
             connection = stack.enter_context(socket.create_connection(address, timeout=10))
             connection.sendall(f"{name}\n".encode())
-            assert connection.recv(100) == b"rank 0 \n"
+            assert connection.recv(100) == b"rank 0  \n"
             eventually(f"{name} is connected", lambda: rank_0.peers._connected.get(name) not in (None, before))
             return connection, rank_0.peers._connected[name]
 
@@ -295,13 +298,57 @@ def test_an_older_release_gets_no_plea_because_it_would_take_it_for_a_goodbye(la
         member.joins(port)
         eventually("today's node has got pleas", lambda: len(member.pleas) > 1)
         rank_0.peers.close()
-        assert [lines.readline(), lines.readline()] == [b"rank 0 \n", GOODBYE]
+        assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
+
+
+def test_a_plea_is_answered_with_each_news_once_and_a_silent_member_gets_it_only_at_the_goodbye(launcher, rank_0):
+    cut_off, other = launcher("a"), launcher("b")
+    cut_off.peers.plead_with(lambda: Plea("r1", (1,)), 0.01)
+    for member in (cut_off, other):
+        member.joins(rank_0.peers.listen("127.0.0.1"))
+    rank_0.meets("a", "b")
+    for rank_0.news in (b"quiet", b"restart"):
+        eventually("it has heard", lambda: rank_0.news in cut_off.told)
+    rank_0.peers.close()
+    for member in (cut_off, other):
+        eventually("it has read the goodbye", member.peers._to_rank_0.done)
+    assert (cut_off.told, other.told, other.reported) == ([b"quiet", b"restart"], [b"restart"], [])
+
+
+def test_a_member_that_has_pleaded_hears_of_the_next_round_at_once(launcher, rank_0):
+    member, pleas, rank_0.news = launcher("a"), [], b"quiet"
+    member.peers.plead_with(lambda: pleas.pop() if pleas else None, 0.01)
+    member.joins(port := rank_0.peers.listen("127.0.0.1"))
+    member.meets("rank 0")
+    pleas.append(Plea("r1", (1,)))
+    eventually("it has heard", lambda: member.told)
+    rank_0.news = b"next"
+    rank_0.joins(port, rank=0, round=2)
+    eventually("it has heard again", lambda: member.told == [b"quiet", b"next"])
+
+
+def test_a_member_that_goes_to_another_rank_0_tells_the_last_one(launcher, rank_0):
+    member = launcher("a")
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    member.meets("rank 0")
+    member.news = b"next"
+    member.joins(launcher("next").peers.listen("127.0.0.1"), round=2)
+    eventually("it has heard", lambda: rank_0.told == [b"next"])
+
+
+def test_a_release_that_knows_only_pleas_gets_no_news(rank_0):
+    rank_0.news, port = b"restart", rank_0.peers.listen("127.0.0.1")
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
+        older.sendall(b"old \nplea r1 1\n")
+        eventually("its plea has come", lambda: rank_0.pleas)
+        rank_0.peers.close()
+        assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
 
 
 def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
     for address in ("127.0.0.1", "127.0.0.2"):
         with socket.create_connection((address, rank_0.peers.listen(address)), timeout=30) as connection:
-            assert connection.recv(100) == b"rank 0 \n"
+            assert connection.recv(100) == b"rank 0  \n"
 
 
 def test_few_files_are_left_to_the_store(rank_0, monkeypatch, caplog):

@@ -541,7 +541,7 @@ class Laws:
             "a claim without a seat": stage.claims and stage.seat is None,
             "done, and waits for a round": stage.done and stage.join is not None,
             "leads, and is not in the store": session.lease.tenure is not None and not session.presence.is_there,
-            "a register without a token": (replica.stored is None) != (replica.token is None),
+            "a register without a token": replica.is_read and (replica.stored is None) != (replica.token is None),
             "waits for others, and is no member": session.follower.waiting > 0 and stage.member_of is None,
         }
         if any(contradictions.values()):

@@ -72,6 +72,7 @@ from rdzv_core.events import (
     CommandDiffers,
     HostKeptOut,
     JoinGivenUp,
+    NewsRelayed,
     NodeDrained,
     NodeSpare,
     NodeSuperseded,
@@ -238,6 +239,22 @@ class Follower:
                 self._replica.remember()
             if not (yield from self._act(answer)):
                 return
+
+    def react_without_store(self) -> None:
+        """Follow a register that a peer has sent, as far as that needs no call: stop the workers, or end (rule 8)."""
+        self._note_new_round()
+        answer = self._ask()
+        self._replica.remember()
+        must_stop = isinstance(answer, Superseded | Ended) or (isinstance(answer, Stay) and answer.waiting)
+        if must_stop and not (self.waiting or self.news.is_over):
+            self._reporter.tell(NewsRelayed, addr=self._presence.identity.addr)
+        match answer:
+            case Stay():
+                self._stay(answer)
+            case Superseded():
+                self._superseded(answer)
+            case Ended():
+                self._ended(answer)
 
     def _look_for_end(self) -> Steps[None]:
         """A missing register is no proof that data was lost: the history outlasts a closed one (rule 10)."""

@@ -16,7 +16,7 @@ from rdzv_core.api import Placed
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.machine.register import Bootstrap, Register
 from rdzv_core.dynamic.machine.report import Notice, Stall, Standstill, WorkerFailure
 from rdzv_core.events import LeaveKind
 
@@ -258,6 +258,12 @@ class PeerCutOff(Struct, frozen=True):
     plea: Plea
 
 
+class PeerTold(Struct, frozen=True):
+    """Another node has sent the newest register that it knows."""
+
+    register: Register
+
+
 class Hosted(Struct, frozen=True):
     """The store of ``round_id`` is open at ``address``, or could not be opened."""
 
@@ -278,7 +284,7 @@ class Connected(Struct, frozen=True):
 
 FromUser: TypeAlias = Join | Abandon | Leave | Close | Finish | Look | Notice | WorkerNews
 FromPeers: TypeAlias = PeerDied | PeerSilent | PeerHeard
-Message: TypeAlias = FromUser | FromPeers | PeerCutOff | StateSeen | Nudge | RosterSeen | Hosted | Connected
+Message: TypeAlias = FromUser | FromPeers | PeerCutOff | PeerTold | StateSeen | Nudge | RosterSeen | Hosted | Connected
 
 
 def resolve(promise: Promise[T], value: T) -> None:

@@ -22,12 +22,12 @@ class Replica:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.stored: Register | None = None
-        """As last read; None if the store held none."""
+        """As last read, or as a peer has told it during an outage; None if the store held none."""
         self.known: Register | None = None
         """The newest one that this node has acted on. None for a node that has never seen the run open."""
         self.token: object = None
         self.is_read = False
-        """``stored`` and ``token`` come from the store; False until the first look."""
+        """``stored`` and ``token`` come from the store; False until the first look, and after :meth:`believe_peers`."""
         self.read_at: float | None = None
         """When to read it; None if a push will do."""
         self.changes = 0
@@ -38,6 +38,8 @@ class Replica:
         """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
         self._round_ids: dict[tuple[str, int], str] = {}
         """The last rounds that this node has seen, by life and number."""
+        self._told: Register | None = None
+        """The newest one that peers have sent since the last read."""
 
     def read_soon(self, delay: float = 0.0) -> None:
         """Read within ``delay`` seconds."""
@@ -52,7 +54,7 @@ class Replica:
     def read(self) -> Steps[None]:
         """Read the register."""
         found = yield from ask(CoordinationBackend.get_state)
-        self.read_at = None
+        self.read_at = self._told = None
         self.adopt(*found if found is not None else (None, None))
 
     def write(self, register: Register, audience: Audience | None = None) -> Steps[bool]:
@@ -105,6 +107,25 @@ class Replica:
             self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
         else:
             self._take(register, seen.token)
+
+    def hear(self, register: Register) -> None:
+        """A peer has sent its register. If that is news, ask the store: while it answers, only it counts (rule 8)."""
+        if self._is_news(register) and (self._told is None or self._told.precedes(register)):
+            self._told = register
+            self.read_soon(GRACE)
+
+    def believe_peers(self) -> bool:
+        """The store does not answer: take what peers have sent. Returns whether ``stored`` comes from them."""
+        told, self._told = self._told, None
+        if told is not None and self._is_news(told):
+            self._take(told, self.token)
+            self.is_read = False
+            self.read_soon()
+        return self.stored is not None and not self.is_read
+
+    def _is_news(self, register: Register) -> bool:
+        known = self.known
+        return known is not None and known.precedes(register) and (self.stored or known).precedes(register)
 
     def compare(self, token: object) -> None:
         """A keep-alive has shown the register's present token."""

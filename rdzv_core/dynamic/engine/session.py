@@ -47,6 +47,7 @@ from rdzv_core.dynamic.engine.orders import (
     PeerDied,
     PeerHeard,
     PeerSilent,
+    PeerTold,
     RosterSeen,
     Sleep,
     StateSeen,
@@ -150,6 +151,8 @@ class Session:
         while not self._is_over:
             try:
                 self._take_messages()
+                if self.contact.outage_since is not None and self.replica.believe_peers():
+                    self.follower.react_without_store()
                 self.follower.vouch(self.vouching.ranks(self.follower.stage, self._clock.monotonic()))
                 if self._clock.monotonic() >= self.contact.retry_at:
                     yield from self._noting_answers(self._turn())
@@ -295,6 +298,8 @@ class Session:
                     self.vouching.forget(message.node_id)
                 case PeerCutOff():
                     self.vouching.take(message, now)
+                case PeerTold():
+                    self.replica.hear(message.register)
                 case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved() | Notice():
                     self.follower.report(message)
 

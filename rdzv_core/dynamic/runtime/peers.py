@@ -7,7 +7,9 @@ The kernels also probe each connection every second. Silence is only a suspicion
 the session asks through the store whether the node lives.
 
 Each end first sends a line with its id. After that, a launcher that cannot reach the store sends its pleas, one on each
-line. Older releases take any byte for a goodbye, so pleas go only to a node that has put a blank after its id.
+line. The other end answers with its news: the register, if it has not sent that one yet. It also does so before a
+goodbye. Older releases take any other line for a goodbye. So pleas go only to a node that has put a blank after its id,
+and news only to one that has put two.
 """
 
 from __future__ import annotations
@@ -65,6 +67,8 @@ GOODBYE = b"bye\n"
 _PLEA = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
 """The id of a round, and ranks."""
 
+_NEWS = re.compile(rb"news (\S+)\n")
+
 
 class _End(Enum):
     """How a connection ended."""
@@ -94,6 +98,7 @@ class Peers:
         self._ports = ports
         self.report_to(_ignore)
         self.plead_with(lambda: None, math.inf)
+        self.share_news(bytes, _ignore)
         self._has_warned = False
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -107,6 +112,7 @@ class Peers:
         self._suspects: set[str] = set()
         self._connected: dict[str, asyncio.StreamWriter] = {}
         self._takes_pleas: set[asyncio.StreamWriter] = set()
+        self._takes_news: dict[asyncio.StreamWriter, bytes] = {}  # with the last news that each has got
         self._missed: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
         self._last_ends = deque([-math.inf], maxlen=2)  # when the last two of those have ended
         self._to_rank_0: asyncio.Task[None] | None = None
@@ -133,6 +139,10 @@ class Peers:
     def plead_with(self, own_plea: Callable[[], Plea | None], pause: float) -> None:
         """Ask ``own_plea`` every ``pause`` seconds, and send what it returns. Call this before the first round."""
         self._own_plea, self._plea_pause = own_plea, pause
+
+    def share_news(self, own_news: Callable[[], bytes], told: Callable[[bytes], None]) -> None:
+        """Send what ``own_news`` returns, one word or nothing, to nodes that need it. ``told`` gets that of others."""
+        self._own_news, self._told = own_news, told
 
     def listen(self, address: str, world: int = 0) -> int:
         """Accept the launchers of a round with ``world`` members; returns the port, or 0 if that is not possible."""
@@ -217,6 +227,13 @@ class Peers:
                 if not writer.is_closing() and not writer.transport.get_write_buffer_size():
                     writer.write(line)
 
+    def _tell(self, writer: asyncio.StreamWriter) -> None:
+        if writer in self._takes_news and not writer.is_closing():
+            news = self._own_news()
+            if news != self._takes_news[writer]:
+                self._takes_news[writer] = news
+                writer.write(b"news %b\n" % news)
+
     async def _listen(self, address: str) -> int:
         if address not in self._listeners:
             listener = self._listeners[address] = listen_at(address, self._ports)
@@ -249,6 +266,8 @@ class Peers:
         if seat.round < self._round:
             return  # this took so long that the next round has begun
         self._round, self._rank = seat.round, seat.rank
+        for writer in [writer for writer, last in self._takes_news.items() if last]:
+            self._tell(writer)  # it has pleaded, and must stop its workers before those of this round start
         if seat.rank > 0 and self._holds == (address.addr, address.peer_port):
             return  # the same launcher again; new connections of thousands of members would cost it seconds
         if self._to_rank_0 is not None:
@@ -334,25 +353,27 @@ class Peers:
         keep_from_children(descriptor)
         try:
             _send_probes(connection)
-            writer.write(f"{self._node_id} \n".encode())
+            writer.write(f"{self._node_id}  \n".encode())
             greeting = await reader.readline()
             peer = greeting.decode("ascii", "replace").strip()
             if greeting.endswith(b" \n"):
                 self._takes_pleas.add(writer)
+            if greeting.endswith(b"  \n"):
+                self._takes_news[writer] = b""
             self._connected[peer] = writer
             self._missed.pop(peer, None)
             if peer in self._suspects:
                 self._suspects.remove(peer)
                 self._heard(peer)
-            while plea := _PLEA.fullmatch(line := await reader.readline()):
-                if self._rank <= REPORTERS:
-                    self._cut_off(peer, Plea(plea[1].decode(), tuple(map(int, plea[2].split()))))
+            while self._take(peer, writer, line := await reader.readline()):
+                pass
             return peer, _End.GOODBYE if line.endswith(b"\n") else _End.BROKEN
         except ConnectionError:
             return peer, _End.RESET
         except (OSError, ValueError):  # no answer to the keep-alives; or a line without an end
             return peer, _End.SILENT
         except asyncio.CancelledError:
+            self._tell(writer)
             if self._says_goodbye:
                 writer.write(GOODBYE)
             raise
@@ -360,8 +381,21 @@ class Peers:
             if self._connected.get(peer) is writer:
                 del self._connected[peer]
             self._takes_pleas.discard(writer)
+            self._takes_news.pop(writer, None)
             may_be_inherited(descriptor)
             writer.close()
+
+    def _take(self, peer: str, writer: asyncio.StreamWriter, line: bytes) -> bool:
+        """Act on a line of the other node. Returns False if it ends the connection."""
+        if news := _NEWS.fullmatch(line):
+            self._told(news[1])
+        elif plea := _PLEA.fullmatch(line):
+            self._tell(writer)
+            if self._rank <= REPORTERS:
+                self._cut_off(peer, Plea(plea[1].decode(), tuple(map(int, plea[2].split()))))
+        else:
+            return False
+        return True
 
 
 def _send_probes(connection: socket.socket) -> None:

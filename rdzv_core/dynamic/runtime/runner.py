@@ -44,9 +44,11 @@ from rdzv_core.dynamic.engine.session import Session
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_core.dynamic.runtime.clock import Clock
+from rdzv_core.dynamic.runtime.courier import Courier
 from rdzv_core.dynamic.runtime.history import History
 from rdzv_core.dynamic.runtime.lockfiles import LockFiles
 from rdzv_core.dynamic.runtime.peers import Peers
+from rdzv_core.dynamic.runtime.signed import SignedBackend
 from rdzv_core.dynamic.runtime.threads import start_task, start_thread
 from rdzv_core.dynamic.runtime.watchers import Task, Watchers
 from rdzv_core.errors import RendezvousError
@@ -95,6 +97,8 @@ class Runner:
             )
             vouching = session.vouching
             peers.plead_with(lambda: vouching.own_plea(session.follower.stage, clock.monotonic()), vouching.pause)
+            courier = Courier(session.replica, backend if isinstance(backend, SignedBackend) else None, self.post)
+            peers.share_news(courier.pack, courier.take)
         self._pid = os.getpid()
         self.backend = backend
         self.stores = stores

@@ -69,6 +69,14 @@ class SignedBackend(Unpicklable, CoordinationBackend):
             logger.warning("run '%s': ignored %s, which was not signed with this run's key", self._run_id, visible(of))
         return None
 
+    def sign_for_peer(self, data: bytes) -> bytes:
+        """Sign what this node sends to another."""
+        return self._sign("a message of another node", data)
+
+    def read_from_peer(self, signed: bytes) -> bytes | None:
+        """Return what another node has sent; None if it is wrongly signed."""
+        return self._read("a message of another node", signed)
+
     # --- the register
 
     def _read_register(self, held: tuple[bytes, Token]) -> tuple[bytes, Token]:
