@@ -29,6 +29,7 @@ from rdzv_core.dynamic.machine.register import (
     Page,
     Register,
     Restart,
+    Unfit,
 )
 from rdzv_core.dynamic.machine.report import MOST_VOUCHED, NO_REPORT, Evidence, Report, WorkerFailure
 from rdzv_core.errors import RendezvousStateError, visible
@@ -153,6 +154,9 @@ class _Ledger(_Form):
     drain: _Drain | None = None
     slow_ranks: Annotated[list[_Count], msgspec.Meta(max_length=MOST_NAMES)] = []
     hang: _Word = ""
+    streak: _Count = 0
+    suspect: _Text = ""
+    tried: _Line = ""
 
 
 class _Register(_Form):
@@ -182,6 +186,8 @@ class _Register(_Form):
     job: _Word = ""
     outlook: Outlook = Outlook.READY
     excused: bool = False
+    pause: Annotated[int, msgspec.Meta(ge=0, le=10**9)] = 0
+    unfit: Unfit | None = None
 
 
 class _Claim(_Form):
@@ -265,6 +271,8 @@ class _Report(_Form):
     vouches: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MOST_VOUCHED)] = ()
     standstill: _Standstill | None = None
     just_ended: bool = False
+    allowed: _Count = 0
+    unfit: _Line = ""
 
 
 _STORED_DEFAULTS = msgspec.structs.asdict(_Report())

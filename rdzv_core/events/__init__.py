@@ -51,6 +51,7 @@ __all__ = [
     "RoundDecided",
     "RoundDisturbed",
     "RoundGivenUp",
+    "RoundPaused",
     "RoundStalled",
     "RunBeginsAnew",
     "RunClosed",

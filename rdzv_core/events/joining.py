@@ -96,6 +96,18 @@ class RoundAwaited(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RoundPaused(Event):
+    """Rounds fail without progress, so the next one waits."""
+
+    level = logging.WARNING
+    template = "Round {round} has failed again without progress, so the next one begins in {seconds:g} s"
+
+    round: int
+    """The one that has failed."""
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSpare(Event):
     """The current round runs without this node, which waits for the next one."""
 

@@ -77,7 +77,7 @@ def rdzv_before_join(run_id: str, node_id: str, options: OptionValues) -> str | 
     """Return why this node must not join, or None if it may.
 
     Called before each round, in the thread of the launcher; a slow check delays only this node. An exception also keeps
-    the node from joining.
+    the node from joining. While most members may have the same fault, they wait, and it is called again every 2 s.
     """
 
 

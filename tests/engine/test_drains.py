@@ -106,3 +106,54 @@ def test_a_rank_with_more_to_do_costs_one_host():
         first, *others = members = run.members
         run.do(f"{first}: pace 2", f"{' '.join(others)}: pace 1", "wait 181", f"{' '.join(members)}: join", "wait 2")
     assert run.drained == ["a"]
+
+
+CARD = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
+EITHER = "RuntimeError: CUDA error: unspecified launch failure"
+
+
+def use_up_restarts(run: Run, hosts: str, error: str, steps, allowed: int = 1) -> None:
+    """The last of these failures leaves no restart."""
+    for host, step in zip(hosts[:-1], steps, strict=False):
+        run.end_round(host, step, error)
+    members = run.members
+    run.do(f"{' '.join(members)}: stop", f"{hosts[-1]}: crash_for_good '{error}' {steps[-1]} {allowed}")
+    if run.hall.register.closed is None:
+        run.do(f"{' '.join(members)}: join", "wait 2")
+
+
+@pytest.mark.parametrize(
+    ("names", "failures", "hosts", "error", "steps", "allowed", "drained"),
+    [
+        ("ab", 3, "b", CARD, [0], 1, ["b"]),
+        ("ab", 3, "bb", EITHER, [10, 20], 1, ["b"]),
+        ("ab", 3, "bb", EITHER, [10, 10], 1, []),  # no progress
+        ("ab", 3, "ab", EITHER, [10, 20], 1, []),  # it moves
+        ("ab", 3, "bb", "OutOfMemoryError: CUDA out of memory", [10, 20], 1, []),
+        ("ab", 3, "b", CARD, [10], 0, []),  # no restart was wanted
+        ("ab", 0, "b", CARD, [10], 1, []),  # no drain was wanted
+        ("b", 3, "b", CARD, [10], 1, []),  # no node would be left
+    ],
+)
+def test_who_is_drained_when_no_restart_is_left(names, failures, hosts, error, steps, allowed, drained):
+    run = Run(names, f"max_node_failures={failures}")
+    use_up_restarts(run, hosts, error, steps, allowed)
+    assert run.drained == drained
+    assert (run.hall.register.closed is None) == bool(drained)
+
+
+@pytest.mark.parametrize(("error", "drained"), [(CARD, ["b", "c"]), (EITHER, ["b"])])
+def test_a_rare_bug_costs_one_host_and_then_ends_the_job(error, drained):
+    run = Run("abcd", "max_node_failures=3 failure_window=1")
+    use_up_restarts(run, "bb", error, [10, 20])
+    use_up_restarts(run, "cc", error, [30, 40])
+    assert run.drained == drained
+    assert (run.hall.register.closed is None) == (error == CARD)
+
+
+def test_no_pause_while_a_node_of_an_older_release_is_here():
+    run = Run("ab", "")
+    run.nodes["b"].describe(minor=4)
+    for _ in range(3):
+        run.do("a b: crash KeyError")
+    assert run.hall.register.round == 4

@@ -23,6 +23,7 @@ import pytest
 
 from rdzv_core.dynamic.engine.orders import (
     Call,
+    CheckFailed,
     Close,
     Connected,
     Finish,
@@ -36,12 +37,13 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersSaved,
     WorkersStalled,
 )
+from rdzv_core.dynamic.machine.register import rewritten
 from rdzv_core.dynamic.machine.report import Notice, Place, Position, Stall, Standstill
 from rdzv_core.dynamic.machine.rules import Policy
-from rdzv_core.dynamic.wire import read_failure
+from rdzv_core.dynamic.wire import encode_register, read_failure
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinGivenUp, NodeJoining, RoundAwaited, RoundCompleted, RoundDecided
-from tests.engine.hall import Hall, Puppet
+from tests.engine.hall import RUN, Hall, Puppet
 from tests.generated import is_accepting
 from tests.machine.script import Stanza, stanzas
 
@@ -104,6 +106,26 @@ class Play:
     def fail(self, node: Puppet, why: str, step: int | None = None) -> None:
         node.tell(WorkersEnded(step, read_failure(why) if why else None))
         self.join(node)
+
+    def crash(self, node: Puppet, why: str, step: int | None = None, allowed: int = 100) -> None:
+        node.tell(WorkersEnded(step, read_failure(why), allowed=allowed))
+        self.join(node, timeout=5)
+
+    def crash_for_good(self, node: Puppet, why: str, step: int | None = None, allowed: int = 1) -> None:
+        node.tell(WorkersEnded(step, read_failure(why), final=True, stopped=True, allowed=allowed))
+
+    def stop(self, node: Puppet) -> None:
+        node.tell(WorkersEnded(None, stopped=True))
+
+    def fail_check(self, node: Puppet) -> None:
+        node.tell(CheckFailed("/data is away"))
+
+    def hear_of_unfit(self, node: Puppet, word: str) -> None:
+        unfit = node.session.follower.news.unfit
+        assert (unfit.value if unfit else "nothing") == word
+
+    def ask_for_restart(self) -> None:
+        self.hall.store.poke(RUN, encode_register(rewritten(self.hall.register, "by hand", restart=True)))
 
     def lose_worker(self, node: Puppet, why: str) -> None:
         node.tell(WorkersEnded(None, read_failure(why)))

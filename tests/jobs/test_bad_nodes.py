@@ -107,12 +107,13 @@ def test_a_node_that_fails_at_each_start_is_left_out(make, end):
 
 
 def test_a_job_that_gets_nowhere_ends_on_all_nodes(make):
-    job = make("2", max_restarts=100, conf={**STEADY, "drain_bad_nodes": True})
+    job = make("2", max_restarts=100, conf={**STEADY, "drain_bad_nodes": True, "max_rounds_without_progress": 3})
     start(job, "a")
     start(job, "b", "--broken")
 
     assert job.statuses() == {"a": 70, "b": 70}, job.story()
-    wait_until_all_say(job, "5 rounds have failed without progress")
+    wait_until_all_say(job, "the next one begins in 2 s")
+    wait_until_all_say(job, "3 rounds have failed without progress")
     wait_until_all_say(job, "the workers on 127.0.0.2 failed")
 
 

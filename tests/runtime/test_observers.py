@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from rdzv_core.api import Observers, Placed
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError, RendezvousVetoError
 from rdzv_core.events import (
     Event,
     HintShared,
@@ -93,8 +94,8 @@ def test_a_veto_keeps_a_node_out_and_is_told(party: Party):
 
 
 def test_who_was_in_and_may_not_come_back_does_not_close_the_run(party: Party):
-    answers = [None, "The disk is full."]
-    guest = party.guest(1, 2, observers=Observers(before_join=lambda *_: answers.pop(0)))
+    answers = iter([None])
+    guest = party.guest(1, 2, observers=Observers(before_join=lambda *_: next(answers, "The disk is full.")))
     other = party.guest(1, 2)
     party.meet(guest, other)
     with pytest.raises(RendezvousError, match="disk"):
@@ -205,3 +206,27 @@ def test_an_observer_without_an_opinion_leaves_the_ranks_to_an_earlier_one(party
         guest.handler.observe(Observers(place=lambda members, _: Placed(order=tuple(m.node_id for m in members[::-1]))))
         guest.handler.observe(Observers(place=lambda *_: Placed()))
     assert [info.rank for info in party.meet(*guests)] == [1, 0]
+
+
+@pytest.mark.parametrize("then", ["passes", "lasts", "is closed"])
+def test_members_wait_for_a_fault_that_all_have(party: Party, monkeypatch, caplog, then):
+    monkeypatch.setattr("rdzv_core.dynamic.runtime.handler.RECHECK_SECONDS", 0.01)
+    fault: list[str] = []
+    guests = [party.guest(2, 2, observers=Observers(before_join=lambda *_: next(iter(fault), None))) for _ in "ab"]
+    party.meet(*guests)
+    fault.append("/data is away")
+    guests[0].handler.report_end(None, "OSError")
+    party.until("the restart", guests[1].handler.num_nodes_waiting)
+    with ThreadPoolExecutor() as pool:
+        limits = 60, 3 if then == "lasts" else 60
+        joins = [pool.submit(guest.handler.next_rendezvous, limit) for guest, limit in zip(guests, limits, strict=True)]
+        party.until("both wait", lambda: caplog.text.count("Most hosts fail their checks") == 2)
+        if then == "lasts":
+            with pytest.raises(RendezvousTimeoutError, match="This one: /data is away"):
+                joins[1].result()
+        if then == "passes":
+            fault.clear()
+            assert [join.result().world_size for join in joins] == [2, 2]
+        else:
+            guests[0].handler.set_closed()
+            assert isinstance(joins[0].exception(), RendezvousClosedError)

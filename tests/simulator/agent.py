@@ -6,8 +6,18 @@ import math
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from rdzv_core.dynamic.engine.orders import Close, Finish, Join, Joined, WorkersEnded, WorkersSaved, WorkersStalled
+from rdzv_core.dynamic.engine.orders import (
+    CheckFailed,
+    Close,
+    Finish,
+    Join,
+    Joined,
+    WorkersEnded,
+    WorkersSaved,
+    WorkersStalled,
+)
 from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
+from rdzv_core.dynamic.machine import news as machine_news
 from rdzv_core.dynamic.machine.record import ONCE_ATTRIBUTE
 from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.dynamic.machine.report import Evidence, Notice, Place, Stall, WorkerFailure
@@ -29,6 +39,7 @@ MONITOR_INTERVAL = 0.1
 LEAVE_SECONDS = 2.0
 
 CRASH = WorkerFailure(text="it crashed", evidence=Evidence.OWN_ERROR, symptom="it crashed")
+BAD_CARD = WorkerFailure(text="ECC error", evidence=Evidence.CARD_FAULT, symptom="ECC error")
 LOST_PEER = WorkerFailure(text="Connection closed by peer", evidence=Evidence.LOST_PEER, symptom="closed")
 
 
@@ -36,7 +47,8 @@ class Agent:
     """One launcher.
 
     Attributes:
-        state: ``joining``, ``running``, ``stopping``, ``barrier`` (done), ``closing``, ``leaving`` or ``gone``.
+        state: ``joining``, ``running``, ``stopping``, ``unfit``, ``barrier`` (done), ``closing``, ``leaving`` or
+            ``gone``.
         since: Since when it is in that state.
         deaf: The main thread is stuck.
         outcome: How it ended, for people.
@@ -90,7 +102,7 @@ class Agent:
     @property
     def is_in_round(self) -> bool:
         """It has returned from a round, and has neither gone back to the barrier nor left."""
-        return self.state in ("running", "stopping", "barrier", "closing")
+        return self.state in ("running", "stopping", "unfit", "barrier", "closing")
 
     @property
     def has_no_restart(self) -> bool:
@@ -107,6 +119,28 @@ class Agent:
         promise.add_done_callback(self.world.guarded(self._join_ended))
         self.world.laws.joins(self.node)
         self.node.post(Join(self.world.plan.join_timeout, promise))
+
+    def _check_and_join(self, asked_at: float | None = None) -> None:
+        """As the handler does with the veto of a hook. ``asked_at`` is since when the leader could have answered."""
+        session, now = self.node.session, self.world.agenda.now
+        news = session.follower.news
+        if asked_at is not None and self.state != "unfit":
+            return
+        is_fit = now >= self.world.job.unfit_until.get(self.node.place, 0.0)
+        if is_fit or news.closed is not None or session.follower.workers.own_notice is not None:
+            self.join()
+            return
+        if asked_at is None:
+            self._turn("unfit")
+            self.node.post(CheckFailed("it is not fit"))
+        if asked_at is None or news.unfit is not None or session.contact.outage_since is not None:
+            asked_at = now
+        if session.failure is not None or machine_news.must_leave_unfit(news, now - asked_at, self.world.plan.ttl):
+            self.world.verdicts.leaves_unfit(self.node)
+            self.outcome, self.is_final = "was not fit", True
+            self._leave("it is not fit")
+        else:
+            self.world.agenda.after(0.5, self.node.happen, self._check_and_join, asked_at)
 
     def _join_ended(self, promise: Future[Joined]) -> None:
         if self.state != "joining" or not self.node.alive:
@@ -246,7 +280,7 @@ class Agent:
                 self._has_processes = False
             case supervisor.Rejoin():
                 self._report()
-                self.join()
+                self._check_and_join()
             case Exit():
                 self._exit(order)
 
@@ -286,8 +320,10 @@ class Agent:
 
     def _report(self, *, stopped: bool = False) -> None:
         assert self.crew is not None
-        failure = CRASH if self in self.crew.raised else LOST_PEER if self._work is Work.FAILED else None
-        self.node.post(WorkersEnded(None, failure, final=self._memory.is_final, stopped=stopped))
+        own = BAD_CARD if self.node.place in self.world.job.bad_cards else CRASH
+        failure = own if self in self.crew.raised else LOST_PEER if self._work is Work.FAILED else None
+        final, allowed = self._memory.is_final, self.world.plan.max_restarts
+        self.node.post(WorkersEnded(None, failure, final=final, stopped=stopped, allowed=allowed))
 
     def _stop_workers(self) -> None:
         if self.crew is not None:

@@ -9,10 +9,12 @@ from random import Random
 from tests.simulator.plan import (
     FAULTS,
     BadHost,
+    Bug,
     ClockStep,
     Crash,
     CrashHost,
     Deaf,
+    FailChecks,
     FailConnection,
     FailHost,
     FailWorkers,
@@ -170,6 +172,10 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     Weather: _weather,
     SlowStore: lambda c, _: SlowStore(at=_at(c), seconds=_short_or_long(c), delay=round(c.uniform(0.1, 4.0), 3)),
     BadHost: lambda c, p: BadHost(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
+    Bug: lambda c, _: Bug(at=_at(c), seconds=2 * _short_or_long(c), moves=c.random() < 0.5),
+    FailChecks: lambda c, p: FailChecks(
+        at=_at(c), seconds=_short_or_long(c), nodes=_places(c, p), late=c.choice((0.0, 10.0))
+    ),
     GiveNotice: lambda c, p: GiveNotice(
         at=_at(c),
         seconds=_short_or_long(c),
@@ -384,6 +390,15 @@ def _run_again(chance: Random, plan: Plan) -> Plan:
     )
 
 
+def _few_restarts(chance: Random, plan: Plan) -> Plan:
+    """A job with a spare has fewer restarts than it takes to drain a host. A card fails, or the program does."""
+    at, count = round(chance.uniform(10.0, 20.0), 3), len(plan.nodes)
+    fault = chance.choice((BadHost(at=at, seconds=60.0, node=0, card=True), Bug(at=at, seconds=60.0)))
+    nodes = (*(NodePlan() for _ in range(count)), NodePlan(start=1.0))
+    faults = (*plan.faults, fault)
+    return replace(plan, nodes=nodes, min_nodes=count, max_nodes=count, max_restarts=1, work=50.0, faults=faults)
+
+
 def _run_twice(chance: Random, plan: Plan) -> Plan:
     """The same command again, right after the job has ended."""
     return replace(plan, reruns=chance.randint(1, 2), work=min(plan.work, 30.0))
@@ -466,6 +481,7 @@ KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     "leaving": _leaving,
     "run again": _run_again,
     "run twice": _run_twice,
+    "few restarts": _few_restarts,
     "failover": _failover,
     "unplugged": _unplugged,
     "cut off, then gone": _cut_off_then_gone,

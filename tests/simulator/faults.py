@@ -13,10 +13,12 @@ from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.wire import encode_register
 from tests.simulator.plan import (
     BadHost,
+    Bug,
     ClockStep,
     Crash,
     CrashHost,
     Deaf,
+    FailChecks,
     FailConnection,
     FailHost,
     FailWorkers,
@@ -107,7 +109,18 @@ def _strike(world: World, fault: Fault) -> None:
                 node.happen(node.agent.preempt, fault.seconds)
         case BadHost(node=place):
             world.job.bad_until[place] = max(world.job.bad_until.get(place, 0.0), fault.at + fault.seconds)
+            world.job.bad_cards |= {place} if fault.card else set()
             _strike(world, FailWorkers(at=fault.at, node=place))
+        case Bug():
+            world.job.bug = fault
+            for node in [node for node in world.nodes if node.seat is not None and node.seat.rank == 0]:
+                _strike(world, FailWorkers(at=fault.at, node=node.place))
+        case FailChecks(nodes=places):
+            for place in places:
+                world.job.unfit_until[place] = fault.at + fault.seconds + (fault.late if place == places[0] else 0.0)
+            if (node := world.at_place(places[0])) is not None:
+                world.verdicts.struck(node, fault)
+            _strike(world, FailWorkers(at=fault.at, node=places[0]))
         case ClockStep(node=place, by=by):
             node = world.at_place(place)
             if node is not None:

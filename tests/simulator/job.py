@@ -6,7 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from tests.simulator.agenda import Agenda
-from tests.simulator.plan import STALL_TIMEOUT
+from tests.simulator.plan import STALL_TIMEOUT, Bug
 
 if TYPE_CHECKING:
     from tests.simulator.agent import Agent
@@ -29,6 +29,10 @@ class Job:
         self.collective = collective
         self.bad_until: dict[int, float] = {}
         """By place: until when its workers fail soon after each start."""
+        self.bad_cards: set[int] = set()
+        self.bug: Bug | None = None
+        self.unfit_until: dict[int, float] = {}
+        """By place: until when its checks fail."""
         self._crews: dict[str, Crew] = {}
 
     def crew(self, round_id: str, world: int) -> Crew:
@@ -60,7 +64,7 @@ class Crew:
         """The workers of one node begin."""
         job = self.job
         self._running.append(agent)
-        if job.agenda.now < job.bad_until.get(agent.node.place, 0.0):
+        if job.agenda.now < job.bad_until.get(agent.node.place, 0.0) or self._meets_bug(agent):
             job.agenda.after(job.chance.uniform(0.4, 2.0), self._raise, agent)
         if self.broken:
             self._suffer(agent)
@@ -73,6 +77,12 @@ class Crew:
                 job.agenda.after(seconds, self._succeed, member)
         elif len(self._running) == 1:
             job.agenda.after(COLLECTIVE_TIMEOUT, self._nobody_came)
+
+    def _meets_bug(self, agent: Agent) -> bool:
+        bug, joined = self.job.bug, agent.joined
+        if bug is None or joined is None or self.job.agenda.now >= bug.at + bug.seconds:
+            return False
+        return joined.seat.rank == (joined.seat.round % self.world if bug.moves else 0)
 
     def stop(self, agent: Agent) -> None:
         """The workers of one node are stopped, or have died."""

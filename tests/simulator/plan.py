@@ -11,10 +11,12 @@ __all__ = [
     "FAULTS",
     "STALL_TIMEOUT",
     "BadHost",
+    "Bug",
     "ClockStep",
     "Crash",
     "CrashHost",
     "Deaf",
+    "FailChecks",
     "FailConnection",
     "FailHost",
     "FailWorkers",
@@ -293,6 +295,32 @@ class BadHost(Fault):
     tail: ClassVar[float] = 4.0
 
     node: int
+    card: bool = False
+    """Their error is one that only a card can cause."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bug(Fault):
+    """For ``seconds``, the workers of one node fail soon after each start: of rank 0, or of any if it ``moves``."""
+
+    tail: ClassVar[float] = 4.0
+
+    moves: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailChecks(Fault):
+    """Workers fail, and for ``seconds`` so do the checks of these nodes. The first recovers ``late`` seconds later."""
+
+    tail: ClassVar[float] = 4.0
+
+    nodes: tuple[int, ...]
+    late: float = 0.0
+
+    @property
+    def end(self) -> float:
+        """When it is over."""
+        return self.at + self.seconds + self.late + self.tail
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -339,6 +367,8 @@ FAULTS: dict[str, type[Fault]] = {
         Weather,
         Wipe,
         BadHost,
+        Bug,
+        FailChecks,
         GiveNotice,
         HangWorkers,
         PowerOff,

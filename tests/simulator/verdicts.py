@@ -8,10 +8,30 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv_core.events import Event, HostDrained, HostSilent, MembersLost, NodeFailed, RoundDisturbed, RoundStalled
+from rdzv_core.events import (
+    Event,
+    HostDrained,
+    HostSilent,
+    MembersLost,
+    NodeFailed,
+    RoundDisturbed,
+    RoundPaused,
+    RoundStalled,
+    RunClosed,
+)
 from rdzv_core.torchrun.rules.supervise import LEADER_SECONDS
 from tests.simulator.journal import Broken
-from tests.simulator.plan import STALL_TIMEOUT, BadHost, Fault, GiveNotice, HangWorkers, Partition, PowerOff
+from tests.simulator.plan import (
+    STALL_TIMEOUT,
+    BadHost,
+    Bug,
+    FailChecks,
+    Fault,
+    GiveNotice,
+    HangWorkers,
+    Partition,
+    PowerOff,
+)
 
 if TYPE_CHECKING:
     from tests.simulator.job import Crew
@@ -22,6 +42,12 @@ MAX_FAILURES, MAX_FUTILE = 3, 5
 
 MISSED_WITHIN = 6.0
 """Seconds within which a host without power is withdrawn."""
+
+SHORTEST_PAUSES = (0.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0)
+"""Seconds after each failure in a row."""
+
+LATER_END = 10.0
+"""Seconds by which pauses may delay the end of a job that has three restarts."""
 
 
 class Verdicts:
@@ -37,6 +63,10 @@ class Verdicts:
         """The workers that were at work when a notice was given."""
         self._must_stay: Crew | None = None
         """The workers that were at work when a member lost its store."""
+        self._failed_at = self._paused_for = 0.0
+        self._paused_rounds: set[int] = set()
+        self._shares_fault = False
+        """Most members fail their checks."""
 
     def struck(self, node: Node, fault: Fault) -> None:
         """A fault is about to strike this node."""
@@ -51,10 +81,24 @@ class Verdicts:
             self._must_stay = crew
         elif isinstance(fault, HangWorkers):
             self.world.agenda.after(STALL_TIMEOUT + 1.0, self._has_ended, crew, "hang")
+        elif isinstance(fault, FailChecks) and self.world.plan.max_restarts:
+            unfit = [n for n in self.world.nodes if n.agent.crew is crew and n.place in fault.nodes]
+            self._shares_fault = len(unfit) > max(1, crew.world / 2)
+            if len(unfit) == 1:
+                self.world.agenda.after(MISSED_WITHIN, self._has_left, node)
         elif isinstance(fault, GiveNotice):
             self._warned = crew
             late = 0.0 if fault.then == "stays" else LEADER_SECONDS  # it may have been the leader
             self.world.agenda.after(fault.seconds + late + 1.0, self._has_ended, crew, "have had their notice")
+
+    def leaves_unfit(self, node: Node) -> None:
+        """A member leaves because its check fails."""
+        if self._shares_fault:
+            raise Broken("fair", f"{node} leaves for a fault that most hosts have")
+
+    def _has_left(self, node: Node) -> None:
+        if node.agent.state == "unfit":
+            raise Broken("fair", f"only {node} fails its check, and the others wait for it")
 
     def _has_help(self, crew: Crew, cut: Partition) -> bool:
         """One member loses only its store, for less than ``store_outage_timeout``."""
@@ -84,8 +128,15 @@ class Verdicts:
                     raise Broken("fair", f"{event.node_id} takes {node} for silent; it reaches the store")
             case (RoundStalled(host=host) | NodeFailed(host=host), HangWorkers(node=place) | BadHost(node=place)):
                 self._blamed(host, place)
+            case NodeFailed(), Bug():
+                self._failed_again()
+            case RoundPaused(round=number, seconds=seconds), _:
+                self._paused(number, seconds)
+            case RunClosed(outcome="failed"), BadHost(card=True) if self._can_drain:
+                raise Broken("fair", "one card has ended a job that has a spare")
             case HostDrained(host=host), Fault():
-                if self._failures < MAX_FAILURES:
+                is_last_resort = isinstance(only, BadHost) and only.card and self._failures > world.plan.max_restarts
+                if self._failures < MAX_FAILURES and not is_last_resort:
                     raise Broken("fair", f"{host} is drained after {self._failures} failures")
             case MembersLost(), Partition() if world.by_id[event.node_id].agent.crew is self._must_stay is not None:
                 if all(
@@ -100,6 +151,30 @@ class Verdicts:
                 is_early = leader_knew and world.agenda.now < notice.end
                 if is_early and agent.crew is self._warned and agent.may_still_save:
                     raise Broken("fair", f"{event.node_id} must stop before it has saved, and there is time left")
+
+    @property
+    def _can_drain(self) -> bool:
+        plan = self.world.plan
+        return plan.drain_bad_nodes and plan.max_restarts > 0 and plan.min_nodes < len(plan.nodes)
+
+    def _paused(self, number: int, seconds: float) -> None:
+        self.world.laws.disturb(self.world.agenda.now + seconds)
+        self._paused_for += seconds if number not in self._paused_rounds else 0.0
+        self._paused_rounds.add(number)
+        is_one_series = isinstance(self._only, Bug) and not self.world.plan.drain_bad_nodes
+        if is_one_series and self.world.plan.max_restarts <= 3 and self._paused_for > LATER_END:
+            raise Broken("fair", f"a job with few restarts has paused for {self._paused_for:g} s")
+        if self._only is not None and number == 1:
+            raise Broken("fair", "the first restart is not immediate")
+
+    def _failed_again(self) -> None:
+        """The leader tells of a failure when the next round forms, so after its pause."""
+        plan, now = self.world.plan, self.world.agenda.now
+        pause = SHORTEST_PAUSES[min(self._failures, len(SHORTEST_PAUSES) - 1)]
+        is_steady = all(place.start < 2.0 for place in plan.nodes) and not plan.drain_bad_nodes
+        if is_steady and plan.max_restarts > 10 and now - self._failed_at < pause:
+            raise Broken("fair", f"failure {self._failures + 1} in a row is followed by no pause of {pause:g} s")
+        self._failures, self._failed_at = self._failures + 1, now
 
     def _blamed(self, host: str, place: int) -> None:
         plan = self.world.plan

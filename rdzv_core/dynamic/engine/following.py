@@ -81,6 +81,7 @@ from rdzv_core.events import (
     RoundCompleted,
     RoundDisturbed,
     RoundGivenUp,
+    RoundPaused,
     RunBeginsAnew,
     RunClosed,
 )
@@ -130,6 +131,9 @@ class Follower:
         self._drained_names: frozenset[str] = frozenset()
         self._versions: frozenset[int] = frozenset()
         self._mismatch_check_at = 0.0
+        self._paused_round = ""
+        self.paused_until = 0.0
+        """When the last pause between two rounds ends."""
         self._page = PageLookup()
         self._recorded_end: Closed | None = None
         self._history_read_for = -1
@@ -365,6 +369,7 @@ class Follower:
             return
         if joining is not None:
             self._compare_commands()
+            self._note_pause(joining, now)
         if answer.spare and joining is not None and joining.spare_since is None:
             self.stage = self.stage.becomes_spare(now)
             assert self._replica.stored is not None
@@ -401,6 +406,14 @@ class Follower:
         if register.round > stage.last_round and (page.state is not PageState.READ or page.rank is not None):
             return None  # it may be a member yet
         return stage.join.since + self._settings.scale_up_delay
+
+    def _note_pause(self, joining: Joining, now: float) -> None:
+        """A pause does not count against the join timeout."""
+        register = self._replica.stored
+        if register is not None and register.pause and register.round_id != self._paused_round:
+            self._paused_round, self.paused_until = register.round_id, now + register.pause
+            self.stage = self.stage.waits_until(joining.deadline + register.pause)
+            self._reporter.tell(RoundPaused, round=register.round, seconds=register.pause)
 
     def _begin_anew(self, answer: BeginAnew) -> None:
         self._reporter.note(answer.why)
@@ -562,6 +575,7 @@ class Follower:
                 reason=register.reason if answer.waiting else "",
                 is_planned=register.planned,
                 outlook=register.outlook,
+                unfit=register.unfit,
                 outcome=self.news.outcome,
             )
         self._answer_rollcall()

@@ -169,6 +169,8 @@ class WorkersEnded(Struct, frozen=True):
     """No restart is left for the failure."""
     stopped: bool = False
     """This node has nothing more to report, and waits for the leader's verdict."""
+    allowed: int = 0
+    """The ``--max-restarts`` of the launcher."""
 
 
 class WorkersStalled(Struct, frozen=True):
@@ -197,7 +199,13 @@ class WorkersSaved(Struct, frozen=True):
     """The workers have saved their work after a notice."""
 
 
-WorkerNews: TypeAlias = WorkersEnded | WorkersStalled | WorkersCounted | WorkersPaced | WorkersSaved
+class CheckFailed(Struct, frozen=True):
+    """A hook keeps this member from joining the next round."""
+
+    reason: str
+
+
+WorkerNews: TypeAlias = WorkersEnded | WorkersStalled | WorkersCounted | WorkersPaced | WorkersSaved | CheckFailed
 
 
 class Look(Struct, frozen=True):

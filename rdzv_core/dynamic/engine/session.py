@@ -34,6 +34,7 @@ from rdzv_core.dynamic.engine.losses import Losses
 from rdzv_core.dynamic.engine.orders import (
     Abandon,
     Call,
+    CheckFailed,
     Close,
     Connected,
     Finish,
@@ -300,7 +301,9 @@ class Session:
                     self.vouching.take(message, now)
                 case PeerTold():
                     self.replica.hear(message.register)
-                case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved() | Notice():
+                case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved():
+                    self.follower.report(message)
+                case CheckFailed() | Notice():
                     self.follower.report(message)
 
     def _saw_roster(self, message: RosterSeen) -> None:

@@ -63,6 +63,9 @@ class WaitReports:
         elif self.report_at is None or (self._had_loss and not had_loss) or is_new_last_call:
             self.report_at = now + 1.0
         elif now >= self.report_at:
+            if now < self._follower.paused_until and not self._has_loss:
+                self.report_at = self._follower.paused_until + 1.0
+                return
             self.report_at = now + REMINDER
             yield from self._report_finish() if stage.join is None else self._report_round(stage.join.due(now) - now)
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rdzv_core.dynamic.engine.clock import Clock
 from rdzv_core.dynamic.engine.orders import (
+    CheckFailed,
     WorkerNews,
     WorkersCounted,
     WorkersEnded,
@@ -113,11 +114,11 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
     """
     lasted = round(lasted, 3)
     match news:
-        case WorkersEnded(step, failure, advanced, final, stopped):
+        case WorkersEnded(step, failure, advanced, final, stopped, allowed):
             if not report.failure and report.stall is None:  # else it keeps the time of the first trouble
                 report = replace(report, lasted=lasted)
             if failure is not None and (final or restart in (None, Restart.FAILURE)):
-                report = _with_failure(report, failure, final=final)
+                report = replace(_with_failure(report, failure, final=final), allowed=_storable_step(allowed))
             step = None if step is None else _storable_step(step)
             return replace(report, step=step, advanced=advanced, stopped=stopped or report.stopped)
         case WorkersStalled(stall, silent, just_ended):
@@ -133,6 +134,8 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
             return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
         case WorkersSaved():
             return replace(report, saved=True)
+        case CheckFailed(reason):
+            return replace(report, unfit=report.unfit or storable(reason) or "?", stopped=True)
 
 
 def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:

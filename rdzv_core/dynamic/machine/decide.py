@@ -1,6 +1,6 @@
 """What a leader writes.
 
-``decide`` implements rules 3, 4, 5, 7, 8, 13 and 15 to 20 of the protocol: may a new round form, when, and with which
+``decide`` implements rules 3, 4, 5, 7, 8, 13 and 15 to 21 of the protocol: may a new round form, when, and with which
 nodes? Must the current round restart? The leader calls it when the roster changes, when a keep-alive is answered, and
 at the time that the last decision asked for. It returns the next register, or the reason why there is none. It reads
 no clock: ``now`` is the leader's monotonic time.
@@ -32,12 +32,20 @@ from rdzv_core.dynamic.machine.register import (
     Outlook,
     Register,
     Restart,
+    Unfit,
     closing,
     rewritten,
 )
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.machine.standing import Standing, View, next_life, stand
-from rdzv_core.dynamic.machine.verdicts import has_time_to_save, intervention, settle_round
+from rdzv_core.dynamic.machine.verdicts import (
+    has_time_to_save,
+    intervention,
+    judge_unfit,
+    pause_before,
+    reprieve,
+    settle_round,
+)
 from rdzv_core.text import some
 
 HOLD_INTERVALS = 2.0
@@ -89,6 +97,8 @@ class Timers:
     hold: Hold | None = None
     pending: Hold | None = None
     """The intervention that waits for its time."""
+    pause: Hold | None = None
+    """The pause after a failed round."""
     overstayed: frozenset[tuple[str, int]] = frozenset()
     """Id and ``seq`` of members that did not leave in time: ignored until they announce again."""
 
@@ -156,6 +166,9 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     standing = stand(view, overstayed=overstay_at is not None and now >= overstay_at)
     end = end_of_job(view, standing, policy)
     if end is not None and register is not None:
+        if end.is_out_of_restarts and (saved := reprieve(register, view, standing, policy)):
+            timers = replace(timers, told_since=None)  # only now must the members leave
+            return Decision(register=rewritten(saved, fresh.write_id), timers=timers, why=saved.reason)
         return _end(end, register, timers, now, fresh)
     completion = _complete(view, standing, rules, policy, replace(timers, ending_since=None), now, fresh)
     if completion.register is not None:
@@ -198,7 +211,8 @@ def _downgrade(view: View, fresh: Fresh) -> Register | None:
 def _told(register: Register | None, timers: Timers, now: float) -> Timers:
     if register is None or not (register.disturbed or register.closed):
         return replace(timers, told_since=None, told_round="")
-    if timers.told_since is None or timers.told_round != register.round_id:
+    must_stay = register.unfit is Unfit.MOST and register.closed is None
+    if timers.told_since is None or timers.told_round != register.round_id or must_stay:
         return replace(timers, told_since=now, told_round=register.round_id)
     return timers
 
@@ -274,7 +288,7 @@ def _complete(
     retry_at = timers.min_since + retry_pause(standing.returned)
     if now < retry_at and not standing.lost:
         return Decision(wake_at=retry_at, timers=timers, why=unreachable(standing.returned))
-    return _form(view, standing, candidates, rules, policy, timers, fresh)
+    return _form(view, standing, candidates, rules, policy, timers, now, fresh)
 
 
 def _has_survivors(view: View) -> bool:
@@ -291,6 +305,7 @@ def _form(
     rules: Rules,
     policy: Policy,
     timers: Timers,
+    now: float,
     fresh: Fresh,
 ) -> Decision:
     last = max((r.last_round for r in view.records), default=0)
@@ -302,6 +317,8 @@ def _form(
         register = settle_round(register, view, candidates, policy)
     if register.ledger is not None and register.ledger.gave_up:
         return _close(register, "failed", futility(register.ledger), timers, fresh)
+    if view.register and (paused := _pause(view.register, pause_before(register, view), timers, now, fresh)):
+        return paused
     if newly_drained := register.drained.keys() - (view.register or register).drained.keys():
         candidates = [r for r in candidates if newly_drained.isdisjoint((r.node_id, r.addr))]
     chosen = choose(candidates, rules.max_nodes, policy.segment)
@@ -331,6 +348,19 @@ def _form(
     )
     overstayed = timers.overstayed | {(r.node_id, r.seq) for r in standing.overstayers}
     return Decision(register=formed, seats=seats, timers=replace(timers, overstayed=overstayed), why=reason)
+
+
+def _pause(register: Register, seconds: int, timers: Timers, now: float, fresh: Fresh) -> Decision | None:
+    """Let the next round wait, and tell the nodes. None if there is no pause, or if it is over."""
+    pause = timers.pause
+    if pause is None or pause.cause != register.round_id:
+        pause = Hold(cause=register.round_id, until=now + seconds)
+    if not seconds or now >= pause.until:
+        return None
+    is_untold = register.disturbed and not register.pause  # the cause of the restart is written first
+    told = rewritten(register, fresh.write_id, pause=seconds) if is_untold else None
+    why = f"rounds fail without progress, so the next one waits {seconds:g} s"
+    return Decision(register=told, wake_at=pause.until, timers=replace(timers, pause=pause), why=why)
 
 
 def _marks(chosen: Sequence[Record], standing: Standing, last: Register) -> str:
@@ -450,12 +480,12 @@ def _why(view: View, standing: Standing, waiting: int, lost: int) -> tuple[str, 
     return "; ".join(parts), trouble
 
 
-# --- rules 17, 19: bad nodes and notices ---------------------------------------------------------------------
+# --- rules 17, 19, 21: bad nodes and notices -----------------------------------------------------------------
 
 
 def _intervene(view: View, standing: Standing, policy: Policy, rest: Decision, now: float, fresh: Fresh) -> Decision:
     """Write what the reports of the members ask for, when its time has come. Otherwise return ``rest``."""
-    wanted, pending = intervention(view, standing, policy), rest.timers.pending
+    wanted, pending = judge_unfit(view, standing) or intervention(view, standing, policy), rest.timers.pending
     if wanted is None:
         return rest if pending is None else replace(rest, timers=replace(rest.timers, pending=None))
     timers = rest.timers

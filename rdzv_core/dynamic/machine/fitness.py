@@ -1,4 +1,4 @@
-"""Which node is bad: it ends round after round, or is slow (rules 17 and 18). ``causes`` judges a single round.
+"""Which node is bad: it ends many rounds, is slow, or is unfit (rules 17, 18 and 21). ``causes`` judges one round.
 
 Each verdict follows from the members' reports and the register alone, so a new leader comes to the same one.
 """
@@ -12,10 +12,10 @@ from statistics import median
 from rdzv_core.dynamic.machine.causes import Cause, failure_cause, stall_cause
 from rdzv_core.dynamic.machine.hangs import read_counts
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Drain, Failure, Ledger, Register
+from rdzv_core.dynamic.machine.register import Drain, Failure, Ledger, Register, Unfit
 from rdzv_core.dynamic.machine.report import shortened
 from rdzv_core.dynamic.machine.rules import Policy
-from rdzv_core.dynamic.machine.standing import View
+from rdzv_core.dynamic.machine.standing import Standing, View
 
 USEFUL_ROUND = 60.0
 """Seconds that a round must move to count as progress, if the workers do not say their steps."""
@@ -62,6 +62,44 @@ def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -
     return (new.rank == drain.rank) + (new.symptom == drain.symptom) + is_stuck >= 2
 
 
+def has_used_up_restarts(cause: Cause, view: View, policy: Policy) -> bool:
+    """Whether a member has no restart left, and the host that ``cause`` names is to blame for that.
+
+    An error that may be the program's must come from one host twice in a row, in a job that gets further.
+    Such an error drains only one host.
+    """
+    register = view.register
+    if register is None or cause.node is None or not any(r.report.final and r.report.allowed for r in view.reporting):
+        return False
+    if cause.is_card_fault:
+        return True
+    ledger, drain, step = register.ledger or Ledger(), drain_for(cause, cause.node, view), _step(view)
+    gets_further = _got_further(register, view, policy) and (step is None or step != ledger.step)
+    return gets_further and ledger.suspect == drain.name and ledger.tried != drain.symptom
+
+
+def allowed_restarts(view: View) -> int:
+    """The ``--max-restarts`` of members whose workers have ended the round; 0 if none have, or they do not say."""
+    if view.register is None or view.register.notice or view.register.restart or view.gone:
+        return 0
+    return max((record.report.allowed for record in view.reporting), default=0)
+
+
+def count_unfit(view: View, standing: Standing) -> Unfit | None:
+    """How many members fail their checks before the next round; None if none does. One alone is never most."""
+    register = view.register
+    if register is None:
+        return None
+    unfit = {r.node_id for r in view.reporting if r.report.unfit} - {r.node_id for r in standing.returned}
+    if not unfit:
+        return None
+    most = max(2, sum(not record.is_retired for record in view.live_members) // 2 + 1)
+    if len(unfit) >= most:
+        return Unfit.MOST
+    possible = unfit.union(record.node_id for record in standing.inside if register.disturbed)
+    return Unfit.OPEN if len(possible) >= most else Unfit.FEW
+
+
 def drain_for(cause: Cause, node: Record, view: View) -> Drain:
     """What to remember if ``node`` is drained."""
     symptom = shortened(re.sub(r"\d+", "", cause.symptom), KEPT_TEXT)  # what is the same on any host
@@ -99,6 +137,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
         ledger,
         failures=(*ledger.failures, failure)[-KEPT_FAILURES:],
         futile=ledger.futile + (not _got_further(register, view, policy)),
+        streak=ledger.streak + bool(allowed_restarts(view)),
+        suspect=failure.name or ledger.suspect,
         drain=replace(ledger.drain, age=0.0) if ledger.drain and has_come_back else ledger.drain,
     )
 
@@ -114,7 +154,7 @@ def _aged(register: Register, view: View, policy: Policy) -> Ledger:
         age = round(old.drain.age + lasted, 1)
         drain = replace(old.drain, rank=rank, age=age, progressed=old.drain.progressed or got_further)
     ledger, step = replace(old, failures=failures, drain=drain, hang=_hang(register, view)), _step(view)
-    return replace(ledger, futile=0, step=old.step if step is None else step) if got_further else ledger
+    return replace(ledger, futile=0, streak=0, step=old.step if step is None else step) if got_further else ledger
 
 
 def _got_further(register: Register, view: View, policy: Policy) -> bool:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from rdzv_core.dynamic.machine.register import Closed, Outlook, Restart
+from rdzv_core.dynamic.machine.register import Closed, Outlook, Restart, Unfit
 from rdzv_core.errors import RendezvousClosedError, RendezvousNoProgressError, see
 
 
@@ -22,6 +22,7 @@ class News(Struct, frozen=True, kw_only=True):
     is_planned: bool = False
     """All members were at work when they were told to restart."""
     outlook: Outlook = Outlook.READY
+    unfit: Unfit | None = None
     is_over: bool = False
     """The register names another round, or is closed."""
     is_left_behind: bool = False
@@ -36,6 +37,14 @@ class Trouble(NamedTuple):
 
     text: str = ""
     kind: Restart | None = None
+
+
+def must_leave_unfit(news: News, unanswered: float, ttl: float) -> bool:
+    """Whether a member that has reported a failed check must leave (rule 21).
+
+    ``unanswered`` is the time in which the leader could have answered. One of an older release never does.
+    """
+    return news.is_over or news.unfit is Unfit.FEW or (news.unfit is None and unanswered > 2 * ttl)
 
 
 def closed_error(run_id: str, closed: Closed, outcome: str | None, closed_ttl: float) -> RendezvousClosedError:

@@ -26,6 +26,7 @@ class End:
     reason: str
     delay: float = 0.0
     """Seconds for which the leader must have wanted it."""
+    is_out_of_restarts: bool = False
 
 
 def end_of_job(view: View, standing: Standing, policy: Policy) -> End | None:
@@ -76,7 +77,7 @@ def _out_of_restarts(register: Register, view: View, standing: Standing) -> End 
         return None
     cause = failure_cause(view.live_members or standing.failed, register.round)
     assert cause is not None
-    return End(outcome="failed", reason=f"{cause.reason}; no restart was left")
+    return End(outcome="failed", reason=f"{cause.reason}; no restart was left", is_out_of_restarts=True)
 
 
 def _without_replacement(register: Register, view: View, standing: Standing, policy: Policy) -> End | None:

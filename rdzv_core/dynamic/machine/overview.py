@@ -10,7 +10,7 @@ from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import stragglers
 from rdzv_core.dynamic.machine.hangs import find_delay
 from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_by_nnodes
-from rdzv_core.dynamic.machine.register import Closed, Outlook, Register
+from rdzv_core.dynamic.machine.register import Closed, Outlook, Register, Unfit
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.dynamic.machine.standing import View, next_life, stand
 from rdzv_core.dynamic.machine.verdicts import has_time_to_save
@@ -142,6 +142,10 @@ def _with_nodes(view: View) -> Overview:
     reason = f" ({register.reason})" if register.reason else ""
     if register.outlook is Outlook.FAILING:
         sentence = f"Round {register.round} has failed with no restart left{reason}. Its workers get time to end."
+    elif register.unfit is Unfit.MOST and (faults := [r.report.unfit for r in view.reporting if r.report.unfit]):
+        sentence = f"Round {register.round} is over. Most hosts fail their checks, and wait: {faults[0]}."
+    elif register.pause and not standing.absent:
+        sentence = f"Round {register.round} is over{reason}. The next one follows a pause of {register.pause:g} s."
     elif standing.inside:
         sentence = f"Round {register.round} restarts{reason}. Still running: {_hosts(standing.inside)}."
     else:

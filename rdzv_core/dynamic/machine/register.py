@@ -48,6 +48,17 @@ class Outlook(Enum):
     """A member has failed with no restart left. The job fails, unless a member turns out to be lost."""
 
 
+class Unfit(Enum):
+    """How many members a hook keeps from joining the next round (rule 21)."""
+
+    FEW = "few"
+    """They leave."""
+    OPEN = "open"
+    """It depends on members that still stop their workers, or run their checks."""
+    MOST = "most"
+    """That is no fault of their hosts, so they wait."""
+
+
 class DrainKind(Enum):
     """Why a host or a node must stay out."""
 
@@ -142,6 +153,12 @@ class Ledger:
     """The ranks whose hosts were drained as slow."""
     hang: str = ""
     """If the last round hung: a checksum of its places and its counts of collectives."""
+    streak: int = 0
+    """How many times workers have failed: in the last round that got further, and since."""
+    suspect: str = ""
+    """The name that was blamed last, however long ago."""
+    tried: str = ""
+    """The last error that may be the program's, and for which a host was drained when no restart was left."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,12 +209,16 @@ class Register:
     outlook: Outlook = Outlook.READY
     excused: bool = False
     """A member has left because a scheduler has told it to. See :attr:`fails_at_loss`."""
+    pause: int = 0
+    """Seconds that the next round waits, because rounds fail without progress."""
+    unfit: Unfit | None = None
 
     def for_minor(self, minor: int) -> Register:
         """Without the fields that nodes of this minor version do not know."""
         if minor >= 1:
             return self
-        return replace(self, asked=(), notice=None, ledger=None, done="", job="", outlook=Outlook.READY, excused=False)
+        plain = replace(self, asked=(), notice=None, ledger=None, done="", job="", outlook=Outlook.READY, excused=False)
+        return replace(plain, pause=0, unfit=None)
 
     @property
     def command(self) -> str:

@@ -161,6 +161,10 @@ class Report:
     standstill: Standstill | None = None
     just_ended: bool = False
     """A worker has ended within ``stall_timeout``. The others may have waited for it until then."""
+    allowed: int = 0
+    """With a failure: the ``--max-restarts`` of its launcher."""
+    unfit: str = ""
+    """Why a hook keeps it from joining the next round."""
 
 
 NO_REPORT = Report()

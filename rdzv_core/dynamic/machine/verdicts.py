@@ -1,15 +1,18 @@
-"""What a leader does about bad nodes and notices (rules 17 to 19). ``fitness`` finds them."""
+"""What a leader does about bad nodes and notices (rules 17 to 19, and 21). ``fitness`` finds them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from rdzv_core.dynamic.machine.causes import stall_cause
+from rdzv_core.dynamic.machine.causes import Cause, stall_cause
 from rdzv_core.dynamic.machine.fitness import (
+    allowed_restarts,
     cause_of_end,
     cause_of_loss,
+    count_unfit,
     drain_for,
+    has_used_up_restarts,
     name_of,
     next_ledger,
     rank_of,
@@ -18,13 +21,28 @@ from rdzv_core.dynamic.machine.fitness import (
 from rdzv_core.dynamic.machine.outcome import describe_loss, losses_to_tell
 from rdzv_core.dynamic.machine.placement import choose
 from rdzv_core.dynamic.machine.record import Record, common_minor
-from rdzv_core.dynamic.machine.register import MOST_NAMES, DrainKind, Exclusion, Ledger, Register, Restart
+from rdzv_core.dynamic.machine.register import (
+    MOST_NAMES,
+    DrainKind,
+    Exclusion,
+    Ledger,
+    Outlook,
+    Register,
+    Restart,
+    Unfit,
+)
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.machine.rules import Policy
 from rdzv_core.dynamic.machine.standing import Standing, View
 
 SLOW_PATIENCE = 180.0
 """Seconds that a node must be slow before it is drained. If all get slower, each reports it within a minute."""
+
+FIRST_PAUSE, LONGEST_PAUSE = 2, 60
+"""Seconds between two rounds that fail without progress. Each pause is twice as long as the last."""
+
+RECOVERY = 30.0
+"""Seconds for the last hosts to pass their checks, when a fault of most hosts has ended for the others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,29 +128,84 @@ def _drain_slowest(register: Register, view: View, standing: Standing, policy: P
     return Intervention(register=_restarted(drained, standing.inside, reason), delay=SLOW_PATIENCE, about=node.node_id)
 
 
+def judge_unfit(view: View, standing: Standing) -> Intervention | None:
+    """Tell the members that fail their checks whether they must leave; None if the register says so already."""
+    register, unfit = view.register, count_unfit(view, standing)
+    if register is None or unfit is register.unfit or common_minor(view.records) < 1:
+        return None
+    delay = RECOVERY if register.unfit is Unfit.MOST and unfit is not None else 0.0
+    return Intervention(register=replace(register, unfit=unfit), delay=delay, about="recovery")
+
+
+def reprieve(register: Register, view: View, standing: Standing, policy: Policy) -> Register | None:
+    """A job is about to fail with no restart left. Restart it for nothing if the next round will drain the cause."""
+    cause = cause_of_end(view, policy)
+    if cause is None or not has_used_up_restarts(cause, view, policy):
+        return None
+    here = (*standing.inside, *standing.returned, *standing.newcomers)
+    nodes = [record for record in here if record.plays_by(register.rules) and not record.is_retired]
+    if settle_round(register, view, nodes, policy).drained.keys() <= register.drained.keys():
+        return None
+    reason = f"no restart is left, so the job goes on without {cause.host}: {cause.reason}"
+    return replace(register, restart=True, planned=False, outlook=Outlook.READY, reason=reason, trouble=None)
+
+
 def settle_round(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Register:
     """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
-    if not (policy.max_node_failures or policy.max_futile_rounds) or common_minor(view.records) < 1:
+    if common_minor(view.records) < 1:
         return register
     cause = cause_of_end(view, policy) or cause_of_loss(view)
     ledger = next_ledger(register, view, cause, policy)
-    if cause is not None and cause.node is not None and (kept := room_to_drain(register, view)) is not None:
-        name = name_of(cause.node, view)
-        others = tuple(failure for failure in ledger.failures if failure.name != name)
-        count = len(ledger.failures) - len(others)
-        if 0 < policy.max_node_failures <= count and _can_do_without(cause.node, candidates, register, policy):
-            rounds = "1 round" if count == 1 else f"{count} rounds"
-            reason = f"it has ended {rounds}; last, {ledger.failures[-1].reason}"
-            ledger = replace(
-                ledger,
-                failures=others,  # after `rdzv drain --undo` it starts at zero
-                futile=min(ledger.futile, max(0, policy.max_futile_rounds - count)),  # time to find a second bad host
-                drain=drain_for(cause, cause.node, view),
-            )
-            exclusion = Exclusion(reason=reason, kind=DrainKind.FAILURES)
-            return replace(register, drained={**kept, name: exclusion}, ledger=ledger)
+    if not (policy.max_node_failures or policy.max_futile_rounds):  # keep only what the pauses need
+        old = register.ledger or Ledger()
+        ledger = replace(old, streak=ledger.streak, step=ledger.step if ledger.streak else None)
+        return replace(register, ledger=ledger if ledger != Ledger() else None)
+    drained = cause and _drain_cause(cause, replace(register, ledger=ledger), view, candidates, policy)
     gave_up = cause is not None and 0 < policy.max_futile_rounds <= ledger.futile
-    return replace(register, ledger=replace(ledger, gave_up=gave_up) if ledger != Ledger() else None)
+    return drained or replace(register, ledger=replace(ledger, gave_up=gave_up) if ledger != Ledger() else None)
+
+
+def _drain_cause(
+    cause: Cause, register: Register, view: View, candidates: Sequence[Record], policy: Policy
+) -> Register | None:
+    """Return the register with the host drained; None if it stays. Its ledger has the last failure already."""
+    node, ledger, kept = cause.node, register.ledger or Ledger(), room_to_drain(register, view)
+    if node is None or kept is None or not policy.max_node_failures:
+        return None
+    drain = drain_for(cause, node, view)
+    others = tuple(failure for failure in ledger.failures if failure.name != drain.name)
+    count = len(ledger.failures) - len(others)
+    if count >= policy.max_node_failures:
+        rounds = "1 round" if count == 1 else f"{count} rounds"
+    elif has_used_up_restarts(cause, view, policy):
+        rounds = "more rounds than --max-restarts allows"
+        ledger = ledger if cause.is_card_fault else replace(ledger, tried=drain.symptom)
+    else:
+        return None
+    if not _can_do_without(node, candidates, register, policy):
+        return None
+    exclusion = Exclusion(reason=f"it has ended {rounds}; last, {ledger.failures[-1].reason}", kind=DrainKind.FAILURES)
+    ledger = replace(
+        ledger,
+        failures=others,  # after `rdzv drain --undo` it starts at zero
+        futile=min(ledger.futile, max(0, policy.max_futile_rounds - count)),  # time to find a second bad host
+        streak=0,
+        suspect="",
+        drain=drain,
+    )
+    return replace(register, drained={**kept, drain.name: exclusion}, ledger=ledger)
+
+
+def pause_before(settled: Register, view: View) -> int:
+    """Seconds that the next round waits. ``settled`` is the result of :func:`settle_round`.
+
+    Each node counts its own restarts, so a bug may end more rounds than ``--max-restarts``. Those get no pause.
+    Older nodes would count a pause against their join timeout.
+    """
+    streak = (settled.ledger or Ledger()).streak
+    if not 1 < streak <= allowed_restarts(view) or common_minor(view.records) < 6:
+        return 0
+    return min(FIRST_PAUSE << min(streak - 2, 10), LONGEST_PAUSE)
 
 
 def room_to_drain(register: Register, view: View) -> dict[str, Exclusion] | None:

@@ -36,8 +36,10 @@ from rdzv_core.api import (
     read_run_id,
 )
 from rdzv_core.backend import CoordinationBackend, RendezvousBackend
+from rdzv_core.dynamic.engine.contact import REMINDER
 from rdzv_core.dynamic.engine.orders import (
     Abandon,
+    CheckFailed,
     Close,
     Finish,
     Join,
@@ -54,7 +56,8 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersStalled,
 )
 from rdzv_core.dynamic.engine.workers import Deadline, storable
-from rdzv_core.dynamic.machine.news import News, Trouble
+from rdzv_core.dynamic.machine.news import News, Trouble, must_leave_unfit
+from rdzv_core.dynamic.machine.register import Unfit
 from rdzv_core.dynamic.machine.report import Notice, Stall, Standstill
 from rdzv_core.dynamic.runtime import slurm
 from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap, shares_agent_store
@@ -75,6 +78,7 @@ from rdzv_core.options import (
     join_timeout_of,
     read_options,
 )
+from rdzv_core.options.handler import ttl_of
 from rdzv_core.options.option import LONGEST
 from rdzv_core.options.reading import for_handler, set_for_launcher
 from rdzv_core.text import mask_secrets
@@ -93,6 +97,9 @@ LEAVE_SECONDS = 2.0
 
 FINISH_PAUSE = 0.01
 """Seconds between two looks at what the session knows of the end."""
+
+RECHECK_SECONDS = 2.0
+"""Seconds after which a member that waits asks its hooks again."""
 
 SLACK_SECONDS = 5.0
 """Seconds beyond a deadline after which the session itself must be stuck."""
@@ -272,8 +279,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         while self._unfollowed:
             said = "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone."
             logger.warning(said, self.get_run_id(), self._unfollowed.pop(0))
-        self._ask_before_joining()
         limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
+        self._ask_before_joining(limit)
         try:
             joined: Joined = self._ask(partial(Join, limit))
             self._ask_after_joining(joined)
@@ -554,9 +561,45 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             time.sleep(FINISH_PAUSE)
         return self._session.follower.may_depart
 
-    def _ask_before_joining(self) -> None:
-        for check in self._before_join:
-            self._obey_veto(check(self._settings.run_id, self.node_id))
+    def _ask_before_joining(self, limit: float) -> None:
+        veto = self._find_veto()
+        if veto is not None and self._session.follower.stage.member_of is not None and self._runner.is_running:
+            veto = self._outwait(veto, limit)
+        self._obey_veto(veto)
+
+    def _find_veto(self) -> str | None:
+        vetoes = (check(self._settings.run_id, self.node_id) for check in self._before_join)
+        return next((mask_secrets(str(veto)) for veto in vetoes if veto is not None), None)
+
+    def _outwait(self, veto: str | None, limit: float) -> str | None:
+        """Wait while other members may have the same fault (rule 21). Return the veto if this node must leave."""
+        session = self._session
+        began = asked_at = checked_at = remind_at = time.monotonic()
+        self._runner.post(CheckFailed(str(veto)))
+        while veto is not None:
+            now, news = time.monotonic(), self.news
+            if news.closed is not None or session.follower.workers.own_notice is not None:
+                return None  # the join fails at once, and says why
+            if session.failure is not None:
+                raise session.failure
+            if news.unfit is not None or session.contact.outage_since is not None:
+                asked_at = now
+            is_shared, left = news.unfit is Unfit.MOST, began + limit - now
+            if is_shared and left <= 0:
+                self.abandon()
+                text = f"Most hosts of run '{self.get_run_id()}' have failed their checks for {limit:.0f} s"
+                raise session.reporter.sign(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
+            if left <= 0 or not self._runner.is_running or must_leave_unfit(news, now - asked_at, ttl_of(self.options)):
+                return veto
+            if is_shared and now >= remind_at:
+                remind_at = now + REMINDER
+                text = "Most hosts fail their checks, so this one stays, and waits up to %.0f s for that to pass: %s."
+                logger.warning(text, left, veto)
+            if now >= checked_at + RECHECK_SECONDS:
+                veto, checked_at = self._find_veto(), time.monotonic()
+            else:
+                time.sleep(FINISH_PAUSE)
+        return None
 
     def _ask_after_joining(self, joined: Joined) -> None:
         report = self._session.follower.stage.report

@@ -66,6 +66,7 @@ class Limits(Struct, frozen=True, kw_only=True):
     fail_when_drained: bool = False
     can_restart: bool = True
     """False if the agent cannot go back from workers that have exited with 0."""
+    max_restarts: int = 0
 
 
 class Facts(Struct, frozen=True, kw_only=True):

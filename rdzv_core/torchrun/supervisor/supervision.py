@@ -65,6 +65,7 @@ def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
         leave_notice=options["leave_notice"],
         fail_when_drained=options["fail_when_drained"],
         can_restart=agent is not None,
+        max_restarts=0 if agent is None else agent.get_worker_group().spec.max_restarts,
     )
 
 
@@ -226,7 +227,8 @@ class Supervision:
 
     def _report(self, *, stopped: bool = False) -> None:
         step = furthest_step(sampler.signs for sampler in self._monitor.samplers.values()) if self._monitor else None
-        self._handler.report_workers(WorkersEnded(step, self.failure, final=self.state.is_final, stopped=stopped))
+        final, allowed = self.state.is_final, self._limits.max_restarts
+        self._handler.report_workers(WorkersEnded(step, self.failure, final=final, stopped=stopped, allowed=allowed))
 
     def _report_stacks(self) -> None:
         if self._monitor is not None:

@@ -20,7 +20,7 @@ signals, threads = str([*map(signal.getsignal, (1, 2, 3, 15))]), [thread.name fo
 progress.say("given", variables=variables, arguments=sys.argv, signals=signals, threads=threads)
 order = Path(os.environ["RDZV_TEST_PROGRESS"], f"fail-{rank}")
 while not order.exists():
-    worker.progress()
+    worker.progress(time.monotonic_ns() // 10**6)  # each round gets further, so no pause follows it
     time.sleep(0.02)
 order.unlink()
 sys.exit(42)
