@@ -38,7 +38,7 @@ GRACE = 60
 """Seconds for a job to start, and to end after a verdict."""
 
 REPORT = re.compile(
-    r"^\[rdzv\] (.{19}).* (?:is delayed|has stalled): (?:rank \d+ on (\S+) has kept)?(.*)", re.MULTILINE
+    r"^\[rdzv\] (.{19}).* (?:is delayed|has stalled \(a hang\)): (?:rank \d+ on (\S+) has kept)?(.*)", re.MULTILINE
 )
 """The time of a line in the log, the host that it says the others wait for, and the rest."""
 

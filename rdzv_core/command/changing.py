@@ -20,7 +20,7 @@ from rdzv_core.dynamic.machine.verdicts import room_to_drain
 from rdzv_core.options import Option
 from rdzv_core.runs import NodeOverview, Overview, look, open_run, rewrite, visible
 from rdzv_core.runs.present import read_view
-from rdzv_core.text import clean, count_nodes
+from rdzv_core.text import clean, count_nodes, show_duration
 
 NOTICE = Option(
     name="notice",
@@ -45,6 +45,7 @@ def _restart(given: Namespace) -> None:
         reason = f"{_who()} ran `rdzv restart`"
         # If it restarts already, or has ended, there is nothing to do.
         rewrite(handler.backend, lambda now: None if now.disturbed or now.closed else _restarting(now, seen, reason))
+    _say(f"The workers of run '{given.run}' restart in a new round.")
 
 
 def _restarting(register: Register, seen: Overview, reason: str) -> dict[str, Any]:
@@ -82,6 +83,7 @@ def _drain(given: Namespace) -> None:
             if not drained:
                 raise ValueError(f"Run '{given.run}' does not keep '{given.node}' out.")
             rewrite(handler.backend, lambda now: {"drained": _drained_except(now, *drained)})
+            _say(f"'{given.node}' may join run '{given.run}' again. Start its launcher if it has exited.")
             return
         theirs = _on(given.node, seen.nodes)
         if not theirs:
@@ -90,6 +92,13 @@ def _drain(given: Namespace) -> None:
         what = f"Take '{given.node}' out of run '{given.run}', with {len(theirs)} of its {len(seen.nodes)} nodes?"
         _confirm(given, f"{what} {seen.sentence}")
         rewrite(handler.backend, lambda now: None if now.closed else _draining(now, handler.backend, given))
+    if all(node.state != "running" for node in theirs):
+        effect = "It runs no workers, so none restart."
+    elif given.notice and seen.state == "running":
+        effect = f"All workers get {show_duration(given.notice)} to save, and then restart without it."
+    else:
+        effect = "The workers restart without it."
+    _say(f"'{given.node}' leaves run '{given.run}', and is kept out until `rdzv drain --undo`. {effect}")
 
 
 def _draining(register: Register, backend: CoordinationBackend, given: Namespace) -> dict[str, Any]:
@@ -146,6 +155,10 @@ def _close(given: Namespace) -> None:
         _confirm(given, f"End run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
         handler.set_closed(f"closed by {_who()} with `rdzv close`")
         handler.leave("`rdzv close` has finished")
+    _say(
+        f"Run '{given.run}' is closed. Its workers get exit_timeout (20 s by default) to end by themselves, and are "
+        "then stopped."
+    )
 
 
 def free_command(parser: ArgumentParser) -> Action:
@@ -159,6 +172,11 @@ def _free(given: Namespace) -> None:
         seen = look(handler.backend)
         _confirm(given, f"Delete what the store holds of run '{given.run}'? {seen.sentence}")
         handler.backend.forget()
+    _say(f"Run '{given.run}' and its history are deleted.")
+
+
+def _say(text: str) -> None:
+    sys.stdout.write(f"{visible(text)}\n")
 
 
 def _add_arguments(parser: ArgumentParser) -> None:

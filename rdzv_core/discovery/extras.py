@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -78,3 +79,11 @@ class Installation:
             return ""
         unknown = "" if self.origin else f" (add --find-links FOLDER if {CORE} came from a folder of wheels)"
         return f"To get it{unknown}: {self.command(extra)}"
+
+
+@cache
+def name_release() -> str:
+    """Return ``rdzv-core`` with the installed version, for the first line of a log."""
+    import importlib_metadata
+
+    return f"{CORE} {next((found.version for found in importlib_metadata.distributions(name=CORE)), '(not installed)')}"

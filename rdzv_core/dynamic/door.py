@@ -10,6 +10,7 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersSaved,
     WorkersStalled,
 )
+from rdzv_core.dynamic.history.summary import VERBS, describe_job, describe_loss
 from rdzv_core.dynamic.machine.kinds import ABORT_STATUSES, Raised, judge_abort, judge_exception, judge_status
 from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
 from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE
@@ -23,6 +24,7 @@ __all__ = [
     "COMMAND_ATTRIBUTE",
     "JOB_ATTRIBUTE",
     "ONCE_ATTRIBUTE",
+    "VERBS",
     "DynamicRendezvousHandler",
     "Evidence",
     "News",
@@ -42,6 +44,8 @@ __all__ = [
     "WorkersSaved",
     "WorkersStalled",
     "closed_error",
+    "describe_job",
+    "describe_loss",
     "judge_abort",
     "judge_exception",
     "judge_status",

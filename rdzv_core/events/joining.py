@@ -25,8 +25,8 @@ class NodeJoining(Event):
             object.__setattr__(self, name, self.last_round or self.left)
 
     def _text(self) -> str:
-        since = f"after round {self.last_round}" if self.last_round else "for the first time"
-        return f"Node {self.node_id} ({self.addr}) joins run '{self.run_id}' {since}"
+        since = f"again after round {self.last_round}" if self.last_round else f"as {self.node_id}"
+        return f"This node ({self.addr}) joins run '{self.run_id}' {since}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,9 +117,9 @@ class NodeSpare(Event):
 
     def _text(self) -> str:
         if self.admitted_in is None:
-            return f"Node {self.node_id} is a spare: run '{self.run_id}' does not need it in round {self.round}"
+            return f"This node is a spare: round {self.round} does not need it"
         when = f"in {self.admitted_in:.0f} s" if self.admitted_in >= 1 else "now"
-        return f"Round {self.round} of run '{self.run_id}' restarts {when} to admit node {self.node_id}"
+        return f"Round {self.round} restarts {when} to admit this node"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +128,7 @@ class CommandDiffers(Event):
 
     level = logging.WARNING
     template = (
-        "The members of round {round} of run '{run_id}' have another command or working directory than node {node_id}. "
+        "The members of round {round} of run '{run_id}' have another command or working directory than this node. "
         "If this is another job, give it its own --rdzv-id: unless a round needs this node, its program does not run, "
         "and it exits with 1"
     )
@@ -141,7 +141,7 @@ class RankAssigned(Event):
     """This node is a member of a new round. It connects to the store of rank 0 next."""
 
     level = logging.DEBUG  # RoundCompleted follows, or RoundGivenUp
-    template = "Node {node_id} has rank {rank} of {world} in round {round} of run '{run_id}'"
+    template = "This node has rank {rank} of {world} in round {round}"
 
     round: int
     rank: int
@@ -151,11 +151,9 @@ class RankAssigned(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundCompleted(Event):
-    """This node is a member of a round that is complete; its workers can start."""
+    """A round begins with this node: its workers can start."""
 
-    template = (
-        "Round {round} of run '{run_id}' is complete: node {node_id} has rank {rank} of {world} after {waited:.2f} s"
-    )
+    template = "Round {round} begins"
 
     round: int
     round_id: str
@@ -163,6 +161,12 @@ class RoundCompleted(Event):
     world: int
     waited: float
     """Seconds since this node joined."""
+    addr: str = ""
+    """The address of this node."""
+
+    def _text(self) -> str:
+        host = self.addr or f"node {self.node_id}"
+        return f"{Event._text(self)} with {count_nodes(self.world)}; {host} has node rank {self.rank}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,7 +174,7 @@ class RoundGivenUp(Event):
     """This node was a member of a new round that failed before it was complete."""
 
     level = logging.WARNING
-    template = "Node {node_id} gives up round {round} of run '{run_id}': {reason}"
+    template = "This node gives up round {round}: {reason}"
 
     round: int
     reason: str
@@ -201,8 +205,7 @@ class JoinVetoed(Event):
     """The address or name of this host."""
 
     def _text(self) -> str:
-        host = f" ({self.addr})" if self.addr else ""
-        return f"Node {self.node_id}{host} may not join run '{self.run_id}': {self.reason}"
+        return f"{f'The node on {self.addr}' if self.addr else f'Node {self.node_id}'} may not join: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -210,7 +213,7 @@ class NodeDrained(Event):
     """Somebody has asked this node to leave the run, and to stay out."""
 
     level = logging.WARNING
-    template = "Node {node_id} leaves run '{run_id}' for good: {reason}"
+    template = "This node leaves the run for good: {reason}"
 
     reason: str
 

@@ -18,7 +18,7 @@ class LeaderChanged(Event):
     leads: bool
 
     def _text(self) -> str:
-        return f"Node {self.node_id} {'leads' if self.leads else 'no longer leads'} run '{self.run_id}'"
+        return f"This node {'leads' if self.leads else 'no longer leads'} the run"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,11 +46,14 @@ class RoundDecided(Event):
     short: float = 0.0
     """For how many of them too few nodes were there."""
 
+    @property
+    def changes(self) -> str:
+        """The hosts that are new, and those that are gone, for people."""
+        lists = {"new": self.joined, "gone": self.left}
+        return "; ".join(f"{what}: {some(hosts, MANY_NODES)}" for what, hosts in lists.items() if hosts)
+
     def _text(self) -> str:
-        changes = [
-            f"{what}: {some(who, MANY_NODES)}" for what, who in (("new", self.joined), ("gone", self.left)) if who
-        ]
-        return f"Leader {self.node_id} of run '{self.run_id}' starts {'; '.join([self.reason, *changes])}"
+        return f"The leader ({self.addr or self.node_id}) forms {'; '.join(filter(None, [self.reason, self.changes]))}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +72,7 @@ class MembersLost(Event):
 
     def _text(self) -> str:
         lost = named_nodes(self.lost, self.hosts)
-        return f"Round {self.round} of run '{self.run_id}' lost {lost}"
+        return f"Round {self.round} lost {lost}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +85,7 @@ class NodesWaiting(Event):
     waiting: int
 
     def _text(self) -> str:
-        return f"Round {self.round} of run '{self.run_id}' ends to admit {count_nodes(self.waiting)}"
+        return f"Round {self.round} ends to admit {count_nodes(self.waiting)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +93,7 @@ class RoundStalled(Event):
     """A round has ended because no worker progressed. The reason says where the workers were."""
 
     level = logging.WARNING
-    template = "Round {round} of run '{run_id}' has stalled: {reason}"
+    template = "Round {round} has stalled (a hang): {reason}"
 
     round: int
     host: str
@@ -102,10 +105,10 @@ class RoundStalled(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeFailed(Event):
-    """A round has ended because workers failed. ``host`` is the cause; empty if no single host can be named."""
+    """Workers have failed in a round that is over. ``host`` is the cause; empty if no single host can be named."""
 
     level = logging.WARNING
-    template = "Round {round} of run '{run_id}' ended because {reason}"
+    template = "In round {round}, {reason}"
 
     round: int
     host: str
@@ -117,7 +120,7 @@ class NodeSlow(Event):
     """This leader has found a member that is slower than the others."""
 
     level = logging.WARNING
-    template = "Host {host} is slow in round {round} of run '{run_id}': {reason}"
+    template = "Host {host} is slow in round {round}: {reason}"
 
     round: int
     host: str
@@ -129,7 +132,7 @@ class RanksWaiting(Event):
     """Ranks have not moved for ``hang_timeout``. The ``reason`` says where they are, and why the round goes on."""
 
     level = logging.WARNING
-    template = "Round {round} of run '{run_id}' is delayed: {reason}"
+    template = "Round {round} is delayed: {reason}"
 
     round: int
     host: str
@@ -142,7 +145,7 @@ class HostDrained(Event):
     """This leader has taken a bad node out of the run."""
 
     level = logging.DEBUG  # all nodes log HostKeptOut
-    template = "The leader drains {host} after round {round} of run '{run_id}': {reason}"
+    template = "The leader drains {host} after round {round}: {reason}"
 
     round: int
     host: str
@@ -154,7 +157,7 @@ class NoticeGiven(Event):
     """This leader has told all members that a node leaves soon."""
 
     level = logging.DEBUG  # its members log NoticeReceived
-    template = "The members of round {round} of run '{run_id}' get a notice: {reason}"
+    template = "The members of round {round} get a notice: {reason}"
 
     round: int
     reason: str
@@ -168,9 +171,7 @@ class DecisionDropped(Event):
     """The leader was slow to write a decision, and the run changed meanwhile."""
 
     level = logging.WARNING
-    template = (
-        "The leader of run '{run_id}' was slow, and dropped a decision that is outdated ({dropped}). Now: {reason}"
-    )
+    template = "The leader was slow, and dropped a decision that is outdated ({dropped}). Now: {reason}"
 
     dropped: str
     reason: str
@@ -181,7 +182,7 @@ class PlacementFailed(Event):
     """The placement hook gave no valid order, so the members are ordered by address."""
 
     level = logging.WARNING
-    template = "The placement hook failed for run '{run_id}', so ranks are ordered by address: {reason}"
+    template = "The placement hook failed, so ranks are ordered by address: {reason}"
 
     reason: str
 
@@ -198,7 +199,7 @@ class HintShared(Event):
 
     def _text(self) -> str:
         return (
-            f"{named_nodes(len(self.node_ids), self.node_ids)} of run '{self.run_id}' have "
+            f"{named_nodes(len(self.node_ids), self.node_ids)} have "
             f"rank_hint={self.rank_hint}, so round {self.round} orders them by address. "
             "Give each node its own rank_hint"
         )
@@ -224,7 +225,7 @@ class RecordIgnored(Event):
     """The store has a record of a node that cannot be read, or cannot be true."""
 
     level = logging.WARNING
-    template = "Run '{run_id}' goes on without node {ignored}, whose record is wrong: {reason}"
+    template = "The run goes on without node {ignored}, whose record is wrong: {reason}"
 
     ignored: str
     """The id of that node."""

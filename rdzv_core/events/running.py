@@ -23,21 +23,27 @@ class RoundDisturbed(Event):
     reason: str
     outlook: str = "ready"
     """``ready``; ``short`` if too few nodes are here for the next round; ``failing`` if no restart is left."""
+    cause: str = ""
+    """``loss``, ``failure``, ``stall``, ``unreachable``, ``request`` (also after a notice) or ``admission``."""
+    standstill: float = 0.0
+    """After a stall: the seconds for which the workers of this node had not moved when it last reported that."""
 
     def _text(self) -> str:
-        which = f"{self.round} of run '{self.run_id}'"
         if self.outlook == "failing":
-            return f"Round {which} cannot go on, and a node has no restart left ({self.reason})"
+            return f"Round {self.round} cannot go on, and a node has no restart left ({self.reason})"
         if self.outlook == "short":
-            return f"Round {which} cannot go on until enough nodes are here ({self.reason})"
-        return f"Restarting the workers of round {which} ({self.reason})"
+            return f"Round {self.round} cannot go on until enough nodes are here ({self.reason})"
+        if self.cause == "stall":
+            places = self.reason.removeprefix("no worker progresses: ")
+            return f"Round {self.round} has stalled (a hang): {places}. Restarting the workers"
+        return f"Restarting the workers of round {self.round} ({self.reason})"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgressResumed(Event):
     """A worker of this node has called ``progress()`` for the first time after a restart."""
 
-    template = "Round {round} of run '{run_id}' progresses: the restart cost {outage:.1f} s"
+    template = "Round {round} progresses: the restart cost {outage:.1f} s"
 
     round: int
     rank: int
@@ -59,7 +65,7 @@ class StartedOver(Event):
 
     level = logging.WARNING
     template = (
-        "Round {round} of run '{run_id}' begins at step {step}, although round {last_round} reached step {reached:,}. "
+        "Round {round} begins at step {step}, although round {last_round} reached step {reached:,}. "
         "Unless the program counts anew in each epoch or phase, that work is lost. The likely cause: no checkpoint "
         "is loaded. The script may not look for one, or look in another folder, or none was saved yet. "
         f"{see('It starts from step 0')}"
@@ -78,7 +84,7 @@ class TrainingChanged(Event):
     """A trainer's callback has found that the global batch or the place in the data is not that of the checkpoint."""
 
     level = logging.DEBUG  # the callback has warned on each node
-    template = "In round {round} of run '{run_id}', the trainer's callback warns: {reason}"
+    template = "In round {round}, the trainer's callback warns: {reason}"
 
     round: int
     rank: int
@@ -92,7 +98,7 @@ class NoticeReceived(Event):
     """A node leaves soon, so the workers of this one should save their work."""
 
     level = logging.WARNING
-    template = "Round {round} of run '{run_id}' restarts when all workers have saved, or in {patience:.0f} s: {reason}"
+    template = "Round {round} restarts when all workers have saved, or in {patience:.0f} s: {reason}"
 
     round: int
     patience: float
@@ -104,7 +110,7 @@ class NodeSuperseded(Event):
     """The others formed a new round without this node."""
 
     level = logging.WARNING
-    template = "Run '{run_id}' went on without node {node_id} of round {round}: {reason}"
+    template = "The job has gone on without this node, which is in round {round}: {reason}"
 
     round: int
     """The round that this node is in."""
@@ -116,7 +122,7 @@ class HostKeptOut(Event):
     """This node has read that another is drained."""
 
     level = logging.WARNING
-    template = "Run '{run_id}', now in round {round}, keeps {host} out: {reason}"
+    template = "The job keeps {host} out: {reason}"
 
     round: int
     host: str
@@ -129,7 +135,7 @@ class LauncherDied(Event):
     """The process of another node has died without leaving the run, so this node withdraws it."""
 
     level = logging.WARNING
-    template = "The launcher of node {dead} ({addr}) of run '{run_id}' has died"
+    template = "The launcher on {addr} has died"
 
     dead: str
     addr: str
@@ -140,7 +146,7 @@ class HostSilent(Event):
     """Another member answers neither on its connection nor through the store, so this node withdraws it."""
 
     level = logging.WARNING
-    template = "Node {dead} ({addr}) of run '{run_id}' does not answer: its host has lost power or its network"
+    template = "Host {addr} does not answer: it has lost power or its network"
 
     dead: str
     addr: str
@@ -160,7 +166,7 @@ class StoreLost(Event):
     """Seconds until this node gives up; 0.0 if it does not retry."""
 
     def _text(self) -> str:
-        lost = f"Node {self.node_id} cannot reach the {self.backend} store of run '{self.run_id}'"
+        lost = f"This node cannot reach the {self.backend} store"
         workers = "; its workers go on" if self.at_work else ""
         retries = f"; retrying for {self.patience:.0f} s" if self.patience > 0 else ""
         return f"{lost}{workers}{retries}: {self.error}"
@@ -171,7 +177,7 @@ class StoreBack(Event):
     """The backend's store answers again."""
 
     level = logging.WARNING
-    template = "Node {node_id} reaches the {backend} store of run '{run_id}' again after {outage:.1f} s"
+    template = "This node reaches the {backend} store again after {outage:.1f} s"
 
     outage: float
     """Seconds since it last answered."""
@@ -182,7 +188,7 @@ class NewsRelayed(Event):
     """This node cannot reach the store, and another has told it that its round or its job ends."""
 
     level = logging.WARNING
-    template = "{addr} cannot reach the store of run '{run_id}', but another node has told it that the round ends"
+    template = "{addr} cannot reach the store, but another node has told it that the round ends"
 
     addr: str
 
@@ -192,7 +198,7 @@ class RegisterRepublished(Event):
     """The store had lost the run's register, and this node restored it."""
 
     level = logging.WARNING
-    template = "The {backend} store lost the state of run '{run_id}': node {node_id} restored revision {revision}"
+    template = "The {backend} store lost the state of run '{run_id}': this node restored revision {revision}"
 
     revision: int
 
@@ -201,7 +207,7 @@ class RegisterRepublished(Event):
 class FinishAwaited(Event):
     """The workers of this node have finished, and others have not. Repeated each minute."""
 
-    template = "Node {node_id} has finished, and waits for the end of round {round} of run '{run_id}'; {reason}"
+    template = "This node has finished, and waits for the end of round {round}; {reason}"
 
     round: int
     reason: str
@@ -218,10 +224,11 @@ class RunClosed(Event):
     reason: str
     life: str = ""
     """Tells this job from others with the same run id."""
+    round: int = 0
+    """Its last round; 0 if there was none, or if it is not known."""
 
     def _text(self) -> str:
-        how = "" if self.outcome == "closed" else f" ({self.outcome})"
-        return f"Node {self.by} closed run '{self.run_id}'{how}: {self.reason}"
+        return f"The job has ended ({'by hand' if self.outcome == 'closed' else self.outcome}): {self.reason}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,4 +239,4 @@ class NodeLeft(Event):
     kind: LeaveKind = "other"
 
     def _text(self) -> str:
-        return f"Node {self.node_id} leaves run '{self.run_id}'{f': {self.reason}' if self.reason else ''}"
+        return f"This node leaves the run{f': {self.reason}' if self.reason else ''}"

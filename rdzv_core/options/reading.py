@@ -301,5 +301,6 @@ def describe(values: OptionValues) -> str:
         f"{option.name}={option.show(values[option.name])} ({values.sources[option.name]})"
         for option in values.options
         if values.sources[option.name] != "default"
+        and (values.sources[option.name], values[option.name]) != ("config timeout", 900)  # torchrun always passes it
     ]
     return ", ".join(given) or "default options"

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
 from rdzv_core.dynamic.history.books import Books, Cause, Sums
-from rdzv_core.dynamic.history.summary import describe_job
+from rdzv_core.dynamic.history.summary import VERBS, describe_job, describe_loss
 from rdzv_core.dynamic.history.totals import add_up
 from rdzv_core.errors import visible
 from rdzv_core.text import counted, read_time, show_duration
@@ -65,8 +65,9 @@ class Account:
     @property
     def sentence(self) -> str:
         """The account in one line."""
-        lost = self.lost_seconds or 0.0
-        return describe_job(self.outcome, self.rounds, self.seconds, lost, is_complete=self.is_time_complete) + "."
+        verb = VERBS.get(self.outcome, "Ended after") if self.outcome else "So far"
+        loss = describe_loss(self.lost_seconds or 0.0, self.rounds - 1, is_complete=self.is_time_complete)
+        return describe_job(verb, self.rounds, self.seconds, loss)
 
     @property
     def table(self) -> list[tuple[str, str, str, str]]:

@@ -8,8 +8,8 @@ import sys
 from typing import Any
 
 from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
+from rdzv_core.discovery.extras import name_release
 from rdzv_core.dynamic.door import DynamicRendezvousHandler
-from rdzv_core.events import log_events
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
@@ -21,6 +21,7 @@ from rdzv_core.torchrun.launch.override import (
     read_override,
     warn_of_unused_variables,
 )
+from rdzv_core.torchrun.log import log_of
 from rdzv_core.torchrun.private_torch import agent, assumptions
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,6 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
     _make_log_visible()
     print_errors_without_trace()
     run_id, endpoint = arguments.choose_run_id(params), arguments.choose_endpoint(params.endpoint, backend)
-    warn_of_unused_variables(os.environ)
     ours = RendezvousParameters(
         backend=backend,
         endpoint=endpoint,
@@ -43,7 +43,13 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
         local_addr=params.local_addr,
         **params.config,
     )
-    return _build(ours, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
+    handler = _build(ours, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
+    if run_id != params.run_id:
+        logger.info("No --rdzv-id was given: using '%s', from the Slurm job.", run_id)
+    if endpoint and not clean(params.endpoint or ""):
+        logger.info("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
+    warn_of_unused_variables(os.environ)
+    return handler
 
 
 def build_replacement(params: Any) -> Any:
@@ -60,7 +66,7 @@ def build_replacement(params: Any) -> Any:
         print_errors_without_trace()
         raise
     print_errors_without_trace()
-    logger.info("%s", override.summary)
+    logger.info("%s: %s", name_release(), override.summary)
     try:
         return _build(override.parameters, params.backend, has_default_id=override.may_share_id, override=override)
     except ValueError as error:
@@ -93,7 +99,7 @@ def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, overr
     from rdzv_core.torchrun.ready_file import keep_ready_file
     from rdzv_core.torchrun.recorder import TorchRecorder
 
-    handler.observe(Observers(events=log_events(logging.getLogger("rdzv_core"))))
+    handler.observe(Observers(events=log_of(handler)))
     handler.observe(Observers(events=TorchRecorder()))
     if ready_file := handler.options["ready_file"]:
         handler.observe(Observers(events=keep_ready_file(ready_file)))

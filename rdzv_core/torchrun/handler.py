@@ -58,7 +58,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._joining = Joining(handler, clock)
         self._preemption = Preemption(handler, clock)
         self._signals = LeaveSignals(lambda reason, kind: handler.post_leave(reason, kind=kind), self._take_sigterm)
-        self._leaving = Leaving(handler, self._let_go, self._say_last_words)
+        self._leaving = Leaving(handler, self._let_go)
         self._rounds = self._rounds_of(None)
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
@@ -189,7 +189,5 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._undo.close()
         self._rounds.close()
         self._signals.restore()
-
-    def _say_last_words(self) -> None:
         for watcher in self._watchers:
             carry_out(watcher.close(), self._handler)

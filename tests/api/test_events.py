@@ -63,6 +63,8 @@ VALUES: dict[str, Any] = {
     "short": 1.5,
     "seconds": 61.0,
     "repeated": 14,
+    "cause": "loss",
+    "standstill": 0.0,
 }
 
 
@@ -77,9 +79,8 @@ def sample(kind: type[Event], **values: Any) -> Event:
 
 @pytest.mark.parametrize("kind", EVENTS, ids=lambda kind: kind.__name__)
 class TestEveryEvent:
-    def test_its_sentence_names_run_and_values(self, kind: type[Event]):
+    def test_its_sentence_names_its_values(self, kind: type[Event]):
         event = sample(kind)
-        assert "job-7" in event.sentence
         assert event.sentence.endswith(".")
         assert "\n" not in event.sentence
         elsewhere = {
@@ -104,7 +105,13 @@ class TestEveryEvent:
             "idle",
             "short",
             "seconds",
+            "cause",
+            "standstill",
+            "by",
+            "dead",
         }
+        if kind in (events.RunClosed, events.HostKeptOut):
+            elsewhere.add("round")
         if kind in (events.RoundStalled, events.NodeFailed, events.RanksWaiting):
             elsewhere.add("host")  # its reason names it
         if kind is events.TrainingChanged:
@@ -141,9 +148,9 @@ class TestEveryEvent:
 @pytest.mark.parametrize(
     ("kind", "values", "sentence"),
     [
-        (events.NodeJoining, {"last_round": 0}, "Node n1 (192.0.2.1) joins run 'job-7' for the first time."),
-        (events.NodeJoining, {}, "Node n1 (192.0.2.1) joins run 'job-7' after round 2."),
-        (events.LeaderChanged, {"leads": False}, "Node n1 no longer leads run 'job-7'."),
+        (events.NodeJoining, {"last_round": 0}, "This node (192.0.2.1) joins run 'job-7' as n1."),
+        (events.NodeJoining, {}, "This node (192.0.2.1) joins run 'job-7' again after round 2."),
+        (events.LeaderChanged, {"leads": False}, "This node no longer leads the run."),
         (
             events.RoundAwaited,
             {"present": ("gpu-a", "gpu-b"), "patience": 840.0},
@@ -201,61 +208,59 @@ class TestEveryEvent:
         (
             events.RoundDecided,
             {"reason": "round 4 with 3 members", "left": ("gpu-a", "gpu-b")},
-            "Leader n1 of run 'job-7' starts round 4 with 3 members; new: gpu-c; gone: gpu-a, gpu-b.",
+            "The leader (192.0.2.1) forms round 4 with 3 members; new: gpu-c; gone: gpu-a, gpu-b.",
         ),
-        (events.NodeSpare, {}, "Round 4 of run 'job-7' restarts in 15 s to admit node n1."),
+        (events.NodeSpare, {}, "Round 4 restarts in 15 s to admit this node."),
         (
             events.NodeSpare,
             {"admitted_in": None},
-            "Node n1 is a spare: run 'job-7' does not need it in round 4.",
+            "This node is a spare: round 4 does not need it.",
         ),
-        (events.MembersLost, {}, "Round 4 of run 'job-7' lost 2 nodes (gpu-b, gpu-c)."),
+        (events.MembersLost, {}, "Round 4 lost 2 nodes (gpu-b, gpu-c)."),
         (
             events.MembersLost,
             {"lost": 1, "hosts": ()},
-            "Round 4 of run 'job-7' lost 1 node.",
+            "Round 4 lost 1 node.",
         ),
-        (events.NodesWaiting, {}, "Round 4 of run 'job-7' ends to admit 1 node."),
+        (events.NodesWaiting, {}, "Round 4 ends to admit 1 node."),
         (
             events.RoundDisturbed,
             {"reason": "at the barrier: 192.0.2.9"},
-            "Restarting the workers of round 4 of run 'job-7' (at the barrier: 192.0.2.9).",
+            "Restarting the workers of round 4 (at the barrier: 192.0.2.9).",
         ),
         (
             events.RunClosed,
             {"reason": "its workers have succeeded"},
-            "Node n9 closed run 'job-7' (success): its workers have succeeded.",
+            "The job has ended (success): its workers have succeeded.",
         ),
         (
             events.RunClosed,
             {"outcome": "closed", "reason": "rdzv close"},
-            "Node n9 closed run 'job-7': rdzv close.",
+            "The job has ended (by hand): rdzv close.",
         ),
-        (events.NodeLeft, {}, "Node n1 leaves run 'job-7': The last call has ended."),
-        (events.NodeLeft, {"reason": ""}, "Node n1 leaves run 'job-7'."),
+        (events.NodeLeft, {}, "This node leaves the run: The last call has ended."),
+        (events.NodeLeft, {"reason": ""}, "This node leaves the run."),
         (
             events.HintShared,
             {},
-            "2 nodes (n2, n3) of run 'job-7' have rank_hint=1, so round 4 orders them by address. Give each node its "
-            "own rank_hint.",
+            "2 nodes (n2, n3) have rank_hint=1, so round 4 orders them by address. Give each node its own rank_hint.",
         ),
         (
             events.StoreLost,
             {},
-            "Node n1 cannot reach the redis store of run 'job-7'; its workers go on; retrying for 300 s: connection "
-            "refused.",
+            "This node cannot reach the redis store; its workers go on; retrying for 300 s: connection refused.",
         ),
         (
             events.StoreLost,
             {"error": "Is there a server?", "at_work": False},
-            "Node n1 cannot reach the redis store of run 'job-7'; retrying for 300 s: Is there a server?",
+            "This node cannot reach the redis store; retrying for 300 s: Is there a server?",
         ),
         (
             events.StoreLost,
             {"error": "a password is wanted", "at_work": False, "patience": 0.0},
-            "Node n1 cannot reach the redis store of run 'job-7': a password is wanted.",
+            "This node cannot reach the redis store: a password is wanted.",
         ),
-        (events.StoreBack, {}, "Node n1 reaches the redis store of run 'job-7' again after 12.3 s."),
+        (events.StoreBack, {}, "This node reaches the redis store again after 12.3 s."),
     ],
 )
 def test_sentences(kind: type[Event], values: dict[str, Any], sentence: str):

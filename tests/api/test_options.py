@@ -334,11 +334,11 @@ def test_a_secret_is_never_shown():
 
 
 def test_the_options_that_were_given_fit_one_line():
-    text = describe(read({"timeout": 900, "db": "3", "scale_up_delay": 0.1}, {"RDZV_TLS": "1"}))
+    text = describe(read({"timeout": 800, "db": "3", "scale_up_delay": 0.1}, {"RDZV_TLS": "1"}))
     assert text == (
-        "join_timeout=900 s (config timeout), scale_up_delay=0.1 s (config), db=3 (config), tls=true (RDZV_TLS)"
+        "join_timeout=800 s (config timeout), scale_up_delay=0.1 s (config), db=3 (config), tls=true (RDZV_TLS)"
     )
-    assert describe(read()) == "default options"
+    assert describe(read()) == describe(read({"timeout": 900})) == "default options", "torchrun passes that itself"
 
 
 def test_values_cannot_be_changed():

@@ -122,7 +122,7 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
     for handler in join.handlers:
         handler.leave("the run is closed")
     events = await_history(8)
-    assert "closed run" in rdzv("history", RUN)[1]
+    assert "The job has ended (by hand)" in rdzv("history", RUN)[1]
     kinds = [event["event"] for event in events]
     assert kinds == ["round_decided", "round_completed"] * 3 + ["run_closed", "account"]
     assert (events[-1]["rounds"], events[-1]["causes"]["other"]["restarts"]) == (3, 2)

@@ -59,7 +59,7 @@ def node(backend: str, endpoint: str) -> Iterator[Callable]:
 def test_a_run_whose_nodes_were_killed_is_lost(backend: str, endpoint: str, rdzv):
     with subprocess.Popen([sys.executable, "-c", NODE, backend, endpoint], stdin=subprocess.PIPE) as process:
         try:
-            eventually("it runs", lambda: "is complete" in rdzv("history", "job"), within=90, every=0.2)
+            eventually("it runs", lambda: "begins with" in rdzv("history", "job"), within=90, every=0.2)
         finally:
             process.kill()
     eventually("it is lost", lambda: "are lost" in rdzv("show", "job"), every=0.5)

@@ -100,18 +100,18 @@ def remembering(*events: Event) -> MemoryBackend:
 @pytest.mark.parametrize(
     ("events", "state", "sentence"),
     [
-        ([FIRST, END], "ended", "The run ended at 15:31:07 UTC (success), on gpu-1: done?."),
-        ([TIMEOUT], "ended", "The run ended at 15:31:07 UTC (gave up), on node n1: 1 of 2 came."),
+        ([FIRST, END], "ended", "The job ended at 15:31:07 UTC (success): done?."),
+        ([TIMEOUT], "ended", "The job ended at 15:31:07 UTC (gave up): 1 of 2 came."),
         (
             [FIRST, END, TIMEOUT],
             "ended",
-            "The run ended at 15:31:07 UTC (success), on gpu-1: done?. Nodes that came later formed no round, and gave "
+            "The job ended at 15:31:07 UTC (success): done?. Nodes that came later formed no round, and gave "
             "up at 15:31:07 UTC.",
         ),
         (
             [FIRST, DRAIN, SECOND, END],
             "ended",
-            "The run ended at 15:31:07 UTC (success), on gpu-1: done?. Kept out: gpu-2.",
+            "The job ended at 15:31:07 UTC (success): done?. Kept out: gpu-2.",
         ),
         ([FIRST, LOSS, SECOND], "lost", f"{LOST}: gpu-1. Last failure: lost gpu-2 (15:31:07 UTC)."),
         ([veto("gpu-3"), FIRST, LOSS, END, replace(FIRST, round_id="r3")], "lost", f"{LOST}: gpu-1, gpu-2."),
@@ -143,7 +143,8 @@ def test_a_round_is_decided_before_it_is_complete_even_if_the_leader_writes_late
 
 
 def test_the_history_names_the_host_of_each_node_once():
-    assert sentences([FIRST, END, veto("gpu-3")])[1:] == [
-        "Node n1 (gpu-1) closed run 'a' (success): done?.",
-        "Node n9 (gpu-3) may not join run 'a': no disk.",
+    of_old_release = RoundCompleted(**ABOUT, round=1, round_id="r1", rank=0, world=2, waited=0.1)
+    assert sentences([FIRST, of_old_release, veto("gpu-3")])[1:] == [
+        "Round 1 begins with 2 nodes; node n1 (gpu-1) has node rank 0.",
+        "The node on gpu-3 may not join: no disk.",
     ]

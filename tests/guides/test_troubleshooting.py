@@ -36,7 +36,7 @@ def test_it_has_enough_nodes(reader):
 
 
 def test_the_node_is_a_spare(reader):
-    reader.play("Log", f"$ {TORCHRUN} --nnodes=1 {IDLE}\n... Round 1 of run 'my-job' is complete ...")
+    reader.play("Log", f"$ {TORCHRUN} --nnodes=1 {IDLE}\n... Round 1 begins ...")
     reader.play("Log of the other node", f"$ {TORCHRUN} --nnodes=1 {IDLE}")
     reader.follow(PAGE, "The node is a spare")
 

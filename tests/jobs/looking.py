@@ -81,8 +81,8 @@ def last_to_say(job: Job, words: str) -> Node | None:
 
 
 def leader(job: Job) -> Node | None:
-    """The node that decided the last round."""
-    return last_to_say(job, "starts round")
+    """The node that decided the last round. It has logged that with ``LOGLEVEL=DEBUG``."""
+    return last_to_say(job, "forms round")
 
 
 def host(job: Job) -> Node | None:

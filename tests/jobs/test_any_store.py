@@ -45,7 +45,7 @@ def test_survivors_of_a_stopped_launcher_go_on_without_a_restart(make, end, numb
     end.touch()
     job.expect_to_end_well(*survivors)
     assert job.statuses()[victim.name] == 1
-    assert " closed run " not in victim.log()
+    assert "The job has ended" not in victim.log()
 
 
 @pytest.mark.parametrize("found_by", ["connection", "ttl"])
@@ -55,7 +55,9 @@ def test_survivors_of_a_killed_launcher_re_form(make, end, found_by):
     It is the leader that is killed, if it does not host the store. Where connections tell, no TTL ends during the test.
     """
     conf = {"keep_alive_interval": 100} if found_by == "connection" else {"peer_connections": False}
-    job = three_at_work(make, worker="alone", conf={**CONF, **conf}, arguments=[f"--until={end}"])
+    job = three_at_work(
+        make, worker="alone", conf={**CONF, **conf}, arguments=[f"--until={end}"], environment={"LOGLEVEL": "DEBUG"}
+    )
     victim = next(node for node in (leader(job), *job.nodes.values()) if node is not host(job))
     survivors = others(job, victim)
 
@@ -158,7 +160,7 @@ def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
     job.wait(all_well, "the good end of both")
     assert attempts == {"a": 6, "b": 6}
     # A worker may be stopped before its first line, because the other has failed.
-    in_a_round = [f"Round 1 of run '{job.run_id}' is complete" in node.log() for node in job.nodes.values()]
+    in_a_round = ["Round 1 begins" in node.log() for node in job.nodes.values()]
     assert all(in_a_round), "a launcher was refused"
 
 

@@ -128,7 +128,9 @@ def test_a_failure_counts_although_its_node_comes_back_last(make):
     failing, slow_to_end = bad.worker_pids()
 
     os.kill(failing, signal.SIGKILL)
-    job.wait(lambda: "after round 1" in follower.log(), "the other node at the barrier")
+    job.wait(
+        lambda: f"Run '{job.run_id}' has" in follower.log().partition("Restarting")[2], "the other node at the barrier"
+    )
     os.kill(slow_to_end, signal.SIGKILL)
     wait_for_history(job, "the workers on 127.0.0.2 failed")
 

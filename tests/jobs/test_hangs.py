@@ -101,7 +101,7 @@ def test_a_hang_before_the_first_collective_names_one_of_several_workers_of_a_ho
 )
 def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):
     job = run(*deeds)
-    job.wait(lambda: "is complete" in logs(job), "the first round")
+    job.wait(lambda: "begins with" in logs(job), "the first round")
     for deed in deeds:
         said = r"rank 2 on 127.0.0.3 has kept 2 ranks waiting in wait_as_nccl \S+ for (\d+) s; it works in \S+ \S+"
         before = len(logs(job).split("is delayed"))
@@ -196,7 +196,7 @@ def test_a_hang_ends_however_the_program_is_started(tmp_path, way):
     )
 
     assert status == 0, log
-    assert "has stalled: rank 1 on 127.0.0.1 is in sleeps (stock.py:" in log
+    assert "has stalled (a hang): rank 1 on 127.0.0.1 is in sleeps (stock.py:" in log
     assert "in sleeps\n" in log, "the stack"
     if way == "warm":
         assert "Local rank 1 starts warm" in log

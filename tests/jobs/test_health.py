@@ -83,5 +83,5 @@ def test_pairs_measure_only_after_a_failure_if_asked_so(make):
     job.start("b", "--fail-at=3")
     job.expect_to_end_well()
     for node in job.nodes.values():
-        first, _, second = node.log().partition("after round 1")
+        first, _, second = node.log().partition("Round 2 begins")
         assert ("MB/s" in first, "MB/s" in second) == (False, True), job.story()

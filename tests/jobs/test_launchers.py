@@ -99,7 +99,7 @@ def test_an_unchanged_command_survives_the_loss_of_node_0(job, launcher, store, 
     wait_for_world(job, 2, "first", "other")
     if launcher != DYNAMIC:
         assert (rounds(first), rounds(other)) == ([(0, 2)], [(1, 2)])
-    assert other.log().count("INFO RDZV_OVERRIDE replaces") == 1
+    assert other.log().count("INFO rdzv-core ...: RDZV_OVERRIDE replaces") == 1
     assert not re.search("WARNING.*RDZV_", other.log())
 
     job.wait(lambda: steps_in(first, 0) > 15, "a checkpoint")

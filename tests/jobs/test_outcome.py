@@ -130,7 +130,7 @@ def test_after_sigterm_a_launcher_that_is_done_waits_for_as_long_as_its_notice(r
 def test_sigterm_with_leave_notice_gives_143_also_between_rounds(run):
     job, a, b = run("2", "ab", {"leave_notice": 600, "exit_timeout": 0}, max_restarts=1)
     b.kill()
-    job.wait(lambda: a.log().count(" joins run ") == 2, "its next join")
+    job.wait(lambda: "needs a replacement" in a.log(), "its next join")
     a.signal(signal.SIGTERM)
     assert job.statuses("a") == {"a": 143}
 

@@ -38,7 +38,7 @@ def test_each_node_warns_also_when_none_of_the_first_round_is_left(make_job: Mak
     job.expect_to_end_well("c", "d")
 
     assert "although" not in a.log()
-    assert [node.log().count(f"Round 3 of run '{job.run_id}' begins at step 1,") for node in (c, d)] == [1, 1]
+    assert [node.log().count("Round 3 begins at step 1,") for node in (c, d)] == [1, 1]
     events = history(job.endpoint, job.run_id, "folder")
     assert [event["round"] for event in events if event["event"] == "started_over"] == [2, 3]
     assert "no checkpoint is loaded" in rdzv(job.endpoint, "folder", "show", job.run_id)

@@ -46,7 +46,7 @@ def test_a_launcher_stopped_in_its_first_wait_leaves_at_once(redis_job, number, 
         job.wait(lambda name=name: "joins run" in job.nodes[name].log(), f"{name} at the barrier")
     job.nodes[victim].signal(number)
     assert job.statuses(victim) == {victim: {signal.SIGTERM: 143, signal.SIGINT: -2}[number]}
-    assert "leaves run" in job.nodes[victim].log(), "it has said so, and was not found out after its TTL"
+    assert "leaves the run" in job.nodes[victim].log(), "it has said so, and was not found out after its TTL"
 
     job.start("third")
     job.start("fourth")
@@ -135,7 +135,7 @@ def test_a_member_that_dies_before_it_reaches_the_store_holds_nobody_up(redis_jo
     for name in "bc":
         job.start(name)
     job.wait(lambda: "would reach its store" in doomed.log(), "the doomed member seated")
-    job.wait(lambda: all("is complete" in job.nodes[n].log() for n in "bc"), "the others in the round")
+    job.wait(lambda: all("begins with" in job.nodes[n].log() for n in "bc"), "the others in the round")
 
     doomed.kill()
     job.expect_to_end_well("b", "c")

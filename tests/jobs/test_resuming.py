@@ -129,12 +129,9 @@ def expect_warning(job: Job, names: str, left_out: int) -> None:
     for node in map(job.nodes.get, names):
         (warning,) = re.findall("RendezvousCallback: .*", node.log())
         assert warning in PAGE.read_text()
-        assert (
-            "A STEP BEGINS"
-            not in node.log().partition(f"Round 2 of run '{job.run_id}' is complete")[2].split(warning)[0]
-        )
-        last = node.log().splitlines()[-1].partition(" WARNING ")[2]
-        assert last == (LAST_LINE.format(job.run_id, left_out) if left_out else "")
+        assert "A STEP BEGINS" not in node.log().partition("Round 2 begins")[2].split(warning)[0]
+        last = node.log().splitlines()[-2].partition(" WARNING ")[2]
+        assert (last == LAST_LINE.format(job.run_id, left_out)) if left_out else "has left out" not in last
     events = [event for event in history(job.endpoint, job.run_id, "redis") if event["event"] == "training_changed"]
     assert (events[0]["round"], events[0]["left_out"]) == (2, left_out)
     assert events[0]["reason"] in warning
@@ -176,7 +173,7 @@ def test_the_last_line_remembers_an_earlier_resume(start_usual: Callable[..., Jo
     job.nodes["c"].kill()
     job.expect_to_end_well("a", "b", "d")
     assert repeated_and_left_out(job) == (0, 80)
-    assert all(job.nodes[name].log().splitlines()[-1].endswith(LAST_LINE.format(job.run_id, 80)) for name in "abd")
+    assert all(job.nodes[name].log().splitlines()[-2].endswith(LAST_LINE.format(job.run_id, 80)) for name in "abd")
 
 
 WHOLE_JOB = """

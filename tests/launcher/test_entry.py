@@ -202,7 +202,7 @@ def test_events_reach_the_log(monkeypatch: pytest.MonkeyPatch, caplog):
     handler.shutdown()
     with pytest.raises(torch_api.RendezvousClosedError):
         joining.result(within=SOON)
-    assert "leaves run 'job-7'" in caplog.text
+    assert "leaves the run" in caplog.text
 
 
 def as_the_launcher_calls(call: Callable[[], Any], max_restarts: int) -> None:
@@ -264,7 +264,7 @@ def test_events_reach_torchs_recorder_if_somebody_listens(monkeypatch: pytest.Mo
     done = told["rdzv_core:round_completed"]
     assert (done.run_id, done.hostname, done.pid, done.rank) == ("job-7", "host-a", os.getpid(), 0)
     assert done.node_state is NodeState.RUNNING
-    assert done.message.startswith("Round 2 of run 'job-7' is complete")
+    assert done.message.startswith("Round 2 begins")
     assert told["rdzv_core:node_joining"].node_state is NodeState.INIT
     assert told["rdzv_core:run_closed"].node_state is NodeState.SUCCEEDED
     assert told["rdzv_core:join_given_up"].node_state is NodeState.FAILED

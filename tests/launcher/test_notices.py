@@ -42,5 +42,7 @@ def test_the_leader_hears_it_once_in_each_round():
 
 
 def test_the_log_says_what_sigterm_does_only_with_leave_notice():
-    assert "25 s" in said(begun(Notices, leave_notice=25.0).begin(Round()))
-    assert not said(begun(Notices).begin(Round()))
+    notices = Notices({"leave_notice": 25.0})
+    assert "25 s" in said(notices.begin(Round()))
+    assert not said(notices.begin(Round(number=2))), "once is enough"
+    assert not said(Notices({"leave_notice": 0.0}).begin(Round()))

@@ -75,12 +75,12 @@ def view(*records: Record, **more: object) -> View:
             "restarting",
             "Round 4 is over (lost: gpu-c (rank 2)). It waits for 1 more: 1 of at least 2 nodes are here.",
         ),
-        (view(closed=ENDED), "closed", "The run was closed by a at noon (failed): its workers have failed."),
-        (view(closed=BY_HAND), "closed", "The run was closed by ann at noon: wrong data."),
+        (view(closed=ENDED), "closed", "The job ended at noon (failed): its workers have failed."),
+        (view(closed=BY_HAND), "closed", "The job ended at noon (by hand): wrong data."),
         (
             view(record("b"), record("x", after="l1"), closed=ENDED),
             "closed",
-            "The run was closed by a at noon (failed): its workers have failed. These have not left yet: gpu-b. It "
+            "The job ended at noon (failed): its workers have failed. These have not left yet: gpu-b. It "
             "starts again. It waits for 1 more: 1 of at least 2 nodes are here.",
         ),
     ],

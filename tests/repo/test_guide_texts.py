@@ -36,7 +36,7 @@ def test_only_the_helper_names_an_entry_and_always_by_a_literal():
         "gives up round",
         "cannot reach rank 0",
         "has finished, and waits for the end of round",
-        "went on without node",
+        "has gone on without this node",
         "has stalled",
         "ends to admit",
         "changes the training",

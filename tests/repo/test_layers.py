@@ -19,7 +19,7 @@ PARTS = (
     ("dynamic.engine",),
     ("dynamic",),
     ("runs",),
-    ("torchrun.rules", "torchrun.proc"),
+    ("torchrun.rules", "torchrun.proc", "torchrun.log"),
     ("torchrun.private_torch",),
     ("torchrun.launch", "torchrun.barriers"),
     ("torchrun.watchers",),

@@ -6,6 +6,7 @@ import logging
 import os
 from contextlib import suppress
 from datetime import timedelta
+from importlib.metadata import version
 
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryRegister, MemoryStore
@@ -93,8 +94,9 @@ def test_a_creator_reads_the_options_and_tells_what_is_doubtful(backend: MemoryB
     assert doubt.startswith("run 'job-7': last_call_timeout (900 s) is not below join_timeout (900 s)")
     (told,) = [r.getMessage() for r in ours if r.levelno == logging.INFO]
     assert told == (
-        "run 'job-7': uses backend 'memory' with join_timeout=900 s (config), last_call_timeout=900 s (config), "
-        "keep_alive_interval=2 s (config)"
+        f"rdzv-core {version('rdzv-core')}: run 'job-7', backend 'memory', join_timeout=900 s (config), "
+        "last_call_timeout=900 s (config), "
+        "keep_alive_interval=2 s (config)."
     )
 
 

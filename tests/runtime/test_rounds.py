@@ -106,8 +106,9 @@ def test_a_spare_leaves_in_peace_when_the_job_ends(party: Party):
     assert members[0].handler.shutdown()
     with pytest.raises(RendezvousGracefulExitError) as told:
         waiting.result(within=SOON)
-    assert told.value.message.startswith("This node was a spare of run 'job-7', which has ended without it: closed by")
-    assert members[0].handler.node_id in told.value.message
+    assert told.value.message == (
+        "This node was a spare of run 'job-7', which has ended without it (ended): shutdown() was called."
+    )
 
 
 # --- members that are lost ------------------------------------------------------------------------------------

@@ -122,7 +122,7 @@ def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, 
     assert next(seen["runs"] for seen in runs if seen["runs"])[0][0] == run
     second = join(run)
     assert {first.result().rank, second.result().rank} == {0, 1}
-    seen = next(seen for seen in page if seen["state"] == "running" and "is complete" in str(seen["history"]))
+    seen = next(seen for seen in page if seen["state"] == "running" and "begins with" in str(seen["history"]))
     assert [node[:3] for node in seen["nodes"]] == [[0, "127.0.0.1", "running"], [1, "127.0.0.1", "running"]]
 
     status, picture = get(dashboard, f"/timeline.svg?{urlencode({'run': run})}")

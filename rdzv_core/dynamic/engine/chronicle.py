@@ -102,5 +102,4 @@ class Chronicle:
 
 def _standstill(view: View) -> float:
     """The seconds for which no member had moved, as they have reported."""
-    parts = ([part.seconds for part in (r.report.stall, r.report.standstill) if part] for r in view.reporting)
-    return min((max(seconds) for seconds in parts if seconds), default=0.0)
+    return min(filter(None, (record.report.still_seconds for record in view.reporting)), default=0.0)

@@ -531,9 +531,8 @@ class Follower:
         self._loss_untold, self._has_command_run = seat.round_id, True
         follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, seat.round, False
         waited = self._clock.monotonic() - joining.since
-        self._reporter.tell(
-            RoundCompleted, round=seat.round, round_id=seat.round_id, rank=seat.rank, world=seat.world, waited=waited
-        )
+        place = {"round": seat.round, "round_id": seat.round_id, "rank": seat.rank, "world": seat.world}
+        self._reporter.tell(RoundCompleted, **place, waited=waited, addr=self._presence.identity.addr)
         joined = Joined(seat, message.address or address, message.store, joining.was_spare, follows_loss)
         resolve(joining.promise, joined)
 
@@ -589,8 +588,15 @@ class Follower:
         if register.lost and not register.restart and register.round_id == self._loss_untold:
             self._loss_untold, is_news = "", True
         if is_news:
-            outlook = register.outlook.value
-            self._reporter.tell(RoundDisturbed, round=register.round, reason=register.reason, outlook=outlook)
+            kind, report = register.restart_kind, self.stage.report
+            self._reporter.tell(
+                RoundDisturbed,
+                round=register.round,
+                reason=register.reason,
+                outlook=register.outlook.value,
+                cause=kind.name.lower() if kind else "",
+                standstill=report.still_seconds if kind is Restart.STALL and report.round == register.round else 0.0,
+            )
 
     def _answer_rollcall(self) -> None:
         stored = self._replica.stored
@@ -625,8 +631,8 @@ class Follower:
         if seat is not None and stored is not None and stored.life != seat.life:
             self.claim()  # adrift: the next life must not take this node for a newcomer
         if self.news.closed is None:
-            life = known.life if known is not None else ""
-            self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, life=life)
+            which = {"life": known.life, "round": known.round} if known is not None else {}
+            self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which)
         is_superseded = seat is not None and known is not None and (known.round_id != seat.round_id or not known.closed)
         must_stop = seat is not None and not stage.done and (closed.stops_workers or is_superseded)
         gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
@@ -650,7 +656,9 @@ class Follower:
             )
             self.fail(RendezvousStateError(text))
         elif answer.spare and not gave_up:
-            text = f"This node was a spare of run '{run}', which has ended without it: {answer.why}."
+            text = (
+                f"This node was a spare of run '{run}', which has ended without it ({closed.outcome}): {closed.reason}."
+            )
             self.fail(RendezvousGracefulExitError(text))
         else:
             self.fail(closed_error(run, closed, outcome, self._settings.closed_ttl))

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from rdzv_core.text import counted, show_duration
 
-_VERBS = {
-    "": "So far",
+VERBS = {
     "success": "Succeeded after",
     "failed": "Failed after",
-    "no progress": "Failed after",
     "closed": "Closed by hand after",
+    "ended": "Ended after",
 }
+"""How the sentence begins, by the outcome of the job."""
 
 
-def describe_job(outcome: str, rounds: int, seconds: float | None, lost: float, *, is_complete: bool) -> str:
-    """Return ``Succeeded after 3 rounds in 2 h 10 min; 95 s were lost to 2 restarts``. See :func:`describe_loss`."""
+def describe_job(verb: str, rounds: int, seconds: float | None, loss: str) -> str:
+    """Return ``Succeeded after 3 rounds in 2 h 10 min; 95 s were lost to 2 restarts.``, or the like."""
     length = "" if seconds is None else f" in {show_duration(seconds)}"
-    loss = describe_loss(lost, rounds - 1, is_complete=is_complete)
-    return f"{_VERBS.get(outcome, 'Ended after')} {counted(rounds, 'round')}{length}{loss and f'; {loss}'}"
+    return f"{verb} {counted(rounds, 'round')}{length}{loss and f'; {loss}'}."
 
 
 def describe_loss(seconds: float, restarts: int, *, is_complete: bool) -> str:

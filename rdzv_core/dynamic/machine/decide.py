@@ -325,7 +325,7 @@ def _form(
     seats = place(policy.placement, chosen, view.members or {})
     number = 1 + max(last, register.round)
     reason = f"round {number} with {len(seats)} {'member' if len(seats) == 1 else 'members'}"
-    if register.restart:
+    if register.restart and register.trouble is not Restart.STALL:  # a stall has an event of its own
         reason += f"; {register.reason}"
     if no_connection := unreachable(standing.returned):
         reason += f"; in the last one: {no_connection}"
@@ -475,8 +475,9 @@ def _why(view: View, standing: Standing, waiting: int, lost: int) -> tuple[str, 
     elif not lost and view.register and (cause := failure_cause(view.live_members, view.register.round)):
         parts.append(cause.reason)
         trouble = Restart.FAILURE
-    elif waiting and (standing.returned or standing.newcomers):
-        parts.append("waiting: " + some([r.addr for r in (*standing.returned, *standing.newcomers)], 4))
+    elif waiting:
+        groups = {"left the round": () if lost else standing.returned, "waiting to join": standing.newcomers}
+        parts += [f"{what}: {some([r.addr for r in records], 4)}" for what, records in groups.items() if records]
     return "; ".join(parts), trouble
 
 

@@ -49,9 +49,12 @@ def must_leave_unfit(news: News, unanswered: float, ttl: float) -> bool:
 
 def closed_error(run_id: str, closed: Closed, outcome: str | None, closed_ttl: float) -> RendezvousClosedError:
     """Return the error for a node that finds its run closed."""
+    end = (
+        f"Run '{run_id}' was closed at {closed.at}{'' if closed.by_hand else f' ({closed.outcome})'}: {closed.reason}."
+    )
     if outcome == "no progress":
-        return RendezvousNoProgressError(f"Run '{run_id}' was {closed}. {see('It restarts again and again')}")
+        return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
     remedy = "To run the job again, start torchrun again on all nodes."
     if closed.by_hand:
         remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."
-    return RendezvousClosedError(f"Run '{run_id}' was {closed}. {remedy}")
+    return RendezvousClosedError(f"{end} {remedy}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -156,8 +157,7 @@ def _with_nodes(view: View) -> Overview:
 def _without_nodes(view: View, past: Past) -> Overview:
     nodes = _nodes(view, {})
     if (end := past.end) is not None:
-        sentence = f"The run ended at {end.at} ({end.outcome}), on {view.hosts.get(end.by, f'node {end.by}')}: "
-        sentence += f"{end.reason.rstrip('.')}."
+        sentence = _describe_end(end)
         if past.gave_up_at:
             sentence += f" Nodes that came later formed no round, and gave up at {past.gave_up_at}."
         return Overview(state="ended", sentence=sentence, nodes=nodes, outcome=end.outcome, since=end.at)
@@ -175,7 +175,7 @@ def _without_nodes(view: View, past: Past) -> Overview:
 
 def _closed(view: View, closed: Closed) -> Overview:
     again, leaving = next_life(view)
-    sentence = f"The run was {replace(closed, by=view.hosts.get(closed.by, closed.by))}."
+    sentence = _describe_end(closed)
     if leaving:
         sentence += f" These have not left yet: {_hosts(leaving)}."
     if again.records:
@@ -184,6 +184,11 @@ def _closed(view: View, closed: Closed) -> Overview:
     states |= dict.fromkeys((r.node_id for r in again.records), "waiting")
     nodes = _nodes(again, states, leaving)
     return Overview(state="closed", sentence=sentence, nodes=nodes, outcome=closed.outcome, since=closed.at)
+
+
+def _describe_end(end: Closed) -> str:
+    when = re.sub(r"\.[0-9]+", "", end.at)
+    return f"The job ended at {when} ({'by hand' if end.by_hand else end.outcome}): {end.reason.rstrip('.')}."
 
 
 def _troubles(view: View, register: Register) -> dict[str, tuple[str, str]]:

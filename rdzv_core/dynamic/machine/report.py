@@ -166,6 +166,11 @@ class Report:
     unfit: str = ""
     """Why a hook keeps it from joining the next round."""
 
+    @property
+    def still_seconds(self) -> float:
+        """For how long its workers had stalled or stood still when it reported that; 0 if they have not."""
+        return max((part.seconds for part in (self.stall, self.standstill) if part), default=0.0)
+
 
 NO_REPORT = Report()
 

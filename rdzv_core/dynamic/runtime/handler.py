@@ -36,6 +36,7 @@ from rdzv_core.api import (
     read_run_id,
 )
 from rdzv_core.backend import CoordinationBackend, RendezvousBackend
+from rdzv_core.discovery.extras import name_release
 from rdzv_core.dynamic.engine.contact import REMINDER
 from rdzv_core.dynamic.engine.orders import (
     Abandon,
@@ -644,6 +645,7 @@ def open_handler(
     kind: type[Handler] = DynamicRendezvousHandler,  # type: ignore[assignment]
     defaults: Mapping[str, Any] | None = None,
     node_id: str | None = None,
+    location: str = "",
 ) -> Handler:
     """Make the handler of a backend from the parameters that a launcher collected. Every plugin's creator calls it.
 
@@ -657,6 +659,7 @@ def open_handler(
         defaults: Values for options of the handler that the user has not set, such as ``rank_hint``.
         node_id: The id of this node: 1 to 64 ASCII letters, digits, ``.``, ``_`` or ``-``. It must be new for each
             handler. None for a random one.
+        location: Where a store without an address is, such as a path, for the first line of the log. It has no secret.
 
     Raises:
         OptionError: An option is unknown, or its value is wrong; names all of them.
@@ -670,10 +673,12 @@ def open_handler(
     ]
     values = read_options(common, options, config=params.config, environ=os.environ)
     backend, endpoint = connect(values.only(options))
+    place = endpoint or location
+    about = f"run '{params.run_id}', backend '{backend.name}'{f' at {place}' if place else ''}"
+    if logger.isEnabledFor(logging.INFO):  # the version is read from a file
+        logger.info("%s: %s, %s.", name_release(), about, describe(values))
     for doubt in (*values.warnings, *doubts(values), *_doubts_on_reach(params, endpoint)):
         logger.warning("run '%s': %s", params.run_id, doubt)
-    where = f" at {endpoint}" if endpoint is not None else ""
-    logger.info("run '%s': uses backend '%s'%s with %s", params.run_id, backend.name, where, describe(values))
     return kind.with_options(
         values.only([option for option in values.options if option not in options]),
         backend,

@@ -44,7 +44,6 @@ def choose_run_id(params: Any) -> str:
     if not is_missing or (is_empty and params.max_nodes == 1):
         return run_id
     if of_slurm := slurm.read_run_id(os.environ):
-        logger.info("No --rdzv-id was given: using '%s', from the Slurm job.", of_slurm)
         return of_slurm
     if is_empty:
         text = (
@@ -105,8 +104,6 @@ def choose_endpoint(given: str | None, backend: str) -> str:
     if meant in registry.names() and meant.partition("-")[0] not in backend:  # its versions share schemes
         logger.warning("RDZV_ENDPOINT is not used: it is for the backend '%s', not for '%s'.", meant, backend)
         return ""
-    if endpoint:
-        logger.info("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
     return endpoint
 
 

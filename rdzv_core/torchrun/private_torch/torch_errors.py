@@ -13,6 +13,7 @@ from torch.distributed.elastic.rendezvous import api as torch_api
 from rdzv_core.dynamic.door import DynamicRendezvousHandler
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError, see
 from rdzv_core.options import OptionError
+from rdzv_core.torchrun.log import log_of
 from rdzv_core.torchrun.private_torch.agent import under_the_launcher
 from rdzv_core.torchrun.rules.status import LauncherResult, exit_status, result_after
 
@@ -51,7 +52,8 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
     closed = handler.news.closed
     reason = closed.reason if closed and handler.outcome in ("failed", "no progress") else own_reason
     entry = f" {see('It restarts again and again')}" if handler.outcome == "no progress" else ""
-    return reason and f"Failed: {reason.rstrip('.')}. Run '{handler.get_run_id()}' has ended.{entry}"
+    summary = log_of(handler).experience.describe("The job has had") or "The job has ended."
+    return reason and f"Failed: {reason.rstrip('.')}. {summary}{entry}"
 
 
 def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseException:

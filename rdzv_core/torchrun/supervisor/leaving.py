@@ -51,12 +51,10 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
 
 
 class Leaving:
-    """The end of one launcher. It calls ``before`` and ``after`` each time that the node leaves."""
+    """The end of one launcher. It calls ``before`` each time that the node leaves."""
 
-    def __init__(
-        self, handler: DynamicRendezvousHandler, before: Callable[[], None], after: Callable[[], None]
-    ) -> None:
-        self._handler, self._before, self._after = handler, before, after
+    def __init__(self, handler: DynamicRendezvousHandler, before: Callable[[], None]) -> None:
+        self._handler, self._before = handler, before
         self._has_failed = False
 
     def leave(
@@ -71,8 +69,6 @@ class Leaving:
         except Exception:
             logger.exception("Could not leave the rendezvous: the others notice after the keep-alive TTL.")
             return False
-        finally:
-            self._after()
 
     def after_sigterm(self) -> BaseException:
         """Leave, and return what ends the launcher."""
@@ -98,12 +94,14 @@ class Leaving:
 
     def as_ordered(self, supervision: Supervision, order: Exit) -> BaseException | None:
         """Leave, and return what ends the launcher; None if the job has succeeded meanwhile."""
-        run, news = self._handler.get_run_id(), self._handler.news
+        run = self._handler.get_run_id()
         is_done = supervision.state.work is Work.FINISHED
         unfinished = f"The workers of this node have finished, but run '{run}' has not succeeded"
         error: RendezvousError
         if order.ending is Ending.SIGTERM:
             return self.after_sigterm()
+        if order.ending is Ending.OUTCOME:
+            return self._after_outcome(order, unfinished if is_done else "")
         if order.ending is Ending.FINISH_TIMEOUT:
             self.leave("success", order.ending.value, kind="finish_timeout", timeout=None)
             if self._handler.outcome == "success":
@@ -119,10 +117,15 @@ class Leaving:
         else:
             self.leave(None, order.ending.value)
             error = supervision.store_error or RendezvousError(f"This node has left run '{run}': {order.ending.value}.")
-        if order.ending is not Ending.OUTCOME:
-            return ending_with(order.status, error)
-        if is_done or news.closed is None:
-            error = RendezvousClosedError(f"{unfinished}: {news.reason}." if is_done else f"Run '{run}' has ended.")
+        return ending_with(order.status, error)
+
+    def _after_outcome(self, order: Exit, unfinished: str) -> BaseException:
+        """Say why the launcher exits, and then leave: the line that sums up is the last."""
+        run, news = self._handler.get_run_id(), self._handler.news
+        if unfinished or news.closed is None:
+            error = RendezvousClosedError(f"{unfinished}: {news.reason}." if unfinished else f"Run '{run}' has ended.")
         else:
             error = closed_error(run, news.closed, news.outcome, self._handler.options["closed_ttl"])
-        return ending_with(order.status, error, last_line(self._handler))
+        ending = ending_with(order.status, error, last_line(self._handler))
+        self.leave(None, order.ending.value)
+        return ending

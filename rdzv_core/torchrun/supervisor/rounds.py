@@ -55,6 +55,8 @@ class Rounds:
         self._store: AgentStore | None = None
         """C++ keeps no reference to it."""
         self._monitor: Monitor | None = None
+        self._free: set[str] = set()
+        """The causes of which the log has said that they cost no restart."""
 
     @property
     def state_of_workers(self) -> str | None:
@@ -120,8 +122,7 @@ class Rounds:
         if self._monitor is not None and not self.is_steered and (failure := agents_failure()):
             self._handler.report_workers(WorkersEnded(None, failure))
         if self._handler.news.restart is Restart.STALL:
-            logger.info("If the workers only paused, raise the timeout, or call worker.progress(pause=SECONDS) before.")
-            self._say_it_is_free(logging.WARNING, "A stall", "always hangs")
+            self._say_it_is_free(logging.WARNING, "A hang", "always hangs")
         self._forget_round()
 
     def close(self) -> None:
@@ -155,7 +156,8 @@ class Rounds:
             supervision.close()
 
     def _say_it_is_free(self, level: int, cause: str, job: str) -> None:
-        if not self._handler.options["max_rounds_without_progress"]:
+        if not self._handler.options["max_rounds_without_progress"] and cause not in self._free:
+            self._free.add(cause)
             text = "%s costs none of --max-restarts. To end a job that %s, set max_rounds_without_progress.%s"
             entry = f" {see('It restarts again and again')}" if level >= logging.WARNING else ""
             logger.log(level, text, cause, job, entry)
@@ -168,6 +170,8 @@ class SteeredRounds(Rounds):
     _orphans: Orphans | None = None
     _last: Supervision | None = None
     """The round that has ended, until the next one has formed."""
+    _was_requested = False
+    """It has ended for a drain or a notice, so a member that is gone was not lost."""
 
     def begin(self, info: RendezvousInfo) -> AgentStore:
         """Also count the restart that has led here."""
@@ -208,7 +212,7 @@ class SteeredRounds(Rounds):
 
     def end(self) -> None:
         """Also keep what is needed to count the restart."""
-        self._last = self.current
+        self._last, self._was_requested = self.current, self._handler.news.restart is Restart.REQUEST
         super().end()
 
     def close(self) -> None:
@@ -229,7 +233,7 @@ class SteeredRounds(Rounds):
             self.agent._remaining_restarts -= 1
             most = self.agent.get_worker_group().spec.max_restarts
             logger.info("This node has used %d of its %d restarts.", most - self.agent._remaining_restarts, most)
-        elif self._handler.follows_loss:
+        elif self._handler.follows_loss and not self._was_requested:
             self._say_it_is_free(logging.INFO, "The loss of a node", "only loses nodes")
 
 

@@ -182,7 +182,7 @@ def _essence(standstill: Standstill | None) -> object:
 
 
 def _say_why(standstill: Standstill, timeout: float) -> Iterator[Action]:
-    still = f"The job hangs: no collective of this node has begun or ended for {standstill.seconds:.0f} s"
+    still = f"No collective of this node has begun or ended for {standstill.seconds:.0f} s"
     if standstill.overdue:
         remedy = "raise stall_timeout, or announce it with worker.progress(pause=SECONDS)"
         yield Say(WARNING, f"{still}, which is the limit of stall_timeout. If that was a healthy pause, {remedy}.")

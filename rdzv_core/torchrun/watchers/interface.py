@@ -91,7 +91,7 @@ class Watcher:
         return ()
 
     def close(self) -> Iterable[Action]:
-        """The launcher has left the run."""
+        """The launcher leaves the run."""
         return ()
 
     def hear(self, _event: Event, /) -> None:

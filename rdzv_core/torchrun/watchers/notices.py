@@ -16,12 +16,13 @@ EARLY_SAVE_SECONDS = 1.0
 class Notices(Watcher):
     """Have the workers saved?"""
 
-    _has_saved = False
+    _has_begun = _has_saved = False
     _saves_count_from = 0.0
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
         self._has_saved, self._saves_count_from = False, 0.0
-        if seconds := self.options["leave_notice"]:
+        if (seconds := self.options["leave_notice"]) and not self._has_begun:
+            self._has_begun = True
             yield Say(INFO, f"From now on, SIGTERM gives the workers {seconds:g} s to save their work.")
 
     def look(self, scene: Scene, /) -> Iterator[Action]:

@@ -70,7 +70,8 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
             params.local_addr = params.local_addr or outer_address()
         return _coordination(source, params, options), source.target.endpoint
 
-    handler: DynamicRendezvousHandler = open_handler(params, open_backend, options=C10D_OPTIONS)
+    file = params.endpoint if _read_options(params)["store_type"] == "file" else ""
+    handler: DynamicRendezvousHandler = open_handler(params, open_backend, options=C10D_OPTIONS, location=file)
     for sink in sinks:
         handler.observe(Observers(events=sink))
     return handler

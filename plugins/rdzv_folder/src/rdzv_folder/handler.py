@@ -27,7 +27,7 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
         backend = FolderBackend(folder, params.run_id, timeout)
         return backend, None
 
-    handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS)
+    handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS, location=str(folder))
     if params.max_nodes > 1:
         handler.observe(Observers(events=_AloneWarning(backend)))
     return handler
