@@ -415,6 +415,8 @@ def encode_record(record: Record) -> bytes:
         attrs[OWN_ATTRIBUTE] = str(record.minor)
     if record.tls:
         attrs[f"{OWN_ATTRIBUTE}.tls"] = "true"
+    if record.lags:
+        attrs[f"{OWN_ATTRIBUTE}.lags"] = "true"
     if record.report != NO_REPORT:
         for name, value in msgspec.json.decode(_encode_report(record.report)).items():
             if value not in (_STORED_DEFAULTS[name], []):
@@ -441,7 +443,7 @@ def decode_record(data: bytes) -> Record:
     fields = {
         key.removeprefix(prefix): msgspec.Raw(text) for key, text in record.attrs.items() if key.startswith(prefix)
     }
-    report, tls = NO_REPORT, fields.pop("tls", None) is not None
+    report, tls, lags = NO_REPORT, fields.pop("tls", None) is not None, fields.pop("lags", None) is not None
     if fields:
         with suppress(RendezvousStateError):  # the node can take part without it
             report = _decode_report(msgspec.json.encode(fields))
@@ -451,7 +453,7 @@ def decode_record(data: bytes) -> Record:
         report = replace(report, evidence=failure.evidence, symptom=failure.symptom)
     elif report.failure and version < 4 and _STORED_EVIDENCE[told := read_failure(report.failure).evidence][1]:
         report = replace(report, evidence=told)  # a kind that this node could not store
-    return replace(record, attrs=_of_hooks(record.attrs), minor=version, tls=tls, report=report)
+    return replace(record, attrs=_of_hooks(record.attrs), minor=version, tls=tls, lags=lags, report=report)
 
 
 def read_failure(text: str) -> WorkerFailure:

@@ -27,6 +27,7 @@ __all__ = [
     "JoinVetoed",
     "LauncherDied",
     "LeaderChanged",
+    "LeaderGaveWay",
     "LeaveKind",
     "MembersLost",
     "NewsRelayed",

@@ -22,6 +22,19 @@ class LeaderChanged(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LeaderGaveWay(Event):
+    """This node, the leader, reaches the store too slowly to notice lost nodes, and others are faster."""
+
+    level = logging.WARNING
+    template = (
+        "{addr} lets another node lead run '{run_id}': it reaches the store too slowly to notice lost nodes. Check the "
+        "network and the load of this host"
+    )
+
+    addr: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RoundDecided(Event):
     """This node, the leader, chose the members of a new round."""
 

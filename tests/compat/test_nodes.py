@@ -16,13 +16,14 @@ from urllib.request import urlopen
 
 import pytest
 import redis
+from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.launcher import FEWER_AT_FIRST, Job, Node
+from tests.jobs.launcher import FEWER_AT_FIRST, TTL, Job, Node
 from tests.jobs.looking import leader, rounds, wait_for_world, work_in_one_round
 from tests.jobs.test_reached import FORGETS
 
@@ -116,6 +117,24 @@ def test_a_killed_node_of_the_other_release_is_noticed_without_a_ttl(start, job,
     victim.kill()
     train_together(job, survivor)
     end_well(job, survivor)
+
+
+@pytest.mark.parametrize("store", ["redis"])
+@pytest.mark.parametrize(("stays", "is_cut_off"), [(LATEST, TODAY), (TODAY, LATEST)])
+def test_a_member_of_the_other_release_that_is_cut_off_is_vouched_for(start, job, stays, is_cut_off):
+    """A line that an older release does not know would end the connection, and with it the pleas."""
+    job.worker = "alone"
+    first = start(job, stays)
+    train_together(job, first)
+    host, _, port = job.endpoint.rpartition(":")
+    with FaultProxy(host, int(port)) as way:
+        job.endpoint = way.endpoint
+        second = start(job, is_cut_off)
+        train_together(job, first, second)
+        way.half_open()
+        job.let_pass(2 * TTL)
+        assert [world for _, world in rounds(first)] == [1, 2]
+        assert "lost" not in first.log()
 
 
 @pytest.mark.parametrize("store", ["c10d in a file"])

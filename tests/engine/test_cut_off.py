@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 from dataclasses import replace
+from random import Random
 from typing import Any
 
 import pytest
 
+from rdzv_core.dynamic.engine.contact import Contact
 from rdzv_core.dynamic.engine.orders import Call, Close, PeerTold
+from rdzv_core.dynamic.machine.record import MINOR, Record, able_to_lead
 from rdzv_core.dynamic.machine.register import rewritten
-from rdzv_core.dynamic.wire import encode_register
+from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.dynamic.wire import decode_record, encode_record, encode_register
 from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError
 from rdzv_core.events import RegisterRepublished
 from tests.engine.hall import RUN, Hall, Puppet
 
 DAY = 86400.0
+RULES = Rules(min_nodes=1, max_nodes=2, interval=5.0, ttl=15.0)
 
 
 @pytest.fixture
@@ -147,3 +152,55 @@ def test_an_end_that_a_peer_has_told_is_not_undone_when_the_register_has_expired
     hall.advance(20.0)
     assert isinstance(joining.exception(0), RendezvousClosedError)
     assert hall.register is None
+
+
+# --- a leader that cannot stay informed -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("seconds", "lags"),
+    [
+        ([1.2] * 6, False),
+        ([0.1, 4.0, 0.1], False),
+        ([1.3, 0.1, 1.3], True),
+        ([5.1], True),
+        ([5.1, *[0.1] * 5], True),
+        ([5.1, *[0.1] * 6], False),
+        ([0.1, None, None, 0.1, 0.1], False),
+        ([0.1, None, 0.1, None, 0.1], True),
+        ([None, 1.3], False),
+    ],
+)
+def test_when_a_node_lags(seconds: list[float | None], lags: bool):
+    """The times of its keep-alives; None for one that has failed."""
+    contact = Contact(RULES, Random(0))
+    for number, took in enumerate(seconds):
+        sent = 10.0 * number
+        if took is None:
+            contact.failed("no answer", sent)
+        else:
+            contact.time_keep_alive(sent, sent + took)
+            contact.kept_alive(sent)
+    assert contact.lags == lags
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_able"), [({}, True), ({"lags": True}, False), ({"minor": 5}, False), ({"min_nodes": 2}, False)]
+)
+def test_to_which_node_a_slow_leader_gives_way(fields: dict[str, Any], is_able: bool):
+    record = Record(node_id="n", seq=1, addr="h", pid=1, local_id=0, min_nodes=1, max_nodes=2, minor=MINOR)
+    stored = decode_record(encode_record(replace(record, **fields)))
+    assert bool(able_to_lead([stored], RULES)) == is_able
+
+
+def test_an_outage_of_the_whole_store_makes_no_node_lag(hall: Hall):
+    nodes = members(hall, "a", "b")
+    hall.advance(13.0)
+    for node in nodes:
+        node.cut = True
+        node.count()
+    hall.advance(11.0)
+    for node in nodes:
+        node.cut = False
+    hall.advance(60.0)
+    assert [node.count()["announce"] for node in nodes] == [0, 0]

@@ -176,7 +176,7 @@ def test_an_outage_of_thousands_of_tries_is_borne(hall: Hall):
     (node,) = in_a_round(hall, "a", store_outage_timeout=3600.0)
     node.cut = True
     hall.advance(2000.0)
-    assert node.count()["keep_alive"] > 1100, "more than the exponent of a float can bear"
+    assert node.count().total() > 1100, "more than the exponent of a float can bear"
     node.cut = False
     hall.advance(1.0)
     told = [e for e in node.events if isinstance(e, StoreLost | StoreBack)]
@@ -730,7 +730,8 @@ def test_a_slow_store_makes_a_round_late_and_no_work_is_done_twice(hall: Hall, s
     run_until(hall, a, joined.done)
     assert joined.result(0).seat.round == 1
     calls = a.count()
-    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (1, 1, 1)
+    says_it_lags = seconds > 1.25 and not only  # in place of a keep-alive
+    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (1 + says_it_lags, 1, 1)
     assert hall.back_door.page(hall.register.round_id, 0) is not None
     assert not any(isinstance(event, DecisionDropped) for event in a.events)
 
@@ -748,7 +749,7 @@ def test_a_record_outlasts_calls_that_are_several_slow_requests(hall: Hall, seco
     joined = a.join(timeout=600)
     run_until(hall, a, joined.done)
     calls = a.count()
-    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (1, 1, 1)
+    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (2, 1, 1), "it says once that it lags"
     assert not any("does not lead" in line for line in map(str, a.session.reporter.story))
 
 
@@ -757,9 +758,9 @@ def test_slow_keep_alives_are_rarer_and_last_longer_until_one_is_fast(hall: Hall
     sent: list[tuple[float, float]] = []
 
     def wait(call: Call) -> None:
-        if call.name == "keep_alive":
+        if call.name in ("keep_alive", "announce"):  # the second one says that it lags
             assert len(sent) < 2 or a.session.vouching.own_plea(a.session.follower.stage, hall.now) is None
-            sent.append((hall.now, call.args[2]))
+            sent.append((hall.now, call.args[-1]))
             assert len(sent) < 10, "it has time for nothing else"
             assert len(sent) != 5 or a.session.contact.at_risk_after < 15, "this one may shorten the TTL unanswered"
             hall.now += 8.0 * (len(sent) <= 3)

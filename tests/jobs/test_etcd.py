@@ -11,9 +11,10 @@ from functools import partial
 
 import pytest
 from rdzv_etcd import EtcdServer
+from rdzv_testing.proxy import FaultProxy
 
 from tests.jobs.etcd_cluster import Cluster
-from tests.jobs.launcher import FEWER_AT_FIRST, TTL, MakeJob
+from tests.jobs.launcher import CONF, FEWER_AT_FIRST, TTL, MakeJob
 from tests.jobs.looking import rounds, three_at_work, wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -118,3 +119,18 @@ def test_a_killed_launcher_is_missed_by_the_v2_api_too(etcd_job, end):
 
     end.touch()
     job.expect_to_end_well("a", "c")
+
+
+def test_a_leader_whose_requests_get_no_answers_loses_its_lease(etcd_job, server, end):
+    """etcd renews a lease at a request that needs no answer before it."""
+    conf = {**CONF, **FEWER_AT_FIRST, "peer_connections": False, "last_call_timeout": 0.2, "read_timeout": 0.5}
+    job = etcd_job("1:2", worker="alone", arguments=[f"--until={end}"], conf=conf)
+    with FaultProxy(server.host, server.port) as way:
+        job.endpoint = way.endpoint
+        job.start("leader")
+        wait_for_world(job, 1, "leader")
+        job.endpoint = server.endpoint
+        job.start("other")
+        wait_for_world(job, 2, "leader", "other")
+        way.drop_replies = True
+        wait_for_world(job, 1, "other")

@@ -84,7 +84,7 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
         plan = KINDS[chance.choice(list(special))](chance, plan)
     plan = replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
     plan = replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
-    return replace(plan, regroup=chance.choice((None, None, 0.5)))
+    return replace(plan, regroup=chance.choice((None, None, 0.5)), has_history=chance.random() < 0.7)
 
 
 def _some_kinds(chance: Random) -> list[str]:
@@ -126,6 +126,11 @@ def _back(chance: Random) -> float | None:
 
 def _odds(chance: Random) -> float:
     return chance.choice((0.0, 0.1, 0.5))
+
+
+def _delay(chance: Random) -> float:
+    """Above one interval, nodes stretch their TTL."""
+    return round(chance.choice((chance.uniform(0.1, 2.0), chance.uniform(0.1, 8.0))), 3)
 
 
 def _weather(chance: Random, plan: Plan) -> Weather:
@@ -170,7 +175,7 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     SlowShutdown: lambda c, p: SlowShutdown(at=_at(c), node=_place(c, p), seconds=round(c.uniform(1.0, 30.0), 3)),
     Stall: lambda c, _: Stall(at=_at(c), seconds=_short_or_long(c), drop=c.random() < 0.5),
     Weather: _weather,
-    SlowStore: lambda c, _: SlowStore(at=_at(c), seconds=_short_or_long(c), delay=round(c.uniform(0.1, 4.0), 3)),
+    SlowStore: lambda c, _: SlowStore(at=_at(c), seconds=_short_or_long(c), delay=_delay(c)),
     BadHost: lambda c, p: BadHost(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     Bug: lambda c, _: Bug(at=_at(c), seconds=2 * _short_or_long(c), moves=c.random() < 0.5),
     FailChecks: lambda c, p: FailChecks(
@@ -368,8 +373,7 @@ def _leaving(chance: Random, plan: Plan) -> Plan:
     at, faults = 10.0, []
     for _ in range(chance.randint(1, 4)):
         at = round(at + chance.uniform(0.0, 15.0), 3)
-        first = min(range(len(plan.nodes)), key=lambda place: plan.nodes[place].start)  # it leads, as likely as not
-        leaver = chance.choice((first, _place(chance, plan)))
+        leaver = chance.choice((_first_place(plan), _place(chance, plan)))
         faults.append(Leave(at=at, node=leaver, back_after=_back(chance)))
     return replace(plan, work=45.0, faults=(*plan.faults, *faults))
 
@@ -411,6 +415,47 @@ def _cut_off_then_gone(chance: Random, plan: Plan) -> Plan:
     endings = (kind(at=later, node=other) for kind in (PowerOff, Crash, FailWorkers))
     second = chance.choice((Pause(at=later, node=other, seconds=40.0), *endings))
     return replace(plan, work=90.0, faults=(*plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), second))
+
+
+def _left_behind(chance: Random, plan: Plan) -> Plan:
+    """A node loses only its store, and its workers need nobody. The others restart, or somebody closes the run."""
+    at, node = round(chance.uniform(8.0, 20.0), 3), _place(chance, plan)
+    later = round(at + chance.uniform(0.0, 20.0), 3)
+    news = chance.choice((FailWorkers(at=later, node=_place(chance, plan)), Rival(at=later, close=True)))
+    faults = *plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), news
+    return replace(plan, min_nodes=1, work=70.0, collective="independent", faults=faults)
+
+
+def _first_place(plan: Plan) -> int:
+    """Its node leads, unless something has happened to it."""
+    return min(range(len(plan.nodes)), key=lambda place: plan.nodes[place].start)
+
+
+def _back_after_the_end(chance: Random, plan: Plan) -> Plan:
+    """A node reaches nobody, or is frozen, until ``closed_ttl`` after the others have ended the job, or much longer."""
+    at, node = round(chance.uniform(8.0, 12.0), 3), _place(chance, plan)
+    seconds = round(chance.uniform(50.0, 58.0), 3)
+    unplugged = Partition(at=at, seconds=seconds, nodes=(node,)), SilentLink(at=at, seconds=seconds, node=node)
+    away = chance.choice((unplugged, unplugged, (Pause(at=at, seconds=3 * seconds, node=node),)))
+    end = chance.choice(((), (Rival(at=at + 2.0, close=True),)))
+    return replace(plan, min_nodes=1, work=15.0, faults=(*plan.faults, *away, *end))
+
+
+def _stays_slow(chance: Random, plan: Plan) -> Plan:
+    """The store is slow for minutes, for all or for one node. Meanwhile something happens to a node."""
+    at, node = round(chance.uniform(0.0, 20.0), 3), chance.choice((None, _first_place(plan), _place(chance, plan)))
+    slow = SlowStore(at=at, seconds=300.0, delay=_delay(chance), node=node)
+    kind = chance.choice((PowerOff, PowerOff, Crash, Leave, FailWorkers))
+    then = kind(at=round(at + chance.uniform(0.0, 40.0), 3), node=_place(chance, plan))
+    return replace(plan, work=150.0, join_timeout=400.0, faults=(*plan.faults, slow, then))
+
+
+def _one_way(chance: Random, plan: Plan) -> Plan:
+    """The leader's requests reach the store, and get no answers. Meanwhile a host loses power."""
+    at = round(chance.uniform(8.0, 20.0), 3)
+    deaf = Partition(at=at, seconds=55.0, nodes=(_first_place(plan),), way="replies")
+    dark = PowerOff(at=round(at + chance.uniform(0.0, 20.0), 3), node=_place(chance, plan))
+    return replace(plan, work=90.0, faults=(*plan.faults, deaf, dark))
 
 
 def _unplugged(chance: Random, plan: Plan) -> Plan:
@@ -485,6 +530,10 @@ KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     "failover": _failover,
     "unplugged": _unplugged,
     "cut off, then gone": _cut_off_then_gone,
+    "left behind": _left_behind,
+    "back after the end": _back_after_the_end,
+    "stays slow": _stays_slow,
+    "one way": _one_way,
     "old primary": _old_primary,
     "closed after a failover": _closed_after_failover,
     "last seconds": _last_seconds,

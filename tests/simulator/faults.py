@@ -11,6 +11,7 @@ from rdzv_testing.memory import Snapshot
 from rdzv_core.dynamic.machine.register import Closed, Exclusion, closing
 from rdzv_core.dynamic.machine.report import Notice
 from rdzv_core.dynamic.wire import encode_register
+from rdzv_core.events import RunClosed
 from tests.simulator.plan import (
     BadHost,
     Bug,
@@ -64,7 +65,7 @@ def schedule(world: World, fault: Fault) -> None:
 def _strike(world: World, fault: Fault) -> None:
     if world.transcript is not None:
         world.transcript.fault(fault)
-    world.laws.disturb(fault.end)
+    world.laws.disturb(fault.end, is_slowness=isinstance(fault, SlowStore))
     match fault:
         case Crash(node=place):
             _crash(world, world.at_place(place), orphans=fault.orphans, back_after=fault.back_after, place=place)
@@ -206,6 +207,8 @@ def _spoil(world: World, fault: Fault) -> None:
             closed = Closed(by="a person", outcome="closed", reason="enough", at="noon")
             register = closing(world.register, "rival", closed)
             world.laws.closed[register.life] = register
+            about = {"run_id": world.run_id, "node_id": closed.by, "backend": "memory", "life": register.life}
+            world.remember(RunClosed(**about, by=closed.by, outcome=closed.outcome, reason=closed.reason))
             world.store.poke(world.run_id, encode_register(register))
         case Rival() if world.register is not None:
             register = replace(

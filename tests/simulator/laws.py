@@ -8,11 +8,13 @@ to an end when the faults do), and ``sound`` (a session neither breaks nor spins
 from __future__ import annotations
 
 import traceback
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
+from rdzv_core.dynamic.engine.contact import LAG
 from rdzv_core.dynamic.engine.leading import STALE
 from rdzv_core.dynamic.engine.orders import Call, Close, Joined
+from rdzv_core.dynamic.engine.presence import stretch_for
 from rdzv_core.dynamic.machine.decide import HOLD_INTERVALS
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.record import Record
@@ -20,7 +22,7 @@ from rdzv_core.dynamic.machine.register import Closed, Register
 from rdzv_core.dynamic.wire import decode_page, decode_record, decode_register
 from rdzv_core.errors import RendezvousTimeoutError
 from tests.simulator.journal import Broken
-from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, Stall, Weather
+from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, SlowStore, Stall, Weather
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -36,6 +38,15 @@ SLACK = 2.0
 
 AT_ONCE = 0.2
 """Seconds within which survivors are told of a member that left."""
+
+CALLS_IN_A_ROW = 30
+"""Calls, one after the other, from a fault to the next round, with the keep-alives that are due on a slow store."""
+
+CALLS_TO_LEAVE = 4
+"""Calls until a member has heard of a restart, and has said that it has left. ``leave_timeout`` must allow for them."""
+
+INFORMED_UP_TO = 2.0
+"""Seconds by which each answer may be late, while a leader still stays informed."""
 
 MOST_COMMANDS = 6
 """Commands per node and round (I8)."""
@@ -75,6 +86,13 @@ class Laws:
         self.plan = world.plan
         self.quiet_since = 0.0
         """When the last fault, or the last coming or going of a node, was over."""
+        self._slow = [fault for fault in self.plan.faults if isinstance(fault, SlowStore)]
+        self._only_slow_since = replace(self.plan, faults=tuple({*self.plan.faults} - {*self._slow})).last_fault
+        """Like ``quiet_since``, except that the store may still be slow."""
+        self._delay = 0.0
+        """The longest delay of the store that may still be felt, to the tick."""
+        self._uninformed_since: dict[str, float] = {}
+        self._untold_since: dict[str, float] = {}
         self.rounds: dict[str, _Round] = {}
         self.latest: _Round | None = None
         self.closed: dict[str, Register] = {}
@@ -121,9 +139,21 @@ class Laws:
             stay += plan.bootstrap_timeout  # nobody is told that rank 0 is dead
         return plan.last_call + plan.ttl + plan.interval + 1.0 + SLACK + hold + stay
 
-    def disturb(self, until: float | None = None) -> None:
+    @property
+    def _stretch(self) -> int:
+        """By how much nodes may have stretched their intervals and TTLs."""
+        return stretch_for(self._delay + 0.01, self.plan.interval)
+
+    @property
+    def _time_to_learn(self) -> float:
+        """Seconds within which a node that reaches the store acts on what stands there (I6)."""
+        return self._stretch * self.plan.interval + SLACK + 4 * self._delay
+
+    def disturb(self, until: float | None = None, *, is_slowness: bool = False) -> None:
         """Something happened, or goes on until then, that restarts the time within which all must be well."""
-        self.quiet_since = max(self.quiet_since, self.world.agenda.now if until is None else until)
+        until = self.world.agenda.now if until is None else until
+        self.quiet_since = max(self.quiet_since, until)
+        self._only_slow_since = max(self._only_slow_since, self.world.agenda.now if is_slowness else until)
         self._rounds_since_quiet = 0
 
     # --- the store ---------------------------------------------------------------------------------------
@@ -211,6 +241,8 @@ class Laws:
                 raise Broken("I3", f"{node} wrote round {after.round} over round {before.round}")
             if before.closed is not None and after.closed != before.closed and not after.is_closed_by_hand:
                 self._replaces_end(node, after, before)
+        if after.closed is None and after.life in self.closed:
+            self._opens_again(node, self.closed[after.life])
         if after.closed is not None and after.closed.outcome == "success":
             self._is_done(f"{node} closed the run", after.round_id)
         if after.closed is not None:
@@ -238,6 +270,12 @@ class Laws:
         if before.closed.by_hand or not (is_newer_round or (is_other_end and after.closed in self._ends)):
             raise Broken("I5", f"{node} wrote revision {after.revision} over a closed register")
         self.closed.pop(after.life, None)
+
+    def _opens_again(self, node: Node, end: Register) -> None:
+        """I5: unless the store has lost data, no node doubts an end. Without a history, that has two limits."""
+        has_expired = end.is_closed_by_hand or self.world.agenda.now > self._closed_at + self.world.settings_of(0).keep
+        if self.world.data_lost_at is None and (end.life in self.world.remembered or not has_expired):
+            raise Broken("I5", f"{node} opened a life again that was {end.closed}")
 
     def _is_done(self, claim: str, round_id: str) -> None:
         """I9: no success unless the workers themselves know that the work is done."""
@@ -556,24 +594,74 @@ class Laws:
 
     def tick(self) -> None:
         """Look at all who wait, once in a while."""
+        if self._slow:
+            self._delay = max((fault.delay for fault in self._slow if self._is_felt(fault)), default=0.0)
         for node in self.world.nodes:
             self._knows_its_place(node)
+            self._hears_from_peers(node)
             self._is_known(node)
             self._is_released(node)
             self._waits_no_longer_than_told(node)
             self._count_as_spare(node)
             self._vouches_for_the_living(node)
+        self._leader_gives_way()
         self._progress()
+
+    def _is_felt(self, fault: SlowStore) -> bool:
+        """The store is slow, or a record that was stretched may still be there."""
+        stretch = stretch_for(fault.delay + 0.01, self.plan.interval)
+        return fault.at <= self.world.agenda.now <= fault.end + (stretch * self.plan.ttl if stretch > 1 else 0.0)
+
+    def _hears_from_peers(self, node: Node) -> None:
+        """I6: a member without its store stops its workers if a node that it is connected to knows that it must."""
+        seat, session, now = node.seat, node.session, self.world.agenda.now
+        is_deaf = not self.world.network.reaches(node) and not node.paused and node.agent.state == "running"
+        if (
+            is_deaf
+            and seat is not None
+            and not (session.follower.waiting or session.failure or node.stage.own_report.failure)
+        ):
+            known = [peer.session.replica.known for peer in self.world.bootstrap.peers_of(node) if not peer.paused]
+            if any(_ends_round(register, seat) for register in known):
+                limit = session.contact.at_risk_after + session.vouching.pause + CALL_SECONDS + SLACK + self._delay
+                if now - self._untold_since.setdefault(node.node_id, now) > limit:
+                    raise Broken("I6", f"{node} runs round {seat.round}, and its peer knows that this is over")
+                return
+        self._untold_since.pop(node.node_id, None)
+
+    def _leader_gives_way(self) -> None:
+        """I7: a node that is slow or gets no answers does not keep the lease while another could be informed."""
+        leader, plan, now = self.world.by_id.get(self.world.lease_owner), self.plan, self.world.agenda.now
+        since, self._uninformed_since = self._uninformed_since, {}
+        if (
+            leader is None
+            or not leader.alive
+            or leader.paused
+            or leader.session.contact.is_fit(leader.clock.monotonic())
+        ):
+            return
+        is_deaf = not self.world.network.reaches(leader)
+        if not is_deaf and not (self.world.network.delay(leader) and leader.served_since is not None):
+            return
+        others = [n for n in self.world.nodes if self.world.plays_by_the_rules(n) and n.node_id in self.world.live_ids]
+        # A node forgets its own trouble after six keep-alives.
+        if any(n.fine_since is not None and n.fine_since < now - 7 * plan.interval for n in others) or (
+            is_deaf and any(n.fine_since is not None for n in others)
+        ):
+            self._uninformed_since = {leader.node_id: since.get(leader.node_id, now)}
+            limit = (self._stretch + 1) * plan.ttl + 4 * self._delay + SLACK
+            if now - self._uninformed_since[leader.node_id] > limit:
+                raise Broken("I7", f"{leader} has led for {limit:.0f} s without being informed, and another could be")
 
     def _vouches_for_the_living(self, node: Node) -> None:
         """I6: nobody vouches for a member that has died or stands still, and so delays the next round."""
         seat = node.seat
-        ranks = node.stage.own_report.vouches if seat is not None and node.fine_since is not None else ()
+        ranks = node.stage.own_report.vouches if seat is not None and node.served_since is not None else ()
         seats = self._seats[seat.round_id] if seat is not None and ranks else {}
         members = [self.world.by_id[name] for name, rank in seats.items() if rank in ranks]
         is_wrong = any(member.paused or not member.alive for member in members)
         # One interval for the last plea, and another if rank 0 has passed it on.
-        if self._lasts(self._vouched_since, node, holds=is_wrong) > 2 * self.plan.interval + SLACK:
+        if self._lasts(self._vouched_since, node, holds=is_wrong) > self.plan.interval + self._time_to_learn:
             raise Broken("I6", f"{node} vouches for a member that has died or stands still")
 
     def _count_as_spare(self, node: Node) -> None:
@@ -603,13 +691,13 @@ class Laws:
         closed = register.closed if register is not None else None
         must_stop = seat is not None and node.agent.state == "running" and closed is not None and closed.stops_workers
         unaware = unaware or (must_stop and node.session.follower.waiting == 0)
-        if self._lasts(self._unaware_since, node, holds=unaware) > self.plan.interval + SLACK:
+        if self._lasts(self._unaware_since, node, holds=unaware) > self._time_to_learn:
             raise Broken("I6", f"{node} runs round {seat and seat.round} and has not learned that it is over")
 
     def _is_known(self, node: Node) -> None:
         """I6: a node that the store takes for dead says that it lives."""
         missing = node.agent.state in ("joining", "running", "barrier") and node.node_id not in self.world.live_ids
-        if self._lasts(self._unknown_since, node, holds=missing) > self.plan.interval + SLACK:
+        if self._lasts(self._unknown_since, node, holds=missing) > self._time_to_learn:
             raise Broken("I6", f"{node} is {node.agent.state}, and the store has no record of it")
 
     def _is_released(self, node: Node) -> None:
@@ -622,16 +710,16 @@ class Laws:
             and (register.closed is not None or register.life != seat.life)
             and node.agent.deaf_until < self.world.agenda.now
         )
-        if self._lasts(self._kept_since, node, holds=kept) > self.plan.interval + SLACK:
+        if self._lasts(self._kept_since, node, holds=kept) > self._time_to_learn:
             raise Broken("I7", f"{node} is kept in the exit barrier, though its run has ended")
 
     def _lasts(self, since: dict[str, float], node: Node, *, holds: bool) -> float:
-        """For how long something has held for a node that nothing keeps from the store."""
+        """For how long something has held for a node that reaches the store, however slowly."""
         now = self.world.agenda.now
-        if not holds or node.fine_since is None:
+        if not holds or node.served_since is None:
             since.pop(node.node_id, None)
             return 0.0
-        return now - max(since.setdefault(node.node_id, now), node.fine_since)
+        return now - max(since.setdefault(node.node_id, now), node.served_since)
 
     def _waits_no_longer_than_told(self, node: Node) -> None:
         """I7: every wait has a deadline."""
@@ -649,49 +737,68 @@ class Laws:
 
     def _not_past(self, node: Node, what: str, deadline: float) -> None:
         late = node.clock.monotonic() - max(deadline, node.resumed_at + SLACK)
-        if late > SLACK:
+        if late > SLACK + 2 * self._delay:
             raise Broken("I7", f"{node} still {what}, {late:.1f} s after its deadline")
 
     def _progress(self) -> None:
+        """I7: when all faults are over; and with more time while the store is slow."""
+        if self._stretch == 1:
+            self._progress_within(self.bound, max(self.quiet_since, self.world.last_fault))
+        if self._delay and (self._is_nobody_informed() or self.plan.leave_timeout < CALLS_TO_LEAVE * self._delay):
+            self._only_slow_since = max(self._only_slow_since, self.world.agenda.now)
+        elif self._delay:
+            stretched = (self._stretch - 1) * (self.plan.ttl + self.plan.interval)
+            self._progress_within(self.bound + stretched + CALLS_IN_A_ROW * self._delay, self._only_slow_since)
+
+    def _is_nobody_informed(self) -> bool:
+        """A member has vanished, the leader may be too slow to notice, and no node is fast."""
+        register, world = self.world.register, self.world
+        members = self._seats.get(register.round_id, ()) if register is not None else ()
+        if all(name in world.live_ids for name in members):
+            return False
+        delays = [world.network.delay(node) for node in world.nodes if world.plays_by_the_rules(node)]
+        return bool(delays) and min(delays) > LAG * self.plan.interval - 0.01 and max(delays) > INFORMED_UP_TO
+
+    def _progress_within(self, bound: float, quiet: float) -> None:
         now, plan = self.world.agenda.now, self.plan
-        quiet = max(self.quiet_since, self.world.last_fault)
-        if now <= quiet + self.bound:
+        if now <= quiet + bound:
             return
-        nodes = [n for n in self.world.nodes if n.fine_since is not None and self.world.plays_by_the_rules(n)]
+        nodes = [n for n in self.world.nodes if n.served_since is not None and self.world.plays_by_the_rules(n)]
         joining = [n for n in nodes if n.agent.state == "joining"]
         there = [n for n in nodes if n.agent.state in ("joining", "running", "stopping")]
-        active = [n for n in there if n.agent.deaf_until <= now - self.bound]
+        active = [n for n in there if n.agent.deaf_until <= now - bound]
         register = self.world.register
         ended = register is not None and register.closed is not None
         if (register is None or ended) and 2 * len(nodes) <= len(self.world.nodes):
             return  # most of those who are there want other rules
         if register is not None and ended:
-            self._after_the_end(register, nodes, joining, quiet)
+            self._after_the_end(register, nodes, quiet, bound)
             return
         if len(active) >= plan.min_nodes:
             for node in joining:
                 wait = now - max(node.agent.since, quiet)
-                if self._may_be_spare(node, wait):
+                if self._may_be_spare(node, wait - bound):
                     continue
-                if wait > self.bound:
+                if wait > bound:
                     raise Broken(
                         "I7", f"{node} has been at the barrier for {wait:.1f} s; {len(active)} nodes are there"
                     )
         for node in nodes:
-            self._was_told(node, quiet)
+            self._was_told(node, quiet, bound)
 
-    def _after_the_end(self, register: Register, nodes: list[Node], joining: list[Node], quiet: float) -> None:
+    def _after_the_end(self, register: Register, nodes: list[Node], quiet: float, bound: float) -> None:
         """I7: nodes of the run are told that it has ended. Newcomers begin it anew when those have left."""
-        if self.world.agenda.now < self._closed_at + AT_ONCE:
+        if self.world.agenda.now < self._closed_at + AT_ONCE + 4 * self._delay:
             return  # the news is on its way
+        joining = [n for n in nodes if n.agent.state == "joining"]
         newcomers = [n for n in joining if n.stage.after == register.life]
         enough = len(newcomers) >= self.plan.min_nodes and len(newcomers) == len(nodes)
         for node in joining:
             wait = self.world.agenda.now - max(node.agent.since, quiet)
-            if wait > self.bound and (enough or node not in newcomers):
+            if wait > bound and (enough or node not in newcomers):
                 raise Broken("I7", f"{node} has been at the barrier of a run that has ended for {wait:.1f} s")
 
-    def _may_be_spare(self, node: Node, wait: float) -> bool:
+    def _may_be_spare(self, node: Node, overdue: float) -> bool:
         """A node may be passed over for as long as the round is whole and full, or near its end, or it is new."""
         joining, register = node.stage.join, self.world.register
         if joining is None or joining.spare_since is None or register is None:
@@ -701,9 +808,9 @@ class Laws:
         is_ending = register.done or any(m.agent.state in ("barrier", "closing") for m in inside)
         if is_ending or len(inside) >= self.plan.max_nodes:
             return True
-        return len(inside) == len(members) and wait <= self.plan.scale_up_delay + self.bound
+        return len(inside) == len(members) and overdue <= self.plan.scale_up_delay
 
-    def _was_told(self, node: Node, quiet: float) -> None:
+    def _was_told(self, node: Node, quiet: float, bound: float) -> None:
         """I7: the survivors of a lost member are told."""
         seat, now = node.seat, self.world.agenda.now
         if seat is None or node.agent.state != "running" or node.session.follower.waiting or self.world.is_closed:
@@ -714,12 +821,14 @@ class Laws:
         for member in self._seats[seat.round_id]:
             ended = self._ended_at.get(member)
             has_finished = self.world.by_id[member].agent.finished == seat.round_id
-            if ended is not None and not has_finished and now - max(ended, since) > self.bound:
+            if ended is not None and not has_finished and now - max(ended, since) > bound:
                 raise Broken("I7", f"{node} was not told in {now - max(ended, since):.1f} s that {member} is gone")
 
     def succeeded(self, node: Node) -> None:
         """A launcher is about to exit with 0: its own round, or the one that closed the run, has finished."""
         known = node.session.replica.known
+        if known is not None and known.closed is None and node.session.follower.news.closed is not None:
+            known = self.closed.get(known.life, known)  # it has read the end in the history
         self._is_done(f"{node} ends", known.round_id if known is not None and known.closed else node.agent.finished)
 
     def everybody_ended(self) -> None:
@@ -735,6 +844,16 @@ class Laws:
         """The world is as it was long ago."""
         states = ", ".join(f"{n} {n.agent.state} since {n.agent.since:.1f}" for n in self.world.nodes)
         raise Broken("I7", f"the run does not end: {states}")
+
+
+def _ends_round(register: Register | None, seat: Seat) -> bool:
+    """Whether the register says that the workers of this seat must stop."""
+    if register is None or register.life != seat.life or register.round < seat.round:
+        return False
+    if register.round > seat.round:
+        return True
+    is_over = register.closed.stops_workers if register.closed is not None else register.disturbed
+    return is_over and register.round_id == seat.round_id
 
 
 def _commands(node: Node) -> int:

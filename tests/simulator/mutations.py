@@ -17,7 +17,7 @@ from rdzv_testing.memory import Change, MemoryBackend
 
 from rdzv_core.backend import KeepAliveAnswer, Token
 from rdzv_core.dynamic.engine import following as acting
-from rdzv_core.dynamic.engine import leading
+from rdzv_core.dynamic.engine import leading, lease
 from rdzv_core.dynamic.engine import workers as engine_workers
 from rdzv_core.dynamic.engine.contact import Contact
 from rdzv_core.dynamic.engine.following import Follower
@@ -25,7 +25,9 @@ from rdzv_core.dynamic.engine.leading import Tenure
 from rdzv_core.dynamic.engine.lease import Lease
 from rdzv_core.dynamic.engine.losses import Losses
 from rdzv_core.dynamic.engine.presence import Presence
+from rdzv_core.dynamic.engine.replica import Replica
 from rdzv_core.dynamic.engine.session import Session
+from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.engine.stage import Joining
 from rdzv_core.dynamic.engine.vouching import Vouching
 from rdzv_core.dynamic.machine import decide as deciding
@@ -410,6 +412,8 @@ MUTATIONS = {
         ),
         kinds=("old primary",),
         laws=frozenset({"I3", "I5"}),
+        within=1500,
+        first=484,
     ),
     "a newer round undoes a close by hand": Mutation(
         rule="13",
@@ -500,6 +504,57 @@ MUTATIONS = {
         changes=lambda: (constant(deciding, "has_time_to_save", lambda *_: False),),
         kinds=("GiveNotice",),
         laws=frozenset({"fair"}),
+    ),
+    "a closed register stays only for closed_ttl": Mutation(
+        rule="10",
+        says="the end of a job stays for as long as a node may be without its store",
+        changes=lambda: (constant(SessionSettings, "keep_after", lambda settings, _: settings.closed_ttl),),
+        kinds=("back after the end",),
+        laws=frozenset({"I5"}),
+    ),
+    "a missing register is lost data": Mutation(
+        rule="10",
+        says="a node looks for the end of its job in the history before it writes its register again",
+        changes=lambda: (constant(acting, "may_have_missed_end", lambda *_: False),),
+        kinds=("back after the end",),
+        laws=frozenset({"I5"}),
+    ),
+    "only the store brings news": Mutation(
+        rule="8",
+        says="a member without its store hears of a restart from its peers",
+        changes=lambda: (constant(Replica, "hear", lambda *_: None),),
+        kinds=("left behind",),
+        laws=frozenset({"I6"}),
+    ),
+    "a slow leader stays": Mutation(
+        rule="11",
+        says="a leader that cannot stay informed gives way to a faster node",
+        changes=lambda: (constant(Lease, "give_way_if_slow", lambda *_, **__: None),),
+        kinds=("stays slow",),
+        laws=frozenset({"I7"}),
+    ),
+    "a slow leader gives way to any node": Mutation(
+        rule="11",
+        says="a leader stays if all nodes are as slow",
+        changes=lambda: (without(lease, "able_to_lead", (" and not r.lags", "")),),
+        kinds=("stays slow",),
+        laws=frozenset({"fair"}),
+        first=21,
+    ),
+    "a leader without answers renews its lease": Mutation(
+        rule="11",
+        says="a node that gets no answers sends no keep-alives",
+        changes=lambda: (constant(Contact, "is_unanswered", lambda *_: False),),
+        kinds=("one way",),
+        laws=frozenset({"I7"}),
+    ),
+    "only the interval is stretched": Mutation(
+        rule="3",
+        says="a node whose keep-alives are slow stretches its TTL as well as its interval",
+        changes=lambda: (constant(Presence, "_ttl", property(lambda presence: presence._settings.rules.ttl)),),
+        kinds=("stays slow",),
+        laws=frozenset({"I6", "I7"}),
+        first=15,
     ),
     "a stale token wins": Mutation(
         rule="level 1",

@@ -34,7 +34,7 @@ class Network:
         self._queue: list[tuple[Node, int, Call, Any]] = []
         self._partitions: dict[int, list[Partition]] = {}
         self._weather: dict[int, Weather] = {}
-        self._delays: list[float] = []
+        self._slow: list[SlowStore] = []
         self._pauses: list[float] = []
 
     # --- faults ------------------------------------------------------------------------------------------
@@ -73,11 +73,11 @@ class Network:
 
     def slow_down(self, fault: SlowStore) -> None:
         """Let each answer be late."""
-        self._delays.append(fault.delay)
+        self._slow.append(fault)
 
     def speed_up(self, fault: SlowStore) -> None:
         """Undo :meth:`slow_down`."""
-        self._delays.remove(fault.delay)
+        self._slow.remove(fault)
 
     def stall(self, stall: Stall) -> None:
         """Let the store stop answering."""
@@ -115,7 +115,15 @@ class Network:
 
     def fair(self, node: Node) -> bool:
         """The node's own network is as it should be."""
-        return node.place not in self._partitions and node.place not in self._weather and not self._delays
+        return self.is_whole(node) and not self.delay(node)
+
+    def is_whole(self, node: Node) -> bool:
+        """No message of the node is lost, though answers may be late."""
+        return node.place not in self._partitions and node.place not in self._weather
+
+    def delay(self, node: Node) -> float:
+        """Seconds by which each answer and each push to the node is late."""
+        return max((f.delay for f in self._slow if f.node in (None, node.place)), default=0.0) if self._slow else 0.0
 
     def loses_push(self, node: Node) -> bool:
         """Whether this push to the node gets lost."""
@@ -197,6 +205,6 @@ class Network:
             self._give_up(node, number)
             return
         way = self.latency(node)
-        world.agenda.after(way + max(self._delays, default=0.0), node.happen, node.answered, number, answer, error)
+        world.agenda.after(way + self.delay(node), node.happen, node.answered, number, answer, error)
         if way > CALL_SECONDS / 2:
             self._give_up(node, number)

@@ -24,6 +24,7 @@ from rdzv_core.dynamic.engine.orders import (
     PeerDied,
     PeerHeard,
     PeerSilent,
+    PeerTold,
     Place,
     RosterSeen,
     Sleep,
@@ -33,10 +34,10 @@ from rdzv_core.dynamic.engine.session import Session
 from rdzv_core.dynamic.engine.stage import Stage
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Bootstrap
+from rdzv_core.dynamic.machine.register import Bootstrap, Register
 from rdzv_core.dynamic.runtime.peers import RECONNECT_SECONDS, REPORTERS
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
-from rdzv_core.events import Event
+from rdzv_core.events import Event, RunClosed
 from tests.simulator.agenda import NodeClock
 from tests.simulator.watchers import RosterWatcher, StateWatcher
 
@@ -60,6 +61,7 @@ class Node:
         alive: It has not been killed, and has not ended.
         paused: It is stopped; whatever happens to it is put off until it goes on.
         fine_since: Since when nothing has kept this node from the store; None while something does.
+        served_since: The same, except that the store's answers may be late.
     """
 
     def __init__(self, world: World, place: int, number: int) -> None:
@@ -78,6 +80,7 @@ class Node:
         self.resumed_at = 0.0
         """When the last pause ended, on this node's clock: no deadline within it counts."""
         self.fine_since: float | None = world.agenda.now
+        self.served_since: float | None = world.agenda.now
         self.mail: deque[Message] = deque()
         self.leading: Tenure | None = None
         """The last tenure of the lease; outlives it, since a leader that leaves decides once more."""
@@ -212,6 +215,8 @@ class Node:
                 order = steps.throw(error) if error is not None else steps.send(answer)
             except StopIteration:
                 self._settle()
+                for peer in world.bootstrap.peers_of(self):
+                    world.bootstrap.tell(self, peer)
                 self.kill()
                 self.agent.session_ended()
                 return
@@ -273,6 +278,8 @@ class Node:
         return None
 
     def _emit(self, event: Event) -> None:
+        if isinstance(event, RunClosed) and event.by == self.node_id and self.world.network.reaches(self):
+            self.world.remember(event)
         self.world.journal.hear(event)
         self.world.verdicts.hear(event)
         if self.world.transcript is not None:
@@ -301,6 +308,7 @@ class BootstrapWorld:
         self._ports = 10000
         self._rank_0_of: dict[str, tuple[int, Node]] = {}
         """By id: the rank of a member, and the node that it holds a connection to."""
+        self._told: dict[tuple[str, str], Register] = {}
         self.silent_until: dict[str, float] = {}
         """By id: until when nothing passes on the connections of a node."""
 
@@ -346,6 +354,9 @@ class BootstrapWorld:
             node.post(Connected(order.seat.round_id, None, RendezvousConnectionError("nobody listens there")))
 
     def _connected(self, node: Node, order: Connect, server: Node) -> None:
+        _, last = self._rank_0_of.get(node.node_id, (0, server))
+        if last is not server and last in self.peers_of(node):
+            self.tell(node, last)
         self._rank_0_of[node.node_id] = order.seat.rank, server
         node.post(Connected(order.seat.round_id, order.address))
 
@@ -375,14 +386,31 @@ class BootstrapWorld:
                 if noticed < seconds < math.inf:
                     self.world.agenda.after(seconds + 0.2, end.happen, end.post, PeerHeard(other.node_id))
 
+    def peers_of(self, node: Node) -> list[Node]:
+        """The live nodes to which this one has a connection that works."""
+        if not self.world.plan.peer_connections or self._is_silent(node):
+            return []
+        _, own = self._rank_0_of.get(node.node_id, (0, node))
+        members = self._rank_0_of.items() if node in self.servers.values() else ()
+        ends = [own, *(self.world.by_id[name] for name, (_, rank_0) in members if rank_0 is node)]
+        return [end for end in ends if end is not node and end.alive and not self._is_silent(end)]
+
+    def _is_silent(self, node: Node) -> bool:
+        return self.silent_until.get(node.node_id, 0) > self.world.agenda.now
+
     def send(self, node: Node, plea: PeerCutOff) -> None:
-        """Carry a plea to rank 0; that of rank 0 to the ranks that report on it."""
-        for member_id, (rank, rank_0) in self._rank_0_of.items():
-            member = self.world.by_id[member_id]
-            other = rank_0 if member is node else member if rank_0 is node and rank <= REPORTERS else node
-            is_silent = any(self.silent_until.get(end.node_id, 0) > self.world.agenda.now for end in (node, other))
-            if other is not node and not is_silent:
+        """Carry a plea to the node's peers. Each answers with its news; only the first ranks note the plea."""
+        for other in self.peers_of(node):
+            self.world.agenda.after(0.001, other.happen, self.tell, other, node)
+            if self._rank_0_of.get(other.node_id, (0,))[0] <= REPORTERS:
                 self.world.agenda.after(0.001, other.happen, other.post, plea)
+
+    def tell(self, node: Node, other: Node) -> None:
+        """Carry the register that a node knows to another, once."""
+        known, way = node.session.replica.known, (node.node_id, other.node_id)
+        if known is not None and self._told.get(way) is not known:
+            self._told[way] = known
+            self.world.agenda.after(0.001, other.happen, other.post, PeerTold(known))
 
     def _report(self, reporter: Node, dead: Node) -> None:
         delay = self.world.chance.uniform(0.001, 2 * RECONNECT_SECONDS)

@@ -152,11 +152,12 @@ class Weather(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlowStore(Fault):
-    """Each answer of the store is late. The clients wait for it, as ours do."""
+    """Each answer of the store is late; with ``node``, only those to that one. The clients wait for it, as ours do."""
 
     tail: ClassVar[float] = 8.0
 
     delay: float
+    node: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -428,6 +429,8 @@ class Plan:
     """Seconds after which a launcher that ended with an error is started again, as in a loop around torchrun."""
     peer_connections: bool = True
     """Members hold a connection to rank 0."""
+    has_history: bool = True
+    """The store keeps a history of the run."""
     drain_bad_nodes: bool = False
     reruns: int = 0
     """How many times a launcher that ended well is started again: somebody repeats the command."""

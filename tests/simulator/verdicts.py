@@ -12,6 +12,7 @@ from rdzv_core.events import (
     Event,
     HostDrained,
     HostSilent,
+    LeaderGaveWay,
     MembersLost,
     NodeFailed,
     RoundDisturbed,
@@ -30,7 +31,11 @@ from tests.simulator.plan import (
     GiveNotice,
     HangWorkers,
     Partition,
+    Pause,
+    PauseDecider,
     PowerOff,
+    SlowStore,
+    Weather,
 )
 
 if TYPE_CHECKING:
@@ -134,6 +139,8 @@ class Verdicts:
                 self._paused(number, seconds)
             case RunClosed(outcome="failed"), BadHost(card=True) if self._can_drain:
                 raise Broken("fair", "one card has ended a job that has a spare")
+            case LeaderGaveWay(), _ if self._are_all_equally_slow:
+                raise Broken("fair", f"{event.node_id} gives way, and the store is as slow for all others")
             case HostDrained(host=host), Fault():
                 is_last_resort = isinstance(only, BadHost) and only.card and self._failures > world.plan.max_restarts
                 if self._failures < MAX_FAILURES and not is_last_resort:
@@ -175,6 +182,12 @@ class Verdicts:
         if is_steady and plan.max_restarts > 10 and now - self._failed_at < pause:
             raise Broken("fair", f"failure {self._failures + 1} in a row is followed by no pause of {pause:g} s")
         self._failures, self._failed_at = self._failures + 1, now
+
+    @property
+    def _are_all_equally_slow(self) -> bool:
+        kinds = SlowStore | Partition | Weather | Pause | PauseDecider
+        uneven = [fault for fault in self.world.plan.faults if isinstance(fault, kinds)]
+        return len(uneven) == 1 and isinstance(uneven[0], SlowStore) and uneven[0].node is None
 
     def _blamed(self, host: str, place: int) -> None:
         plan = self.world.plan

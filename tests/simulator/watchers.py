@@ -76,7 +76,8 @@ class _Watcher:
         if network.loses_push(self.node):
             agenda.after(BLIND, self._ask, self._turn)
             return
-        agenda.after(network.latency(self.node), self.node.happen, self._told, self._turn, news)
+        way = network.latency(self.node) + network.delay(self.node)
+        agenda.after(way, self.node.happen, self._told, self._turn, news)
 
     def _told(self, turn: int, news: Any) -> None:
         if turn != self._turn:

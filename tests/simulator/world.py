@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -15,6 +16,7 @@ from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.rules import Policy, Rules
 from rdzv_core.dynamic.wire import decode_register
+from rdzv_core.events import RunClosed
 from tests.simulator.agenda import Agenda
 from tests.simulator.agent import Agent
 from tests.simulator.faults import pause, schedule
@@ -86,6 +88,8 @@ class World:
         self.backend = make_backend(self.store, self.run_id)
         self.snapshots: dict[Rollback, Snapshot] = {}
         self.data_lost_at: float | None = None
+        self.remembered: set[str] = set()
+        """The lives whose end is in the history."""
         self.forget_round: float | None = None
         self.forget_pages = False
         self._before_round: Snapshot | None = None
@@ -194,6 +198,7 @@ class World:
         node.unwell = not self.network.fair(node)
         if node.unwell or self.network.stalled:
             node.fine_since = None
+            self._refresh_served(node)
         node.start()
         node.agent.join()
         return node
@@ -241,8 +246,7 @@ class World:
         snapshot = (
             self.store.snapshot() if self.forget_round is not None and call.name.startswith("set_state") else None
         )
-        run = self.store._runs.get(self.run_id)
-        self.led_by = run.lease.owner if run is not None and run.lease is not None else ""
+        self.led_by = self.lease_owner
         answer = getattr(self.backend, call.name)(*call.args, **call.kwargs)
         if call.name == "set_state_for" and self.plan.seed % 2 and answer is not None and answer[2]:
             self.only_for[answer[1]] = cast("Audience", call.args[2]).first
@@ -250,6 +254,12 @@ class World:
         if snapshot is not None or self.forget_pages:
             self._forget(call, before, snapshot)
         return answer
+
+    def remember(self, event: RunClosed) -> None:
+        """Write the end of a job into the history, if there is one."""
+        if self.plan.has_history:
+            self.backend.remember(json.dumps(event.to_dict()).encode(), 86400.0)
+            self.remembered.add(event.life)
 
     def _forget(self, call: Call, before: Register | None, snapshot: Snapshot | None) -> None:
         """Lose a round that has just been written, or its pages."""
@@ -322,6 +332,12 @@ class World:
         run = self.store._runs.get(self.run_id)
         return run.records if run is not None else {}
 
+    @property
+    def lease_owner(self) -> str:
+        """The id of the node that the store takes for the leader; empty if there is none."""
+        run = self.store._runs.get(self.run_id)
+        return run.lease.owner if run is not None and run.lease is not None else ""
+
     def has_pages(self, register: Register) -> bool:
         """The store holds the pages of the register's round."""
         run = self.store._runs.get(self.run_id)
@@ -355,6 +371,13 @@ class World:
                 node.fine_since = self.agenda.now
             if node.unwell:
                 node.unwell_at = self.agenda.now
+            self._refresh_served(node)
+
+    def _refresh_served(self, node: Node) -> None:
+        if node.paused or self.network.stalled or not self.network.is_whole(node):
+            node.served_since = None
+        elif node.served_since is None:
+            node.served_since = self.agenda.now
 
     def plays_by_the_rules(self, node: Node) -> bool:
         """The node was started with the rules of the rest."""

@@ -21,6 +21,12 @@ REMINDER = 60.0
 SLOW = 0.5
 """Seconds; a store that needs longer for most calls is called slow."""
 
+LAG = 0.25
+"""The part of an interval above which a keep-alive is slow. A leader makes several calls between two keep-alives."""
+
+LONGEST_GAP = 1.5
+"""Intervals without contact after which a node is no longer informed (rule 3)."""
+
 
 class Contact:
     """Remembers which calls the store has answered."""
@@ -48,6 +54,8 @@ class Contact:
         self._kept_alive: deque[float] = deque()
         """When the keep-alives of the last TTL were sent, without those before a break."""
         self._call_seconds: deque[float] = deque(maxlen=9)
+        self._lags: deque[int] = deque(maxlen=6)
+        """For the last keep-alives: 1 if it was slow or followed a failed call, 2 if it took more than an interval."""
 
     @property
     def slowness(self) -> str:
@@ -101,13 +109,28 @@ class Contact:
         while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
             self._kept_alive.popleft()
 
+    def time_keep_alive(self, sent: float, now: float) -> None:
+        """The store has answered a keep-alive. Call this before :meth:`kept_alive`."""
+        seconds, interval = now - sent, self._rules.interval
+        has_failed = self.failed_at > self.kept_alive_at > -math.inf
+        self._lags.append(2 if seconds > interval else int(seconds > LAG * interval or has_failed))
+
+    @property
+    def lags(self) -> bool:
+        """Whether this node's way to the store is slow or lossy. One short outage does not count."""
+        return sum(self._lags) >= 2
+
+    def is_unanswered(self, now: float) -> bool:
+        """Whether no call has been answered for so long that this node must not renew its record and lease blindly."""
+        return self.outage_since is not None and now - self.outage_since > LONGEST_GAP * self._rules.interval
+
     def break_off(self) -> None:
         """The store holds no record of this node."""
         self._kept_alive.clear()
 
     def is_fit(self, now: float) -> bool:
         """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3)."""
-        sent, longest = self._kept_alive, 1.5 * self._rules.interval
+        sent, longest = self._kept_alive, LONGEST_GAP * self._rules.interval
         if not sent or sent[0] > now - self._rules.ttl or now - sent[-1] > longest:
             return False
         return all(later - earlier <= longest for earlier, later in pairwise(sent))

@@ -5,15 +5,17 @@ from __future__ import annotations
 from random import Random
 
 from rdzv_core.dynamic.engine.clock import Clock
+from rdzv_core.dynamic.engine.contact import Contact
 from rdzv_core.dynamic.engine.leading import Tenure
 from rdzv_core.dynamic.engine.orders import Steps, WatchRoster
 from rdzv_core.dynamic.engine.replica import Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
 from rdzv_core.dynamic.engine.settings import SessionSettings
 from rdzv_core.dynamic.machine.attendance import by_nnodes
+from rdzv_core.dynamic.machine.record import able_to_lead
 from rdzv_core.dynamic.machine.register import Page
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
-from rdzv_core.events import LeaderChanged
+from rdzv_core.events import LeaderChanged, LeaderGaveWay
 
 
 class Lease:
@@ -29,6 +31,8 @@ class Lease:
         self._members: Page | None = None
         """What the last tenure knew of a round's members."""
         self._declines_until = 0.0
+        self._faster_since: dict[str, float] = {}
+        """While this node leads and lags: since when it has seen each of the nodes that do not."""
         self._was_outvoted = False
         """Most nodes had other settings when this node last led, and there was no register yet."""
         self._has_news = False
@@ -56,6 +60,20 @@ class Lease:
         ttl = self._settings.rules.ttl
         self._declines_until = self._clock.monotonic() + ttl
         self._reporter.note(f"does not lead for {ttl:g} s: {why}")
+
+    def give_way_if_slow(self, addr: str, contact: Contact) -> None:
+        """Before a keep-alive: let a faster node lead if this one cannot stay informed. If all are slow, stay."""
+        rules, now = self._settings.rules, self._clock.monotonic()
+        if self.tenure is None or not contact.lags:
+            self._faster_since = {}
+            return
+        faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}
+        self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
+        # If the store has become slow for all, the others need this time to find that out, and to say so.
+        is_certain = now >= min(self._faster_since.values(), default=now) + rules.ttl + rules.interval
+        if is_certain and not contact.is_fit(now) and self.is_wanted:
+            self.decline("it cannot stay informed, and other nodes reach the store faster")
+            self._reporter.tell(LeaderGaveWay, addr=addr)
 
     def took(self, *, leads: bool) -> Steps[None]:
         """A keep-alive was answered: this node holds the lease, or does not."""

@@ -68,6 +68,11 @@ class Presence:
         domain = self.identity.domain or attributes.get("domain", "")[-LONGEST_DOMAIN:]
         self.identity = replace(self.identity, attrs={**self.identity.attrs, **attributes}, domain=domain)
 
+    def note_lag(self, *, lags: bool) -> None:
+        """Let the record say whether this node lags (rule 11)."""
+        if lags != self.identity.lags:
+            self.identity = replace(self.identity, lags=lags)
+
     def locate(self) -> Steps[None]:
         """Find out where others reach this node. DNS may not know the store's name yet: then it is tried again."""
         self.identity = replace(self.identity, addr=(yield from Locate().ask()))

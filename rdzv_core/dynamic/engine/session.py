@@ -223,6 +223,9 @@ class Session:
         if self.follower.stage.steady and self._is_closed:
             # End the join before the record says "steady", or the next life would restart to admit this node.
             yield from self.follower.react()
+        if self.contact.is_unanswered(self._clock.monotonic()):
+            with suppress(RendezvousStateError):  # the next read raises it
+                yield from self.replica.read()  # a keep-alive might arrive, and keep the lease for a node that is deaf
         yield from self._be_present()
         if self.replica.is_due:
             yield from self.replica.read()
@@ -325,7 +328,12 @@ class Session:
                 yield from self._announce()
         due = self._clock.monotonic() >= self.presence.keep_alive_at or self._must_give_up_lease
         if self.presence.is_there and due:
-            yield from self._keep_alive()
+            self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
+            if self.contact.lags == self.presence.identity.lags:
+                yield from self._keep_alive()
+            else:  # a new record renews this node too
+                self.follower.claim()
+                yield from self._announce()
 
     @property
     def _must_give_up_lease(self) -> bool:
@@ -340,6 +348,7 @@ class Session:
             yield from self.presence.locate()
             self._tell_joining()
         yield from self.losses.look_on_this_host()
+        self.presence.note_lag(lags=self.contact.lags)
         sent = self._clock.monotonic()
         answer = yield from self.presence.announce(self.follower.stage, lead=self.lease.is_wanted)
         if not answer.known:
@@ -365,6 +374,7 @@ class Session:
     def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
         """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
         if answer.known:
+            self.contact.time_keep_alive(sent, self._clock.monotonic())
             self.contact.kept_alive(sent, self.presence.stretch)
         self.replica.compare(answer.token)
         yield from self.lease.took(leads=answer.leads)

@@ -62,6 +62,8 @@ class Record:
     """The :data:`MINOR` of this node."""
     tls: bool = False
     """This node can use TLS for rank 0's store."""
+    lags: bool = False
+    """This node's keep-alives have been slow of late, so it may not stay informed as a leader (rule 11)."""
     report: Report = NO_REPORT
 
     def has_finished(self, number: int) -> bool:
@@ -106,6 +108,11 @@ class Record:
 def common_minor(records: Sequence[Record]) -> int:
     """The minor version that all these nodes know. The register may have no field of a later one."""
     return min((record.minor for record in records), default=0)
+
+
+def able_to_lead(records: Sequence[Record], rules: Rules) -> frozenset[str]:
+    """The ids of the nodes that reach the store fast. Those before minor version 6 do not say, and do not count."""
+    return frozenset(r.node_id for r in records if r.minor >= 6 and not r.lags and r.plays_by(rules))
 
 
 def split_by_nnodes(records: Sequence[Record], rules: Rules) -> tuple[tuple[Record, ...], tuple[Record, ...]]:
