@@ -17,7 +17,7 @@ from rdzv_core.errors import (
     RendezvousVetoError,
 )
 from rdzv_core.events import NodeLeft, RoundCompleted, RunBeginsAnew, RunClosed
-from tests.runtime.party import SOON, Party
+from tests.runtime.party import BRISK, SOON, Party
 
 # --- closed ---------------------------------------------------------------------------------------------------
 
@@ -408,3 +408,15 @@ def test_a_backend_may_clean_up_after_its_node_has_left_and_may_fail_at_it(party
     party.meet(guest)
     assert guest.handler.shutdown()
     assert rosters == [()]
+
+
+def test_a_member_that_returns_after_closed_ttl_finds_the_close_in_the_history(party: Party):
+    closer, away = [party.guest(1, 2, options=BRISK, closed_ttl=0.1) for _ in range(2)]
+    party.meet(closer, away)
+    party.lose(away)
+    closer.handler.set_closed("it is enough")
+    closer.handler.leave("it is time")
+    party.until("the register has expired", lambda: party.register is None)
+    away.line.cut = False
+    assert away.event(RunClosed).reason == "it is enough"
+    assert party.register is None

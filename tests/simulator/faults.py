@@ -207,8 +207,8 @@ def _spoil(world: World, fault: Fault) -> None:
             closed = Closed(by="a person", outcome="closed", reason="enough", at="noon")
             register = closing(world.register, "rival", closed)
             world.laws.closed[register.life] = register
-            about = {"run_id": world.run_id, "node_id": closed.by, "backend": "memory", "life": register.life}
-            world.remember(RunClosed(**about, by=closed.by, outcome=closed.outcome, reason=closed.reason))
+            end = RunClosed(run_id="run", node_id="", backend="memory", by=closed.by, outcome="closed", reason="enough")
+            world.remember(replace(end, life=register.life))
             world.store.poke(world.run_id, encode_register(register))
         case Rival() if world.register is not None:
             register = replace(

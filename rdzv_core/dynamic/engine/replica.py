@@ -1,4 +1,4 @@
-"""The register as one node knows it."""
+"""The register as one node knows it: from the store, or during an outage from its peers."""
 
 from __future__ import annotations
 

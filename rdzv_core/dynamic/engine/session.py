@@ -224,8 +224,9 @@ class Session:
             # End the join before the record says "steady", or the next life would restart to admit this node.
             yield from self.follower.react()
         if self.contact.is_unanswered(self._clock.monotonic()):
+            # Read first: a keep-alive might arrive, and renew the lease of a node that hears nothing (rule 11).
             with suppress(RendezvousStateError):  # the next read raises it
-                yield from self.replica.read()  # a keep-alive might arrive, and keep the lease for a node that is deaf
+                yield from self.replica.read()
         yield from self._be_present()
         if self.replica.is_due:
             yield from self.replica.read()

@@ -451,7 +451,7 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
 def _waiting(register: Register, standing: Standing, rules: Rules, policy: Policy) -> int:
     newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
     if newcomers and not standing.broken:
-        # The round ends soon after a notice, or once a member is done; and one that is cut off would not hear of it.
+        # The round ends soon after a notice, or once a member is done; and one that is cut off cannot join the next.
         must_go_on = register.notice is not None or standing.done or standing.cut_off
         newcomers = [] if must_go_on else [r for r in newcomers if r.steady]
     if standing.failed:  # they are on their way to the barrier
