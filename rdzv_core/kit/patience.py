@@ -74,7 +74,7 @@ class Patience:
         self.timeout = timeout
         self.ttl = _USUAL_TTL
         self.delay = 0.0
-        self._is_balanced = is_balanced
+        self.is_balanced = is_balanced
         self._late_at = -math.inf
 
     def note_answer(self, seconds: float) -> None:
@@ -104,7 +104,12 @@ class Patience:
     @property
     def silence(self) -> float:
         """Seconds without an answer after which a connection is dead. A node then has a third of its TTL left."""
-        return max(self.timeout, self._longest / 3, 2 * self.delay)
+        return max(self.shortest_silence, 2 * self.delay)
+
+    @property
+    def shortest_silence(self) -> float:
+        """The same for a server that has been fast."""
+        return max(self.timeout, self._longest / 3)
 
     @property
     def reconnect(self) -> float:
@@ -112,7 +117,7 @@ class Patience:
 
         After an outage, a leader waits for one TTL before it counts silent nodes as dead. This time is shorter.
         """
-        return self.timeout if self._is_balanced else max(self.timeout, 2 * self._longest / 3)
+        return self.timeout if self.is_balanced else max(self.timeout, 2 * self._longest / 3)
 
     @property
     def end(self) -> float:
@@ -196,13 +201,17 @@ class Connector(Generic[T]):
                 raise self.timeout_error()
             if not attempts or now >= self._silent_at(attempts, pause):  # the others may lead to a frozen server
                 self._notes.sockets = WeakSet()
-                attempts[in_thread(self._attempt, connect, now + _MOST_ATTEMPTS * pause)] = now
+                attempts[in_thread(self._attempt, connect, now + self._life(pause))] = now
             wait(attempts, min(deadline, self._silent_at(attempts, pause)) - now, FIRST_COMPLETED)
         first = max(done, key=lambda one: (not one.exception(), attempts[one]))
         del attempts[first]
         connection = first.result()
         self._discard(attempts)
         return connection
+
+    def _life(self, pause: float) -> float:
+        """Return the seconds after which an attempt is given up."""
+        return _MOST_ATTEMPTS * pause
 
     def _silent_at(self, attempts: dict[Future[T], float], pause: float) -> float:
         """A login that the server answers, however slowly, needs no second one. That would add to its load."""

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import socket
+import threading
+import time
 from contextlib import ExitStack, closing
-from time import monotonic
 
 import pytest
-from rdzv_testing.conformance import Waiting
+from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core.endpoint import Address
 from rdzv_core.kit.http import Connection, Pool
 from rdzv_core.kit.patience import Patience, waiting_until
 
 LONG = 60.0
+SKIPPED = [0.0]
+
+
+def monotonic():
+    return time.monotonic() + SKIPPED[0]
 
 
 def answer(body: bytes) -> bytes:
@@ -25,6 +31,7 @@ class Client:
 
     def __init__(self, stack):
         self.stack, self.servers, self.patience = stack, [], Patience(LONG)
+        self.has_tls = False
         self.pool = stack.enter_context(closing(Pool(self.connect, self.patience)))
 
     def dial(self, *_, **__):
@@ -33,7 +40,24 @@ class Client:
         return ours
 
     def connect(self, deadline):
-        return Connection(Address(host="127.0.0.1", port=1), None, deadline, patience=self.patience)
+        connection = Connection(Address(host="127.0.0.1", port=1), None, deadline, patience=self.patience)
+        connection.has_tls = self.has_tls
+        return connection
+
+    def server(self, index):
+        eventually("it has connected", lambda: len(self.servers) > index)
+        return self.servers[index]
+
+    def let_pass(self, seconds):
+        SKIPPED[0] += seconds
+
+    def open_idle(self, count):
+        """Borrow so many connections at once. The first is the next to be used."""
+        with ExitStack() as lent:
+            return [lent.enter_context(self.pool.borrow(monotonic() + 10 * LONG)) for _ in range(count)]
+
+    def reach(self):
+        self.open_idle(1)
 
     def get(self, path, seconds=LONG):
         deadline = monotonic() + seconds
@@ -51,8 +75,9 @@ def client(monkeypatch):
     with ExitStack() as stack:
         made = Client(stack)
         monkeypatch.setattr("rdzv_core.kit.stream.dial", made.dial)
-        with made.pool.borrow(monotonic() + LONG):
-            pass
+        for module in ("stream", "patience", "http.connection", "http.pool"):
+            monkeypatch.setattr(f"rdzv_core.kit.{module}.monotonic", monotonic)
+        made.reach()
         yield made
 
 
@@ -68,12 +93,76 @@ def test_a_late_answer_is_awaited_and_dropped_and_its_connection_serves_the_next
     assert (third.result(), len(client.servers)) == (b"third", 1)
 
 
-def test_a_connection_that_stays_silent_is_replaced(client):
+def test_a_silent_connection_and_the_idle_ones_are_closed_when_a_new_one_has_answered(client):
+    client.open_idle(2)
     client.give_up("/first")
-    client.patience.timeout = client.patience.ttl = 0.01
-    with client.pool.borrow(monotonic() + LONG):
-        assert client.servers[0].recv(1000).startswith(b"GET /first")
-        assert client.servers[0].recv(1000) == b""
+    client.let_pass(LONG)
+    second = Waiting(lambda: client.get("/second"))
+    assert client.server(2).recv(1000).startswith(b"GET /second")
+    assert (client.pool.is_silent, client.pool.losses) == (True, 0)
+    client.servers[2].send(answer(b"second"))
+    assert second.result() == b"second"
+    assert (client.pool.is_silent, client.pool.losses) == (False, 1)
+    assert client.servers[0].recv(1000).startswith(b"GET /first")
+    assert [server.recv(1000) for server in client.servers[:2]] == [b"", b""]
+
+
+def test_a_silent_connection_and_the_idle_ones_serve_on_if_it_answers_first(client):
+    client.open_idle(2)
+    client.give_up("/first")
+    client.let_pass(LONG)
+    client.reach()
+    client.give_up("/second")
+    client.servers[0].send(answer(b"first"))
+    client.servers[2].send(answer(b"second"))
+    client.open_idle(3)
+    assert (len(client.servers), client.pool.losses) == (3, 0)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_only_handshakes_become_rarer_while_nothing_answers(client, has_tls):
+    for connection in client.open_idle(1):
+        connection.has_tls = client.has_tls = has_tls
+    client.give_up("/first")
+    client.let_pass(LONG)
+    client.reach()
+    client.give_up("/second")
+    client.let_pass(LONG)
+    taking = Waiting(client.reach)
+    if has_tls:
+        assert taking.blocks()
+        assert len(client.servers) == 2
+        client.let_pass(2.5 * LONG)
+    taking.result()
+    assert len(client.servers) == 3
+
+
+def test_a_request_does_not_wait_for_the_new_connection_that_a_watch_has_taken(client):
+    for connection in client.open_idle(1):
+        connection.has_tls = client.has_tls = True
+    client.give_up("/first")
+    client.let_pass(10 * LONG)
+    with closing(client.pool.take(monotonic() + LONG)):
+        Waiting(client.reach).result()
+
+
+def test_threads_share_one_attempt_to_connect(client):
+    attempts, released = [], threading.Event()
+
+    def connect(deadline):
+        attempts.append(deadline)
+        released.wait(LONG)
+        raise ConnectionRefusedError
+
+    with closing(Pool(connect, client.patience)) as pool:
+        first = Waiting(lambda: pool.take(monotonic() + LONG))
+        eventually("it connects", lambda: attempts)
+        with pytest.raises(TimeoutError):
+            pool.take(monotonic())
+        released.set()
+        with pytest.raises(ConnectionRefusedError):
+            first.result()
+    assert len(attempts) == 1
 
 
 def test_a_late_request_can_be_cancelled(client):

@@ -12,14 +12,15 @@ from rdzv_etcd.gateway import EtcdError, Gateway, Put, Txn, WatchEnded
 from rdzv_etcd.keyspace import GatewayKeyspace
 from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.access import clients_of
-from rdzv_testing.conformance import Waiting
+from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core.endpoint import Endpoint
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.servers import free_port
 from tests.jobs.etcd_cluster import Cluster
 
-from .conftest import Raw, new_binary, protect, run_readme
+from .conftest import Raw, new_binary, protect, run_readme, wheel_binary
+from .test_failures import came_through
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")]
 
@@ -97,6 +98,26 @@ def test_a_node_logs_in_again_after_a_change_of_roles(binary, connect, trainer, 
         for role, call in {"a": backend.count, "b": lambda: backend.keep_alive("node", 1, LONG).known}.items():
             Raw(server, password="root").call("auth/role/add", {"name": role})
             assert call()
+
+
+def test_a_node_logs_in_again_after_a_restore_from_a_snapshot(connect, trainer, tmp_path):
+    """The restored log is short, and etcd waits with a token until the log is as long as when it issued it."""
+    peers = f"http://127.0.0.1:{free_port()}"
+    member = [f"--initial-cluster=default={peers}", f"--initial-advertise-peer-urls={peers}"]
+    with EtcdServer(tmp_path / "old", binary=wheel_binary(), arguments=["--bcrypt-cost=4"]) as server:
+        for _ in range(100):
+            Raw(server).put("used", b"before")
+        protect(server)
+        backend = connect(f"http://{trainer}@{server.endpoint}", read_timeout=1)
+        backend._gateway.patience.ttl = 3.0
+        eventually("it has written", lambda: came_through(lambda: backend.set_state(b"state")))
+        for words in (
+            ["save", f"--endpoints={server.endpoint}", "--user=root:root", "--dial-timeout=60s"],
+            ["restore", "--data-dir=new", *member],
+        ):
+            subprocess.run([wheel_binary().with_name("etcdctl"), "snapshot", *words, "file"], cwd=tmp_path, check=True)
+    with EtcdServer(tmp_path / "new", binary=wheel_binary(), port=server.port):
+        eventually("it has read", lambda: came_through(backend.get_state))
 
 
 def test_open_leases_are_a_warning_only_where_a_stranger_can_renew_them(binary, connect, trainer, monkeypatch, caplog):

@@ -22,10 +22,15 @@ from rdzv_core.errors import RendezvousConnectionError
 from .test_gateway import Member, served
 
 LONG = 60.0
+TOKEN = 200, '{"token": "t"}'
 
 
 class Front(Member):
     """Answers with what ``server.answers[LAST_WORD_OF_PATH]()`` returns. Without that, it asks etcd."""
+
+    def setup(self):
+        self.server.calls["connections"] += 1
+        super().setup()
 
     def do_POST(self):
         body, name = self.rfile.read(int(self.headers["Content-Length"] or 0)), self.path.rpartition("/")[2]
@@ -84,6 +89,15 @@ def test_a_passing_refusal_is_retried(front, gateway, answer, unsure):
     assert front.calls["txn"] == 2
 
 
+def test_a_busy_member_keeps_its_connections_and_watches(front, gateway):
+    front.answers["watch"] = lambda: (200, '{"result":{"created":true}}\n')
+    watch = gateway.watch("listen", b"k", b"", 0)
+    front.answers["txn"] = once(refusal(14, "etcdserver: request timed out"))
+    before = front.calls["connections"]
+    gateway.txn("write", Txn([]))
+    assert (front.calls["connections"], watch._ended) == (before, False)
+
+
 def test_a_push_that_may_have_been_applied_is_not_repeated(front, gateway):
     front.answers["txn"] = once(refusal(14, "etcdserver: request timed out"))
     with pytest.raises(EtcdError, match="may have been applied"):
@@ -101,19 +115,64 @@ def test_a_proxy_is_quoted(front, connect, one_try, status, page, permanent):
         assert caught.value.permanent == permanent
 
 
+@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
+@pytest.mark.parametrize("status", [403, 404])
+def test_a_page_of_a_proxy_is_not_final_once_etcd_has_answered(front, connect, status):
+    v2 = EtcdRendezvousBackend(clients_of(target_of(front.endpoint, {"read_timeout": 6}, {}).cluster), "run")
+    for backend in (connect(front.endpoint), v2):
+        front.answers = {}
+        assert backend.get_state() is None
+        front.answers = dict.fromkeys(["range", "register?quorum=true"], lambda: (status, "no route"))
+        with closing(backend), pytest.raises(RendezvousConnectionError, match="no route") as caught:
+            backend.get_state()
+        assert not caught.value.permanent
+
+
+def hasty(connect, front):
+    """A backend with a password that takes a connection for silent after 0.3 s."""
+    backend = connect(f"http://ann:secret@{front.endpoint}", read_timeout=0.3)
+    backend._gateway.patience.ttl = 0.3
+    return backend
+
+
+def reads(backend):
+    with suppress(RendezvousConnectionError):
+        return backend.get_state() is None
+
+
+def test_a_login_is_repeated_if_only_it_has_no_answer(front, connect):
+    front.answers["authenticate"] = lambda: (front.calls["authenticate"] > 1 or front.released.wait()) and TOKEN
+    backend = hasty(connect, front)
+    eventually("it is in", lambda: reads(backend))
+
+
+def test_a_login_is_not_repeated_if_nothing_has_an_answer(front, connect):
+    front.answers = dict.fromkeys(["authenticate", "range"], lambda: front.released.wait() and TOKEN)
+    backend = hasty(connect, front)
+    eventually("it has checked twice", lambda: reads(backend) or front.calls["range"] >= 2)
+    assert front.calls["authenticate"] == 1
+
+
+def test_a_token_is_kept_if_nothing_has_an_answer(front, connect):
+    front.answers["authenticate"] = lambda: TOKEN
+    backend = hasty(connect, front)
+    eventually("it is in", lambda: reads(backend))
+    front.calls.clear()
+    front.answers["range"] = lambda: front.released.wait() and None
+    eventually("it has checked twice", lambda: reads(backend) or front.calls["range"] >= 3)
+    front.released.set()
+    eventually("it goes on", lambda: reads(backend))
+    assert not front.calls["authenticate"]
+
+
 def test_a_slow_login_outlives_the_calls_that_wait_for_it(front, connect):
-    front.answers["authenticate"] = lambda: front.released.wait() and (200, '{"token": "t"}')
+    front.answers["authenticate"] = lambda: front.released.wait() and TOKEN
     backend = connect(f"http://ann:secret@{front.endpoint}", read_timeout=0.3)
     with pytest.raises(RendezvousConnectionError, match="no answer in time") as caught:
         backend.set_state(b"state")
     assert not caught.value.maybe_applied
     front.released.set()
-
-    def is_in():
-        with suppress(RendezvousConnectionError):
-            return backend.get_state() is None
-
-    eventually("it is in", is_in)
+    eventually("it is in", lambda: reads(backend))
     assert front.calls["authenticate"] == 1
 
 

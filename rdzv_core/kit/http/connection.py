@@ -33,6 +33,10 @@ class Connection:
 
     Attributes:
         is_late: The time of a request was over before its answer was complete. See ``drop_late_answer()``.
+        has_tls: Making it has cost the server a handshake.
+        asked_at: When its last request was sent.
+        heard_at: When the server last sent something, or ``asked_at`` if that is later.
+        took: Seconds that the last answer has taken at least. Before the first, those that connecting has.
     """
 
     def __init__(
@@ -47,11 +51,14 @@ class Connection:
         self._host = str(address)
         self._response = Response()
         self._patience = patience
-        self._asked_at = self._heard_at = 0.0
+        self.asked_at, began = -math.inf, monotonic()
         self._size = 0  # of the last request
         self.is_late = False
         connect_timeout = math.inf if patience is None else patience.timeout
         self._stream = Stream(address, tls, deadline, server_name=server_name, connect_timeout=connect_timeout)
+        self.has_tls = tls is not None
+        self.heard_at = monotonic()
+        self.took = self.heard_at - began
 
     def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline: float) -> Head:
         """Send a request, and return when the head of its answer has arrived. Read the body next."""
@@ -60,7 +67,7 @@ class Connection:
         fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
         self._response.expect()
-        self._asked_at = self._heard_at = monotonic()
+        self.asked_at = self.heard_at = monotonic()
         self._size = len(body)
         self._stream.write(head.encode() + body, self._due(deadline))
         while not self._response.status:
@@ -71,12 +78,15 @@ class Connection:
         """Return the whole body of the answer."""
         while not self._response.is_complete:
             self._read(self._due(deadline))
+        self.took = monotonic() - self.asked_at
         if (patience := self._patience) is not None:  # only a late answer raises it: another server may be faster
-            patience.note_answer(min(monotonic() - self._asked_at, patience.delay))
+            patience.note_answer(min(self.took, patience.delay))
         return self._response.take_body()
 
     def drop_late_answer(self, deadline: float) -> bool:
         """Read the rest of a late answer. Return whether the connection can take a request.
+
+        If it cannot and is still ``is_late``, it has been silent for too long.
 
         Raises:
             TimeoutError: The answer may still come after the deadline.
@@ -85,9 +95,9 @@ class Connection:
             return False
 
         def due() -> float:
-            return patience.late_answer_due(self._asked_at, patience.silent_at(self._heard_at, self._size))
+            return patience.late_answer_due(self.asked_at, patience.silent_at(self.heard_at, self._size))
 
-        is_recent = monotonic() < due()  # otherwise nobody knows when the answer came
+        is_recent = monotonic() < due()  # otherwise the answer came at some time since it was last missed
         try:
             while not self._response.is_complete:
                 self._read(max(monotonic(), min(due(), max(deadline, patience.end))))
@@ -96,7 +106,19 @@ class Connection:
                 raise
             return False
         if is_recent:
-            patience.note_answer(monotonic() - self._asked_at)
+            self.took = monotonic() - self.asked_at
+        patience.note_answer(self.took)
+        return self.is_reusable()
+
+    def drop_arrived_answer(self) -> bool:
+        """Like ``drop_late_answer``, but without a wait. If the answer is not complete yet, it stays ``is_late``."""
+        try:
+            while not self._response.is_complete:
+                self._read(monotonic())
+        except OSError:
+            return False
+        if self._patience is not None:
+            self._patience.note_answer(self.took)
         return self.is_reusable()
 
     def read_lines(self, deadline: float, is_whole: Callable[[bytearray], bool] | None = None) -> list[bytearray]:
@@ -137,7 +159,7 @@ class Connection:
     def _due(self, deadline: float) -> float:
         if (patience := self._patience) is None:
             return deadline
-        return patience.answer_due(deadline, self._asked_at, patience.silent_at(self._heard_at, self._size))
+        return patience.answer_due(deadline, self.asked_at, patience.silent_at(self.heard_at, self._size))
 
     def _read(self, deadline: float) -> None:
         self.is_late = False
@@ -145,8 +167,9 @@ class Connection:
             self._response.feed(self._stream.read(deadline))
         except TimeoutError as error:
             self.is_late = not error.errno  # otherwise TCP has given up
+            self.took = monotonic() - self.asked_at
             raise
-        self._heard_at = monotonic()
+        self.heard_at = monotonic()
 
     def _read_what_has_arrived(self) -> None:
         with suppress(TimeoutError):

@@ -18,6 +18,7 @@ _SHORTEST_LIFE = 0.2
 
 _POLL = 0.25
 _POLL_FOR = 60.0  # seconds until a watch is tried again
+_SLOWER = 8  # on a busy server, a watch may take so many times as long as a read; a new one costs a connection
 _FAILURES = 2  # one watch may fail by chance
 
 
@@ -44,7 +45,7 @@ class Watcher:
         if began < self._polls_until:
             return None
         seconds = self._gateway.cluster.timeout / 2
-        within = seconds + 2 * max(read_seconds, self._read_seconds)
+        within = seconds + _SLOWER * max(read_seconds, self._read_seconds)
         try:
             watch = self._gateway.watch(what, *keys, revision, within=within)
         except EtcdError as error:

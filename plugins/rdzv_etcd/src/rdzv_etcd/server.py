@@ -189,7 +189,7 @@ class EtcdServer(ProgramServer):
         return {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
 
     def _is_ready(self, said: str) -> bool:
-        if "ready to serve client requests" not in said:
+        if "ready to serve client requests" not in said and "serving client traffic" not in said:  # 3.4 with zap
             return False
         if self._tls:
             return True  # we have no client certificate

@@ -171,7 +171,8 @@ class Api:
                     return Answer(status=200, headers={}, stream=connection)
                 answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
         except (OSError, ValueError) as error:
-            self._pool.close_idle()
+            if not isinstance(error, TimeoutError):  # the pool finds out whether a late connection is dead
+                self._pool.close_idle()
             raise self._failure(verb, error, is_sent=is_sent) from error
         if answer.status >= 500:
             self._pool.close_idle()  # the address may lead to several servers: a new connection may find a better one

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from random import SystemRandom
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -35,6 +36,8 @@ from .watch import Watch
 _FIRST_PAUSE = 0.03
 _LONGEST_PAUSE = 0.5
 _LOGIN_TIMEOUTS = 4  # a call that waits for a login may take so many times as long
+_SMALL_READ = b'{"key":"AA==","count_only":true,"serializable":true}'  # the member answers it alone
+_SPREAD = 8  # a login waits for up to so many times the delay of a busy member
 _TRIES = 5
 _LONGEST_TEXT = 1000  # characters of an error of etcd that are shown
 _TOKEN = re.compile(r"[!-~]+")
@@ -69,7 +72,7 @@ class Gateway(Unpicklable):
         self.usage = Usage()
         self.patience = patience = Patience(cluster.share)
         self._path = ""
-        self._logins = PerProcess(lambda: Login(self._authenticate))
+        self._logins = PerProcess(lambda: Login(self._authenticate, self._await_calm))
         self._pools = PerProcess(lambda: Pool(cluster, patience))
 
     @property
@@ -235,16 +238,16 @@ class Gateway(Unpicklable):
                     deadline = max(deadline, self.patience.end)
                 hopeless = len(failures) == members and all(b.permanent for b in failures.values())
                 wait = backoff.next() if len(failures) == members else 0.0
-                self._pool.leave(member, may_be_cut=broken.sent)
+                self._pool.leave(member, broken)
                 if hopeless or (unsure and not repeatable) or monotonic() + wait >= deadline:
-                    raise self._failed(what, failures, unsure=unsure, permanent=hopeless) from broken
+                    raise self._failed(what, failures, unsure=unsure, hopeless=hopeless) from broken
                 self.pause(wait)
             except Refusal as refusal:
                 if unsure:
                     raise _RepeatedRefusal(refusal) from refusal
                 raise self._refused(what, refusal) from refusal
 
-    def _failed(self, what: str, failures: Mapping[int, Broken], *, unsure: bool, permanent: bool) -> EtcdError:
+    def _failed(self, what: str, failures: Mapping[int, Broken], *, unsure: bool, hopeless: bool) -> EtcdError:
         reasons = {broken.reason for broken in failures.values()}
         if len(reasons) == 1:
             why = reasons.pop()
@@ -254,7 +257,7 @@ class Gateway(Unpicklable):
                 for member, broken in sorted(failures.items())
             )
         said = f"Could not {what} at etcd {self.cluster}: {why}."
-        if permanent or any(broken.has_advice for broken in failures.values()):
+        if hopeless or any(broken.has_advice for broken in failures.values()):
             advice = ""
         elif unsure:
             advice = " The write may have been applied: read again before you retry."
@@ -265,7 +268,8 @@ class Gateway(Unpicklable):
                 " Check that etcd runs there, that no firewall blocks this node, and that both ends use TLS or neither "
                 "does."
             )
-        return EtcdError(said + advice, maybe_applied=unsure, permanent=permanent)
+        # If etcd has answered before, the settings are right. A proxy may be reloading its routes or certificates.
+        return EtcdError(said + advice, maybe_applied=unsure, permanent=hopeless and not self._path)
 
     def _refused(self, what: str, refusal: Refusal) -> Refusal:
         named = Refusal(refusal.code, refusal.said)
@@ -279,6 +283,7 @@ class Gateway(Unpicklable):
 
     def _logged_in(self, member: int, deadline: float, call: Callable[[str | None], _T]) -> _T:
         """Make a call with the token, and once more with a new one if etcd asks for that."""
+        self._check_token(member, deadline)
         for _ in range(2):
             token = self._login.token(self.cluster, member, deadline)
             try:
@@ -290,9 +295,52 @@ class Gateway(Unpicklable):
         raise Broken("etcd says that the token it has just issued is invalid", sent=False, is_from_etcd=True)
 
     def _wait_for_login(self, member: int, deadline: float) -> None:
-        with self._pool.borrow(member, deadline):
-            pass  # a member that cannot be reached gets no extra time
+        if self._login.is_running(member):
+            self._login.check_login(member, self.patience.reconnect, partial(self._time_read, member, None))
+        else:
+            self._reach(member, deadline)  # a member that cannot be reached gets no extra time
         self._login.token(self.cluster, member, deadline)
+
+    def _check_token(self, member: int, deadline: float) -> None:
+        """If the member is silent, find out whether the token is the cause."""
+        if (token := self._login.token(self.cluster, member, deadline)) is None:
+            return
+        self._reach(member, deadline)
+        if self._pool.is_silent(member):
+            self._login.check_token(token, self.patience.silence, partial(self._time_read, member))
+            if monotonic() >= deadline:
+                raise Broken("no answer in time", sent=False, is_busy=True)
+
+    def _await_calm(self, member: int, deadline: float) -> None:
+        """Pause at random while the member answers slowly. Equal delays are those of the way, and not of a queue."""
+        seconds = self._reach(member, deadline)
+        while seconds > self.cluster.timeout / 2 and (left := deadline - monotonic()) > 0:
+            self.pause(min(left, SystemRandom().uniform(0, _SPREAD * min(seconds, 2 * self.cluster.timeout))))
+            self._pool.check_open()
+            before, seconds = seconds, self._time_read(member, None)
+            if seconds < math.inf and math.isclose(seconds, before, rel_tol=0.05):
+                return
+
+    def _reach(self, member: int, deadline: float) -> float:
+        """Wait until a connection can take a request. Return the seconds of its last answer, or of its handshake."""
+        with self._pool.borrow(member, deadline) as connection:
+            return connection.took
+
+    def _time_read(self, member: int, token: str | None) -> float:
+        """Return the seconds until the member answers a small read, or refuses it; infinity if it does not in time.
+
+        Raises:
+            Broken: It has failed in another way.
+        """
+        began = monotonic()
+        try:
+            with suppress(Refusal), waiting_until(-math.inf):
+                self._ask_with(member, "kv/range", _SMALL_READ, token, began + self.cluster.timeout)
+        except Broken as broken:
+            if not broken.is_busy:
+                raise Broken(broken.reason, sent=False, is_from_etcd=broken.is_from_etcd) from broken
+            return math.inf
+        return monotonic() - began
 
     def _authenticate(self, member: int, password: str, deadline: float) -> str:
         data = json.dumps({"name": self.cluster.user, "password": password}).encode()
@@ -301,7 +349,11 @@ class Gateway(Unpicklable):
     def _ask_with(self, member: int, method: str, data: bytes, token: str | None, deadline: float) -> Any:
         for path in (self._path,) if self._path else _PATHS:
             answer = self._exchange(member, f"{path}/{method}", data, token, deadline)
-            if answer.status == 404 and not (isinstance(answer.json, dict) and "code" in answer.json):
+            if (
+                answer.status == 404
+                and not self._path
+                and not (isinstance(answer.json, dict) and "code" in answer.json)
+            ):
                 continue
             reply = _understood(answer)
             self._path = path
@@ -317,6 +369,8 @@ class Gateway(Unpicklable):
     def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> _Answer:
         with self._pool.borrow(member, min(deadline, monotonic() + self.cluster.share)) as connection:
             answer = _Answer(_post(connection, path, data, token, deadline), connection.read_body(deadline))
+        if token is not None:
+            self._login.note_answer()
         self.usage.calls += 1
         self.usage.sent += len(data)
         self.usage.received += len(answer.body)
@@ -324,7 +378,7 @@ class Gateway(Unpicklable):
 
     def _open_watch(self, data: bytes, member: int, deadline: float) -> Watch:
         if not self._path:  # the answer to a watch does not show which path exists
-            self._ask(member, "kv/range", b'{"key":"AA==","count_only":true}', deadline)
+            self._ask(member, "kv/range", _SMALL_READ, deadline)
 
         def open_with(token: str | None) -> Watch:
             connection = self._pool.connect(member, deadline)
@@ -412,6 +466,6 @@ def _understood(answer: _Answer) -> Any:
         if refusal.is_temporary:
             advice = f" ({refusal.advice})" if refusal.advice else ""
             sent = refusal.remedy is Remedy.NEXT_MEMBER_UNSURE
-            raise Broken(f"etcd says: {said}{advice}", sent=sent, is_from_etcd=True)
+            raise Broken(f"etcd says: {said}{advice}", sent=sent, is_from_etcd=True, is_busy=refusal.is_busy)
         raise refusal
     raise broken_by_page(answer.body.decode(errors="replace"), answer.status)

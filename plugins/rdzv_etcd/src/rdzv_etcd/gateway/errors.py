@@ -62,6 +62,11 @@ class Refusal(EtcdError):
         return "database space exceeded" in self.said
 
     @property
+    def is_busy(self) -> bool:
+        """The member may be overloaded: it has refused the call for that, or has not finished it."""
+        return self.remedy is Remedy.NEXT_MEMBER_UNSURE or "too many requests" in self.said
+
+    @property
     def is_too_large(self) -> bool:
         """The request has too many bytes or steps."""
         return any(words in self.said for words in ("request is too large", "larger than max", "too many operations"))
@@ -95,10 +100,18 @@ class Broken(Exception):
         permanent: Whether a retry on this member is useless.
         is_from_etcd: etcd itself has answered, so the network is not at fault.
         has_advice: The reason says what to do.
+        is_busy: The member may only be slow. New connections would add to its load.
     """
 
     def __init__(
-        self, reason: str, *, sent: bool, permanent: bool = False, is_from_etcd: bool = False, has_advice: bool = False
+        self,
+        reason: str,
+        *,
+        sent: bool,
+        permanent: bool = False,
+        is_from_etcd: bool = False,
+        has_advice: bool = False,
+        is_busy: bool = False,
     ) -> None:
         super().__init__(reason)
         self.reason = reason
@@ -106,6 +119,7 @@ class Broken(Exception):
         self.permanent = permanent
         self.is_from_etcd = is_from_etcd
         self.has_advice = has_advice
+        self.is_busy = is_busy
 
 
 def reject_grpc(start: bytes) -> None:
@@ -142,7 +156,7 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     if isinstance(error, socket.gaierror):
         return Broken(f"the host name cannot be resolved ({error.strerror})", sent=False)
     if isinstance(error, TimeoutError):
-        return Broken(str(error) if isinstance(error, DnsTimeout) else "no answer in time", sent=sent)
+        return Broken(str(error) if isinstance(error, DnsTimeout) else "no answer in time", sent=sent, is_busy=True)
     reason = error.strerror or str(error) or type(error).__name__
     if is_closed := isinstance(error, ConnectionResetError | BrokenPipeError):
         if isinstance(error, http.client.RemoteDisconnected):

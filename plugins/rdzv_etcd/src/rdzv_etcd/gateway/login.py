@@ -2,10 +2,14 @@
 
 etcd needs some 100 ms to check a password, and finishes the check even if the client has gone. If many nodes gave up
 and asked again, none would get in. So a login runs in a thread of its own, and outlives the call that started it.
+It is repeated only if the member answers other requests much faster: then it was lost.
+
+etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member is calm.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import defaultdict
 from collections.abc import Callable
@@ -20,6 +24,7 @@ from .errors import Broken, EtcdError
 _TIMEOUTS = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 8.0
+_SLOWER = 50  # on a busy member, one request may take so many times as long as another
 
 
 class LoginPending(Broken):
@@ -30,6 +35,7 @@ class LoginPending(Broken):
             "no answer in time to the login; if it is checking the passwords of many nodes, this one keeps its place",
             sent=False,
             has_advice=True,
+            is_busy=True,
         )
 
 
@@ -41,20 +47,30 @@ class _Attempt:
     password: str = field(default="", repr=False)
     error: Broken | EtcdError | None = None
     retry_at: float = 0.0
+    began: float = 0.0
+    checked_at: float = 0.0
+    """When it was sent, or a caller last checked whether it is lost."""
+    repeats: int = 0
+    """How many were lost before it."""
     backoff: Backoff = field(default_factory=lambda: Backoff(_FIRST_PAUSE, _LONGEST_PAUSE))
 
 
 class Login:
-    """Holds the token of one client. At most one login runs on each member. Thread-safe.
+    """Holds the token of one client. It waits for at most one login on each member. Thread-safe.
 
     Args:
         authenticate: Takes a member, a password and a deadline, and returns a token.
+        await_calm: Takes a member and a deadline, and waits while the member is busy.
     """
 
-    def __init__(self, authenticate: Callable[[int, str, float], str]) -> None:
+    def __init__(
+        self, authenticate: Callable[[int, str, float], str], await_calm: Callable[[int, float], None]
+    ) -> None:
+        self._await_calm = await_calm
         self._authenticate = authenticate
         self._changed = threading.Condition()
         self._token: str | None = None
+        self._silent_since: float | None = None  # calls with the token have had no answer
         self._attempts: defaultdict[int, _Attempt] = defaultdict(_Attempt)
 
     def is_needed(self, cluster: Cluster) -> bool:
@@ -75,25 +91,71 @@ class Login:
             if not attempt.is_running:
                 password = cluster.read_password()
                 if password != attempt.password or monotonic() >= attempt.retry_at:
-                    arguments = (member, password, monotonic() + _TIMEOUTS * cluster.timeout)
+                    arguments = (attempt, member, password, _TIMEOUTS * cluster.timeout)
                     threading.Thread(target=self._run, args=arguments, name="rdzv-etcd-login", daemon=True).start()
                     attempt.is_running, attempt.password, attempt.error = True, password, None
+                    attempt.checked_at = math.inf
             self._changed.wait_for(lambda: self._token or not attempt.is_running, deadline - monotonic())
             if self._token is None:
                 raise (attempt.error or LoginPending()).with_traceback(None)
             return self._token
 
+    def is_running(self, member: int) -> bool:
+        """Whether a login waits for this member's answer."""
+        with self._changed:
+            return self._attempts[member].is_running
+
+    def check_login(self, member: int, pause: float, time_read: Callable[[], float]) -> None:
+        """Give a lost login up, so that :meth:`token` starts another. Its token still counts if it comes.
+
+        Args:
+            member: Where it runs.
+            pause: Seconds between two checks. It doubles with each lost login.
+            time_read: Asks the member something else, and returns the seconds that this has taken.
+        """
+        with self._changed:
+            attempt, now = self._attempts[member], monotonic()
+            if not attempt.is_running or now < attempt.checked_at + pause * 2**attempt.repeats:
+                return
+            attempt.checked_at = now
+        if now - attempt.began > _SLOWER * time_read():
+            with self._changed:
+                if attempt.is_running and self._attempts[member] is attempt:
+                    self._attempts[member] = _Attempt(repeats=attempt.repeats + 1)
+
+    def check_token(self, token: str, silence: float, time_read: Callable[[str | None], float]) -> None:
+        """Drop the token if the member answers only without it.
+
+        After a restore from a snapshot, etcd does not refuse a newer token. It waits until its log is as long again.
+
+        Args:
+            token: The token.
+            silence: Seconds for which a call with it has had no answer, at least.
+            time_read: Asks the member with a token or without, and returns the seconds that this has taken.
+        """
+        now = monotonic()
+        since = self._silent_since = self._silent_since or now - silence
+        if now - since > _SLOWER * time_read(None) and time_read(token) == math.inf:
+            self.forget(token)
+
+    def note_answer(self) -> None:
+        """A call with the token was answered."""
+        self._silent_since = None
+
     def forget(self, token: str) -> None:
-        """Drop a token that etcd has refused."""
+        """Drop a token that etcd refuses, or does not answer."""
         with self._changed:
             if self._token == token:
-                self._token = None
+                self._token = self._silent_since = None
 
-    def _run(self, member: int, password: str, deadline: float) -> None:
+    def _run(self, attempt: _Attempt, member: int, password: str, seconds: float) -> None:
         token, was_checked = None, True
         error: Broken | EtcdError | None = None
         try:
-            token = self._authenticate(member, password, deadline)
+            self._await_calm(member, monotonic() + seconds / 2)
+            with self._changed:
+                attempt.began = attempt.checked_at = monotonic()
+            token = self._token or self._authenticate(member, password, monotonic() + seconds)
         except Broken as broken:
             was_checked = broken.sent
             error = Broken(
@@ -102,15 +164,15 @@ class Login:
                 permanent=broken.permanent,
                 is_from_etcd=broken.is_from_etcd,
                 has_advice=broken.has_advice,
+                is_busy=broken.is_busy,
             )
         except EtcdError as refusal:
             error = refusal
         finally:
             with self._changed:
-                attempt = self._attempts[member]
                 attempt.is_running, attempt.error = False, error
                 if token is not None:
-                    self._token, attempt.retry_at = token, 0.0
+                    self._token, attempt.retry_at, attempt.repeats = token, 0.0, 0
                     attempt.backoff.reset()
                 elif was_checked:
                     attempt.retry_at = monotonic() + attempt.backoff.next()

@@ -14,7 +14,7 @@ from rdzv_core.kit import http
 from rdzv_core.kit.patience import Patience
 
 from .cluster import Cluster
-from .errors import EtcdClosed, broken_by
+from .errors import Broken, EtcdClosed, broken_by
 from .watch import Watch
 
 
@@ -30,6 +30,7 @@ class Pool:
         self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
         self._doubted: set[Watch] = set()
+        self._losses = 0  # dead connections, at the last answer
         self._left: set[int] = set()  # members that have failed since the last answer
         self._context: ssl.SSLContext | None = None
         self._files_version: object = None
@@ -72,12 +73,18 @@ class Pool:
             self._watches.discard(watch)
         watch.close()
 
-    def leave(self, member: int, *, may_be_cut: bool) -> None:
+    def is_silent(self, member: int) -> bool:
+        """Whether a request to this member has had no answer for too long, and no later one has had one."""
+        return self._connections[member].is_silent
+
+    def leave(self, member: int, broken: Broken) -> None:
         """After a failed call: use another member, and end the watches on this one.
 
-        The only member keeps its watches, since new ones would add to an overload. But if the connection
-        ``may_be_cut`` by a firewall, so may theirs: they are doubted.
+        The only member keeps its watches, since new ones would add to an overload. If it is busy, it keeps all its
+        connections. But if one has broken, a firewall may have cut those of the watches too: they are doubted.
         """
+        if broken.is_busy and len(self._cluster.members) == 1:
+            return
         with self._changed:
             self._left.add(member)
             if self.member == member:
@@ -86,7 +93,7 @@ class Pool:
             for watch in (watch for watch in self._watches if watch.member == member):
                 if len(self._cluster.members) > 1:
                     watch.end()
-                elif may_be_cut:
+                elif broken.sent:
                     self._doubted.add(watch)
 
     def note_answer(self, member: int) -> None:
@@ -95,6 +102,9 @@ class Pool:
             while self._left:
                 if (other := self._left.pop()) != member:
                     self._connections[other].close_late()
+            if self._losses != (losses := sum(connections.losses for connections in self._connections)):
+                self._losses = losses
+                self._doubted |= {watch for watch in self._watches if len(self._cluster.members) == 1}
             while self._doubted:
                 self._doubted.pop().end()
 

@@ -113,6 +113,7 @@ class Access:
         self.patience = Patience(self._own.cluster.share if self._own else self.timeout)
         self._usable = PerProcess(self._without_connections)
         self._late: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)  # by member
+        self._has_answered = False
 
     def _without_connections(self) -> list[Any]:
         """Drop the idle connections of the clients: in a forked child they are the parent's."""
@@ -151,11 +152,12 @@ class Access:
             files_version = self._own and self._own.files_version
             try:
                 client = self._usable.get()[member]
-                return call(client) if blocks or self._own is None else self._try(call, client, member)
+                answer = call(client) if blocks or self._own is None else self._try(call, client, member)
             except Exception as error:
                 trouble = _trouble_of(error, tls=self._clients[member].protocol == "https")
                 if trouble is None:
                     if _is_refusal(error):
+                        self._has_answered = True
                         raise Refused(unsure=unsure) from error
                     raise
                 unsure = unsure or (writes and trouble.sent)
@@ -168,6 +170,9 @@ class Access:
                 if hopeless or (unsure and not repeatable) or monotonic() + pause >= deadline:
                     raise self._failed(what, trouble, unsure=unsure) from error
                 sleep(pause)
+            else:
+                self._has_answered = True
+                return answer
 
     def _try(self, call: Callable[[Any], _T], client: Any, member: int) -> _T:
         """Wait for a late answer of this member, and then call it."""
@@ -209,7 +214,8 @@ class Access:
         return RendezvousConnectionError(
             f"Could not {what} at etcd {self.where}: {trouble.reason}.{advice}",
             maybe_applied=unsure,
-            permanent=trouble.permanent,
+            # If etcd has answered before, the endpoint is right. A proxy may be reloading its routes or certificates.
+            permanent=trouble.permanent and (trouble.is_from_etcd or not self._has_answered),
             backend="etcd-v2",
         )
 
@@ -273,6 +279,7 @@ def _trouble_of(error: Exception, *, tls: bool) -> Broken | None:
             f"RDZV_ETCD_PASSWORD, and the role's rights on the option key_prefix. It said: {error}",
             sent=False,
             permanent=True,
+            is_from_etcd=True,
         )
     if isinstance(error, etcd.EtcdConnectionFailed):
         cause = getattr(error, "cause", None)
