@@ -1,15 +1,17 @@
 """How soon a host without power is missed, and whether a stall of the network restarts a job. Needs root.
 
-    python -m benchmarks.power --runs 3 --stall 4 [--json]
+    python -m benchmarks.power --runs 3 --stall 4 [--delay 0.15] [--json]
 
 Three real launchers with default options meet on Redis, each in a network namespace. The switch then loses all packets
-of one host: for good, or for some seconds. With ``peer_connections=false`` only the TTL decides.
+of one host: for good, or for some seconds. With ``peer_connections=false`` only the TTL decides. With ``--delay``,
+a proxy on the store's host makes each answer so many seconds late.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import re
 import statistics
 import sys
 import tempfile
@@ -19,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.lan import Lan
+from tests.jobs.lan import Host, Lan
 from tests.jobs.launcher import Job
 from tests.jobs.looking import wait_for_world
 
@@ -29,15 +31,39 @@ SETTINGS = {"default": {}, "peer_connections=false": {"peer_connections": "false
 TOLD = "Restarting the workers"
 AFTER_STALL = 6.0
 """Seconds in which a restart would show."""
+PROXY = """
+import signal, socket, sys
+from rdzv_testing import proxy
+proxy._listen = lambda: socket.create_server((sys.argv[1], 0))
+with proxy.FaultProxy(sys.argv[1], int(sys.argv[2])) as slow:
+    slow.delay = float(sys.argv[3]) / 2
+    print(slow.port, flush=True)
+    signal.pause()
+"""
 
 
 @contextmanager
-def training(fork_server: ForkServer, conf: dict[str, str], seconds: float) -> Iterator[tuple[Lan, Job]]:
+def delayed(host: Host, endpoint: str, seconds: float) -> Iterator[str]:
+    """Yield the endpoint of a proxy on the host that delays each answer of its server."""
+    if not seconds:
+        yield endpoint
+        return
+    port = re.search(r":(\d+)(?:/|$)", endpoint)[1]
+    with host.start(sys.executable, "-c", PROXY, host.address, port, str(seconds)) as proxy:
+        try:
+            yield endpoint.replace(f"{host.address}:{port}", f"{host.address}:{int(proxy.stdout.readline())}")
+        finally:
+            proxy.terminate()
+
+
+@contextmanager
+def training(fork_server: ForkServer, conf: dict[str, str], seconds: float, delay: float) -> Iterator[tuple[Lan, Job]]:
     """A job that has trained for so many seconds. Its workers do not notice a lost node by themselves."""
     with (
         tempfile.TemporaryDirectory() as folder,
         Lan(Path(folder), *NODES, "store") as lan,
-        lan.hosts["store"].serve("rdzv_redis.server") as endpoint,
+        lan.hosts["store"].serve("rdzv_redis.server") as server,
+        delayed(lan.hosts["store"], server, delay) as endpoint,
         Job(
             folder=Path(folder),
             backend="redis",
@@ -82,15 +108,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--stall", type=float, default=4.0, help="seconds")
+    parser.add_argument("--delay", type=float, default=0.0, help="seconds for each answer of the store")
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=[*SETTINGS])
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
     results = []
     with ForkServer() as fork_server:
-        for setting, conf in SETTINGS.items():
+        for setting in given.settings:
             for role, victim in VICTIMS.items():
                 restarts, seconds = 0, []
                 for run in range(given.runs):  # each at another moment between two keep-alives
-                    with training(fork_server, conf, 2 + run / given.runs) as (lan, job):
+                    with training(fork_server, SETTINGS[setting], 2 + run / given.runs, given.delay) as (lan, job):
                         restarts += count_restarts(lan, job, victim, given.stall)
                         job.let_pass(run / given.runs)
                         seconds.append(round(time_loss(lan, job, victim), 2))
@@ -99,10 +127,11 @@ def main() -> None:
     if given.json:
         print(json.dumps(results))
         return
-    print(f"| options | host | the others are told, median | restarts in {given.runs} stalls of {given.stall:g} s |")
-    print("|---|---|---|---|")
+    print(f"| options | host | the others are told, median | slowest | restarts in stalls of {given.stall:g} s |")
+    print("|---|---|---|---|---|")
     for row in results:
-        print(f"| {row['setting']} | {row['host']} | {statistics.median(row['seconds']):.1f} s | {row['restarts']} |")
+        times = f"{statistics.median(row['seconds']):.1f} s | {max(row['seconds']):.1f} s"
+        print(f"| {row['setting']} | {row['host']} | {times} | {row['restarts']} |")
 
 
 if __name__ == "__main__":

@@ -6,6 +6,9 @@ Each request and each answer is held back for half of the delay. For Redis and e
 each node has a FUSE mount of its own; this needs root and Debian's package python3-fusepy. In `folder` the renames are
 slow, and each write has one. In `folder-all` so are all calls that list, open, create or delete. The nodes are handlers
 in one process.
+
+For Redis and etcd it also counts the serial calls of a round, connecting included: the seconds that a delay of 1 s
+adds. The server has been used before, and keep-alives are so rare that none falls into the round.
 """
 
 from __future__ import annotations
@@ -80,12 +83,12 @@ def behind_mounts(calls: Sequence[str], nodes: int, delay: float) -> Iterator[Wa
         yield Way(backend="folder", endpoints=[f"{point}/rdzv" for point in points], end_delay=(disk / "slow").unlink)
 
 
-def meet(way: Way, run_id: str, limit: float) -> tuple[float | None, int | None]:
+def meet(way: Way, run_id: str, **options: float) -> tuple[float | None, int | None]:
     """Return the seconds to meet, or None if the nodes have given up; and their connections."""
     nodes, seconds = len(way.endpoints), None
     handlers = [
         get_rendezvous_handler(
-            RendezvousParameters(way.backend, endpoint, run_id, nodes, nodes, "127.0.0.1", join_timeout=limit)
+            RendezvousParameters(way.backend, endpoint, run_id, nodes, nodes, "127.0.0.1", **options)
         )
         for endpoint in way.endpoints
     ]
@@ -101,6 +104,16 @@ def meet(way: Way, run_id: str, limit: float) -> tuple[float | None, int | None]
     return seconds, connections
 
 
+def count_serial_calls(store: str, nodes: int) -> int:
+    """Return how many calls a round needs one after the other."""
+    seconds = []
+    with SERVERS[store]() as server:
+        for run, delay in enumerate([0.0, 0.0, 1.0]):  # the first one loads the server's scripts
+            with behind_proxy(store, server, nodes, delay) as way:
+                seconds.append(meet(way, f"serial-{run}", keep_alive_interval=120)[0])
+    return round(seconds[2] - seconds[1])
+
+
 def measure(store: str, given: argparse.Namespace) -> dict[float, float | None]:
     """Print a line of the table for each delay. They run at the same time, because they mostly wait."""
     with ExitStack() as stack:
@@ -110,7 +123,9 @@ def measure(store: str, given: argparse.Namespace) -> dict[float, float | None]:
             slow = partial(behind_mounts, SLOW_CALLS[store])
         ways = {delay: stack.enter_context(slow(given.nodes, delay)) for delay in given.delays}
         threads = stack.enter_context(ThreadPoolExecutor(len(ways)))
-        results = {delay: threads.submit(meet, way, f"slow-{delay}", given.limit) for delay, way in ways.items()}
+        results = {
+            delay: threads.submit(meet, way, f"slow-{delay}", join_timeout=given.limit) for delay, way in ways.items()
+        }
         for delay, result in results.items():
             seconds, connections = result.result()
             took = f"over {given.limit:g}" if seconds is None else f"{seconds:.1f}"
@@ -129,7 +144,9 @@ def main() -> None:
     given = parser.parse_args()
     importlib.import_module("torch.distributed")  # not in the measured time
     logging.disable(logging.WARNING)
-    print(f"| store | delay (s) | time to meet (s) | connections of {given.nodes} nodes |\n|---|---|---|---|")
+    for store in filter(SERVERS.__contains__, given.stores):
+        print(f"{store}: a round needs {count_serial_calls(store, given.nodes)} serial calls", flush=True)
+    print(f"\n| store | delay (s) | time to meet (s) | connections of {given.nodes} nodes |\n|---|---|---|---|")
     times = {store: measure(store, given) for store in given.stores}
     title = f"Seconds until {given.nodes} nodes have met"
     given.chart.parent.mkdir(parents=True, exist_ok=True)

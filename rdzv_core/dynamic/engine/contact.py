@@ -58,13 +58,17 @@ class Contact:
         """For the last keep-alives: 1 if it was slow or followed a failed call, 2 if it took more than an interval."""
 
     @property
+    def delay(self) -> float:
+        """Seconds that the store has needed for a call of late: the median."""
+        return sorted(self._call_seconds)[len(self._call_seconds) // 2] if self._call_seconds else 0.0
+
+    @property
     def slowness(self) -> str:
         """A sentence for errors if the store was slow in most of the last calls; otherwise empty."""
-        usual = sorted(self._call_seconds)[len(self._call_seconds) // 2] if self._call_seconds else 0.0
-        if usual <= SLOW:
+        if (usual := self.delay) <= SLOW:
             return ""
         return (
-            f" The store is slow: a call takes {usual:.1f} s, and a round needs about ten in a row. Check the load of "
+            f" The store is slow: a call takes {usual:.1f} s, and a round needs about seven in a row. Check the load of "
             "the store and of this host, or raise join_timeout and keep_alive_interval."
         )
 

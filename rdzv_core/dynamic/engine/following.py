@@ -315,7 +315,7 @@ class Follower:
             case Completed():
                 yield from self._connect(answer)
             case Seated():
-                yield from self._sit_down(answer)
+                return (yield from self._sit_down(answer))
             case Wait():
                 self._wait(answer)
             case GiveUp():
@@ -466,18 +466,20 @@ class Follower:
 
     # --- on the way into a round -------------------------------------------------------------------------
 
-    def _sit_down(self, answer: Seated) -> Steps[None]:
+    def _sit_down(self, answer: Seated) -> Steps[bool]:
+        """Returns True if this node has published its store."""
         seat, hosted = answer.seat, self._hosted
         self._take_seat(answer)
         self._answer_rollcall()
         if seat.rank != 0:
-            return
+            return False
         if hosted is None or hosted.round_id != seat.round_id:
             versions = yield from self._ip_versions()
             self._hosted = Hosted(seat.round_id, None)
             yield Host(seat, versions)
         elif hosted.address is not None:
-            yield from self._publish_bootstrap(hosted.address)
+            return (yield from self._publish_bootstrap(hosted.address))
+        return False
 
     def _ip_versions(self) -> Steps[frozenset[int]]:
         """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
@@ -502,11 +504,13 @@ class Follower:
         else:
             self._hosted = message
 
-    def _publish_bootstrap(self, address: Bootstrap) -> Steps[None]:
+    def _publish_bootstrap(self, address: Bootstrap) -> Steps[bool]:
         assert self._replica.stored is not None
-        yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))
+        if not (yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))):
+            self._replica.read_soon(GRACE)
+            return False
         self._reporter.note(f"as rank 0 published the store at {address.addr}:{address.port}")
-        self._replica.read_soon(GRACE)
+        return True
 
     def _connect(self, answer: Completed) -> Steps[None]:
         if self.stage.address is None:

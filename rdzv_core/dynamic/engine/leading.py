@@ -74,7 +74,7 @@ class Tenure:
         self._asked_at = 0.0
         """When this leader last read the roster itself."""
         self._read_seconds = (0.0, 0.0)
-        """How long its last two reads of the roster took."""
+        """How long its last two reads of the roster took. The call that took the lease counts as the first."""
         self._late: Decision | None = None
         """The last decision, if it was not written because its roster had become old."""
         self._draft: _Draft | None = None
@@ -83,7 +83,7 @@ class Tenure:
         self._decoded: dict[str, tuple[bytes, Record | None]] = {}
         self._records: tuple[Record, ...] | None = ()
         """Those of the roster; None until they are needed."""
-        self._hosts: dict[str, str] = {}
+        self.hosts: dict[str, str] = {}
         """The address of every node seen, by id."""
         self._done_in: dict[str, str] = {}
         """The round in which each node has said that it is done. It may leave before the register lists it."""
@@ -133,7 +133,7 @@ class Tenure:
                     record = newest
                 known = entry.record, record
                 if record is not None:
-                    self._hosts[entry.node_id] = record.addr
+                    self.hosts[entry.node_id] = record.addr
                     if record.done and record.claim is not None:
                         self._done_in[entry.node_id] = record.claim.round_id
             decoded[entry.node_id] = known
@@ -145,6 +145,11 @@ class Tenure:
         if self._roster is not None and at < self._roster_at:
             return
         self._roster, self._roster_at, self._records = roster, at, None
+
+    def kept_alive_in(self, seconds: float) -> None:
+        """The call that took or renewed the lease has taken so long."""
+        if self._roster is None:
+            self._read_seconds = 0.0, seconds
 
     def finished(self, round_id: str) -> None:
         """This node is done in that round, whether or not its record has reached the store."""
@@ -239,8 +244,8 @@ class Tenure:
         self._members_retry_at = self._clock.monotonic() + self._settings.rules.interval
         if len(ranks) == register.world:
             self.held = Page(round_id=register.round_id, ranks=ranks)
-            if ranks.keys() - {record.node_id for record in self.records} - self._hosts.keys():
-                self._hosts = (yield from read_hosts()) | self._hosts  # such as that of the last leader
+            if ranks.keys() - {record.node_id for record in self.records} - self.hosts.keys():
+                self.hosts = (yield from read_hosts()) | self.hosts  # such as that of the last leader
         return True
 
     def _members(self, register: Register | None) -> Mapping[str, int] | None:
@@ -262,7 +267,7 @@ class Tenure:
             records=records,
             withdrawn=withdrawn,
             members=self._members(register),
-            hosts=self._hosts,
+            hosts=self.hosts,
             seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
             fit=fit,
         )

@@ -30,6 +30,8 @@ class Lease:
         """What this node does as leader; None while it does not lead."""
         self._members: Page | None = None
         """What the last tenure knew of a round's members."""
+        self.hosts: dict[str, str] = {}
+        """The addresses of the nodes that this one has last withdrawn, by id. A new leader names them."""
         self._declines_until = 0.0
         self._faster_since: dict[str, float] = {}
         """While this node leads and lags: since when it has seen each of the nodes that do not."""
@@ -89,6 +91,7 @@ class Lease:
         self.tenure = Tenure(
             self._settings, clock=self._clock, chance=self._chance, reporter=self._reporter, held=self._members
         )
+        self.tenure.hosts |= self.hosts
 
     def end(self, why: str) -> Steps[None]:
         """Stop leading, if this node leads."""
@@ -108,7 +111,8 @@ class Lease:
         if self.tenure is None or not replica.is_read:
             return None
         # In a storm of joins, a pause as long as the last decision lets the next one see more of them.
-        return self._pause_until if self._is_news(replica) else self.tenure.wake_at
+        times = [self.tenure.wake_at, self._pause_until if self._is_news(replica) else None]
+        return min([at for at in times if at is not None], default=None)
 
     def is_due(self, replica: Replica) -> bool:
         """Whether this node leads and is to decide now."""

@@ -46,6 +46,10 @@ class Presence:
         """The store may hold a record, which must be kept alive or withdrawn."""
         self.keep_alive_at = 0.0
         """When the next keep-alive is due."""
+        self._kept_alive = (0.0, 0.0)
+        """When the last one was sent, and how long it took."""
+        self._wanted_by = math.inf
+        """When the next one is needed for another reason than the TTL."""
         self._stretches = (1, 1)
         """The factors of the last keep-alive, and of the next."""
 
@@ -130,6 +134,7 @@ class Presence:
         interval = self._settings.rules.interval
         self._stretches = self._stretches[1], stretch_for(self._clock.monotonic() - sent, interval)
         self.keep_alive_at = sent + interval * self.stretch
+        self._kept_alive, self._wanted_by = (sent, self._clock.monotonic() - sent), math.inf
         if not answer.leads and answer.lease_remaining > 0:
             self.keep_alive_soon(answer.lease_remaining + 0.01)  # the lease may be vacant then
         if not answer.known:
@@ -137,7 +142,14 @@ class Presence:
 
     def keep_alive_soon(self, delay: float = 0.0) -> None:
         """Send the next keep-alive within ``delay`` seconds."""
-        self.keep_alive_at = min(self.keep_alive_at, self._clock.monotonic() + delay)
+        self._wanted_by = min(self._wanted_by, self._clock.monotonic() + delay)
+        self.keep_alive_at = min(self.keep_alive_at, self._wanted_by)
+
+    def keep_alive_after(self, calls: int) -> float:
+        """Return until when so many urgent calls may go before the next keep-alive. The record outlasts them."""
+        (sent, seconds), rules, stretch = self._kept_alive, self._settings.rules, self._stretches[0]
+        latest = min(stretch * rules.interval + seconds, stretch * rules.ttl - (calls + 0.5) * seconds)
+        return max(self.keep_alive_at, min(sent + latest, self._wanted_by))
 
     def withdraw(self, keep: float | None) -> Steps[None]:
         """Remove the record. With ``keep`` the run's keys expire in so many seconds."""

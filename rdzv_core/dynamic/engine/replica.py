@@ -133,6 +133,8 @@ class Replica:
             self.read_soon(GRACE)
         elif token is None:
             self.is_read = True
+            if self.known is None:
+                self.read_at = None  # the run has no register yet
 
     def remember(self, *, own: bool = False) -> None:
         """Set ``known`` to the register as last read, unless that is of another life of the run than this node.

@@ -85,6 +85,9 @@ from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreL
 NAMED_WORLD = 256
 """Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
 
+CONNECTING = 1.0
+"""Seconds for which a keep-alive may wait while a node connects to rank 0's store."""
+
 LAST = "last-"
 """Begins the ``write_id`` of the node that checks whether all members have left."""
 
@@ -237,12 +240,13 @@ class Session:
         joining, now = self.follower.stage.join, self._clock.monotonic()
         if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
             yield from self._run_out_of_time()
-        if self.lease.is_due(self.replica) and self._clock.monotonic() >= self.presence.keep_alive_at:
+        if self.lease.is_due(self.replica) and self._clock.monotonic() >= self._keep_alive_at:
             yield from self._be_present()  # on a slow store, the record would not outlast the decision
         if self.lease.is_due(self.replica):
             yield from self._lead()
-        if self.losses.has_work:
-            yield from self.losses.act()
+        if self.losses.has_work and (dead := (yield from self.losses.act())) and self.lease.tenure is None:
+            self.lease.hosts = {record.node_id: record.addr for record in dead}
+            self.presence.keep_alive_soon()  # one of them may have led
         self.presence.answer_if_asked(self.replica.stored)
         yield from self._waiting.report()
 
@@ -260,7 +264,7 @@ class Session:
             *self.follower.wake_at(),
         ]
         if self.presence.is_there:
-            times.append(self.presence.keep_alive_at)
+            times.append(self._keep_alive_at)
         if self.losses.has_work:
             times += self.losses.wake_at()
         if self.leaving is not None:
@@ -327,7 +331,7 @@ class Session:
                 yield from self._withdraw()
             else:
                 yield from self._announce()
-        due = self._clock.monotonic() >= self.presence.keep_alive_at or self._must_give_up_lease
+        due = self._clock.monotonic() >= self._keep_alive_at or self._must_give_up_lease
         if self.presence.is_there and due:
             self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
             if self.contact.lags == self.presence.identity.lags:
@@ -335,6 +339,20 @@ class Session:
             else:  # a new record renews this node too
                 self.follower.claim()
                 yield from self._announce()
+
+    @property
+    def _keep_alive_at(self) -> float:
+        """On a slow store a keep-alive is always due. The steps into a round go first, as far as the TTL allows."""
+        stage, register, presence = self.follower.stage, self.replica.stored, self.presence
+        if stage.join is None:
+            return presence.keep_alive_at
+        if stage.seat is None and self.lease.is_due(self.replica):
+            return presence.keep_alive_after(2)  # the roster, and a write
+        # A follower may read the register, its page, and the register again.
+        at = presence.keep_alive_after(3) if self.lease.tenure is None else presence.keep_alive_at
+        if stage.seat is not None and register is not None and register.bootstrap is not None:
+            return max(at, min(presence.keep_alive_after(1), self.replica.changed_at + self.contact.delay + CONNECTING))
+        return presence.keep_alive_after(1) if stage.seat is not None and stage.seat.rank == 0 else at
 
     @property
     def _must_give_up_lease(self) -> bool:
@@ -357,7 +375,7 @@ class Session:
         yield from self._took(answer, sent)
 
     def _keep_alive(self) -> Steps[None]:
-        interval, tenure, stored = self._settings.rules.interval, self.lease.tenure, self.replica.stored
+        tenure, stored = self.lease.tenure, self.replica.stored
         if tenure is not None and tenure.roster_age > 2.5 * self.presence.interval + tenure.delay:
             self.lease.decline("its roster is old")  # it is read every two intervals
         sent = self._clock.monotonic()
@@ -369,8 +387,6 @@ class Session:
             self.follower.claim()
             self.replica.read_soon()
         yield from self._took(answer, sent)
-        if (tenure := self.lease.tenure) is not None and tenure.roster_age > interval + tenure.delay:
-            yield from tenure.refresh()
 
     def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
         """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
@@ -379,6 +395,8 @@ class Session:
             self.contact.kept_alive(sent, self.presence.stretch)
         self.replica.compare(answer.token)
         yield from self.lease.took(leads=answer.leads)
+        if self.lease.tenure is not None:
+            self.lease.tenure.kept_alive_in(self._clock.monotonic() - sent)
 
     def _withdraw(self) -> Steps[None]:
         yield from self.lease.end("it withdraws")
@@ -441,7 +459,9 @@ class Session:
         return self.contact.is_fit(now) and now - self.replica.lost_at > self._settings.rules.ttl
 
     def _lead(self) -> Steps[None]:
-        before = self.replica.stored
+        before, tenure = self.replica.stored, self.lease.tenure
+        if tenure is not None and tenure.roster_age > self._settings.rules.interval + tenure.delay:
+            yield from tenure.refresh()  # a push may have been lost
         seats = yield from self.lease.decide(self.replica, fit=self._is_fit())
         if self.reporter.node_id in seats:
             self.follower.has_rank(seats.index(self.reporter.node_id))
