@@ -1,4 +1,4 @@
-"""What a store that is far away costs: the calls of a round, and the time to miss a host."""
+"""A store that is far away or busy: the calls of a round, and the time to miss a host."""
 
 from __future__ import annotations
 
@@ -123,3 +123,16 @@ def test_nobody_is_asked_if_the_ttl_is_faster(hall: Hall):
     a.tell(PeerSilent("c", True))
     hall.advance(10.0)
     assert hall.register.revision == revision
+
+
+def test_members_that_return_one_by_one_after_an_outage_are_not_lost(hall: Hall):
+    nodes = in_a_round(hall, *"abcdefg")
+    for node in nodes:
+        node.cut = True
+    hall.advance(20.0)
+    for node in nodes[:-1]:
+        node.cut = False
+        hall.advance(8.0)
+    assert not times_of(hall, MembersLost)
+    hall.advance(8.0)
+    assert hall.register.lost == 1

@@ -153,6 +153,24 @@ def test_a_login_is_not_repeated_if_nothing_has_an_answer(front, connect):
     assert front.calls["authenticate"] == 1
 
 
+def test_a_node_waits_for_a_calm_member_before_it_logs_in_again(front, connect, monkeypatch):
+    monkeypatch.setattr("rdzv_etcd.gateway.client._SPREAD", 0.01)
+    is_calm = threading.Event()
+
+    def fail_late():
+        front.answers["authenticate"] = lambda: TOKEN
+        is_calm.wait(0.3)
+        return refusal(14, "etcdserver: request timed out")
+
+    front.answers = {"authenticate": fail_late, "range": lambda: is_calm.wait() and None}
+    backend = hasty(connect, front)
+    eventually("it has looked twice", lambda: reads(backend) or front.calls["range"] >= 2)
+    logins = front.calls["authenticate"]
+    is_calm.set()
+    eventually("it is in", lambda: reads(backend))
+    assert logins == 1
+
+
 def test_a_token_is_kept_if_nothing_has_an_answer(front, connect):
     front.answers["authenticate"] = lambda: TOKEN
     backend = hasty(connect, front)

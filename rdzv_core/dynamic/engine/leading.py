@@ -6,6 +6,7 @@ The rules are those of :func:`rdzv_core.dynamic.machine.decide.decide`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from random import Random
@@ -94,6 +95,8 @@ class Tenure:
         self._members_retry_at = 0.0
         self._pages: list[Page] = []
         """The first pages of that round, while the others are still to be read."""
+        self._returning: tuple[int, float] | None = None
+        """From when this leader was not informed until the roster stops growing: its size, and when that last grew."""
         self.decision = Decision(timers=Timers(), why="")
         """The last one."""
         self.wake_at: float | None = None
@@ -190,7 +193,7 @@ class Tenure:
             return self._go_on_soon()
         for _ in range(8):  # the roster may change under us; then the next wake-up decides
             now = self._clock.monotonic()
-            view = self._view(register, fit, leaving)
+            view = self._view(register, not self._awaits_returns(now, fit=fit), leaving)
             self._bulletin.saw(view, now)
             decision = self._decide(view, now)
             if decision.register is None:
@@ -252,6 +255,17 @@ class Tenure:
         if register is None or self.held is None or self.held.round_id != register.round_id:
             return None
         return self.held.ranks
+
+    def _awaits_returns(self, now: float, *, fit: bool) -> bool:
+        """Whether silence proves nothing yet. After an outage, a busy store may let the nodes in one by one."""
+        if fit and self._returning is None:
+            return False
+        size = len(self.records)
+        largest, grew_at = self._returning or (size, -math.inf)
+        grew_at = now if size > largest else grew_at
+        is_over = fit and now - grew_at > 2 * self._settings.rules.interval
+        self._returning = None if is_over else (max(size, largest) if fit else size, grew_at)
+        return not is_over
 
     def _view(self, register: Register | None, fit: bool, leaving: bool) -> View:
         records = self.records
