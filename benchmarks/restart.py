@@ -181,8 +181,17 @@ def serve(pipe: Connection, store: Store, mine: int, nodes: int, interval: float
     stores = [*ThreadPoolExecutor(mine).map(DynamicRendezvousHandler.next_rendezvous, handlers)]
     before, restarting = made.copy(), set[int]()
     pipe.send(len(stores))
-    while not pipe.poll(0.5):
-        restarting |= {index for index, handler in enumerate(handlers) if handler.num_nodes_waiting()}
+
+    def watch(until: Callable[[], bool]) -> None:
+        while not until():
+            restarting.update(index for index, handler in enumerate(handlers) if handler.num_nodes_waiting())
+            time.sleep(0.2)
+
+    watch(until=pipe.poll)
+    killed_at = pipe.recv()
+    watch(until=lambda: all(handler._session.contact.kept_alive_at > killed_at for handler in handlers))
+    pipe.send("back")
+    watch(until=pipe.poll)
     pipe.send(([(before[client], made[client] - before[client]) for client in made], len(restarting)))
     pipe.recv()
     pipe.recv()  # the others must not see these nodes die
@@ -205,10 +214,10 @@ def receive(pipes: list[Connection]) -> list[Any]:
     return [pipe.recv() for pipe in pipes]
 
 
-def ask(pipes: list[Connection]) -> list[Any]:
+def ask(pipes: list[Connection], message: object = None) -> list[Any]:
     """Let all processes take their next step."""
     for pipe in pipes:
-        pipe.send(None)
+        pipe.send(message)
     return receive(pipes)
 
 
@@ -246,12 +255,11 @@ def measure(store: Store, given: argparse.Namespace) -> bool:
             print(f"{nodes:,} nodes have met after {time.monotonic() - began:.1f} s", flush=True)
             before = read_round(reader)
         server.kill()
+        began = time.monotonic()
         server.start()
         with limited(server, given.cores):
-            began = time.monotonic()
-            while (known := patiently(reader.count)) < nodes and time.monotonic() < began + DEADLINE:
-                time.sleep(0.2)
-            print(f"{known:,} were back {time.monotonic() - began:.1f} s after the restart", flush=True)
+            ask(pipes, began)
+            print(f"all were back {time.monotonic() - began:.1f} s after the restart", flush=True)
             time.sleep(given.seconds)
             is_same = patiently(reader.count) == nodes and read_round(reader) == before
             results = ask(pipes)
