@@ -38,7 +38,7 @@ class _Held:
         self.silent: list[Connection] = []  # late for too long, oldest first
         self.lent: set[Connection] = set()
         self.answered_at = -math.inf  # when the latest request was sent that has its answer
-        self.slowness = 0.0  # seconds for a late answer or handshake, of late
+        self.slowness = 0.0  # seconds for a slow answer or handshake, of late
 
     def next_try_at(self, patience: Patience, first_pause: float, *tries: float) -> float:
         """Return when to make another handshake, after tries at these times. The longer it waits, the rarer."""
@@ -186,7 +186,7 @@ class Pool:
 
     def _trusted(self, held: _Held) -> list[Connection]:
         """Return the idle connections that have been heard since the others fell silent."""
-        return [idle for idle in held.idle if all(self._has_outlived(idle, silent) for silent in held.silent)]
+        return [idle for idle in held.idle if all(idle.heard_at > silent.asked_at for silent in held.silent)]
 
     def _take_idle(self, held: _Held) -> Connection | None:
         with held.lock:
@@ -219,7 +219,7 @@ class Pool:
             self._note_speed(held, connection)
 
     def _note_speed(self, held: _Held, connection: Connection) -> None:
-        is_slow = connection.took > self._patience.timeout
+        is_slow = connection.took > self._patience.timeout / 2
         held.slowness = max(connection.took if is_slow else 0.0, _FADING * held.slowness)
 
     # --- late answers
@@ -272,7 +272,7 @@ class Pool:
                     held.silent.remove(connection)
                     self._note_answer(held, connection)
                     held.idle.append(connection)
-            overtaken_before = held.answered_at - max(self._patience.timeout, _SLOWER * held.slowness)
+            overtaken_before = held.answered_at - max(self._patience.timeout, 2 * _SLOWER * held.slowness)
             for connection in [*held.silent]:
                 if not connection.is_late or connection.asked_at <= overtaken_before:
                     held.silent.remove(connection)
@@ -282,12 +282,9 @@ class Pool:
         """Close a dead connection, and the idle ones that may have died with it."""
         with held.lock:
             self.losses += 1
-            for connection in [dead, *(idle for idle in held.idle if not self._has_outlived(idle, dead))]:
+            for connection in [dead, *(idle for idle in held.idle if idle.heard_at <= dead.asked_at)]:
                 connection.close()
-            held.idle = [idle for idle in held.idle if self._has_outlived(idle, dead)]
-
-    def _has_outlived(self, idle: Connection, silent: Connection) -> bool:
-        return idle.heard_at >= silent.asked_at + self._patience.timeout
+            held.idle = [idle for idle in held.idle if idle.heard_at > dead.asked_at]
 
     def _latest(self, deadline: float) -> float:
         return max(deadline, self._patience.end)
