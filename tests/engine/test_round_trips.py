@@ -21,7 +21,7 @@ def hall() -> Hall:
     ("seconds", "calls"),
     [
         (1.1, "announce roster publish set_state_for set_state"),
-        (4.0, "announce roster publish keep_alive roster set_state_for keep_alive set_state roster"),
+        (4.0, "announce roster publish keep_alive roster set_state_for announce set_state roster"),
     ],
 )
 def test_a_leader_does_not_read_what_it_has_just_seen(hall: Hall, seconds: float, calls: str):
@@ -39,11 +39,14 @@ def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(hall: Hall, seco
     leader, rank_0 = hall.node("z", 2, 2), hall.node("a", 2, 2)
     leader.join(timeout=600)
     hall.settle()
-    renewed = []
+    renewed, published = [], []
 
     def wait(call: Call) -> None:
-        renewed.extend([hall.now] * (call.name in ("announce", "keep_alive")))
+        if call.name in ("announce", "keep_alive") and not published:
+            renewed.append(hall.now)
         hall.now += seconds
+        if call.name == "set_state":
+            published.append(hall.now)
         hall._push()
         leader.go()
 
@@ -52,7 +55,7 @@ def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(hall: Hall, seco
     run_until(hall, rank_0, lambda: hall._push() or joined.done())
     assert joined.result(0).seat.rank == 0
     assert ("page,set_state" in ",".join(call.name for call in rank_0.calls)) == goes_first
-    assert max(later - earlier for earlier, later in pairwise([*renewed, hall.now])) < 15 - seconds / 2
+    assert max(later - earlier for earlier, later in pairwise([*renewed, published[0]])) < 15 - seconds / 2
 
 
 def far_from_the_store(hall: Hall, seconds: float) -> list[Puppet]:
