@@ -147,7 +147,7 @@ test-exhaustive: venv servers conda ## Not in CI: each server version and settin
 fuzz: venv ## Not in CI: give EXAMPLES random inputs to everything that reads what others wrote
 	RDZV_FUZZ_EXAMPLES=$(EXAMPLES) $(PYTEST) $(SPREAD) -m fuzz --timeout 0 $(ARGS)
 
-chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, stores cut off (20 minutes)
+chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, stores cut off; and a storm (40 minutes)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
 verdicts: trainers ## Not in CI: whom real jobs blame, healthy or with a fault (30 minutes)

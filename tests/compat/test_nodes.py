@@ -24,7 +24,7 @@ from rdzv_core.runs import open_run
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import FEWER_AT_FIRST, TTL, Job, Node
-from tests.jobs.looking import leader, rounds, wait_for_world, work_in_one_round
+from tests.jobs.looking import history, leader, rounds, wait_for_world, work_in_one_round
 from tests.jobs.test_reached import FORGETS
 
 pytestmark = MARKS
@@ -271,6 +271,32 @@ def test_nodes_of_two_releases_restart_and_end_one_job(start, job, leads):
     for node in (old, new):
         (node.folder / "exit").write_text("0")
     job.expect_to_end_well()
+
+
+@pytest.mark.parametrize("store", ["redis"])
+def test_an_old_member_goes_on_when_a_card_has_used_up_the_restarts(start, job):
+    program = """if True:
+        import os, pathlib, time, rdzv_core.worker
+        folder = pathlib.Path(os.environ["RDZV_TEST_PROGRESS"])
+        while not (folder.parent / "end").exists():
+            if (folder / "broken").exists():
+                raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+            time.sleep(0.02)
+    """
+    job.worker, job.arguments, job.nnodes, job.max_restarts = "snippet", [program], "2", 1
+    job.conf = {**job.conf, "keep_alive_interval": 5, "drain_bad_nodes": True, "exit_timeout": 0}
+    bad = start(job, TODAY)
+    job.wait(lambda: "waits for 1 more" in bad.log(), "the leader")
+    old = start(job, LATEST)
+    job.wait(lambda: bad.lives() and old.lives(), "the first round")
+    spare = start(job, TODAY)
+    job.wait(lambda: "spare" in spare.log(), "the spare")
+    (bad.folder / "broken").touch()
+    assert job.statuses(bad.name) == {bad.name: 69}, job.story()
+    job.wait(lambda: work_in_one_round([old, spare]), "a round without it")
+    end_well(job, old, spare)
+    account = history(job.endpoint, job.run_id, job.backend)[-1]
+    assert (account["outcome"], account["rounds"], account["causes"]["failure"]["restarts"]) == ("success", 3, 2)
 
 
 @pytest.mark.exhaustive

@@ -297,6 +297,8 @@ def test_all_workers_are_told_the_restarts_of_the_job_and_temporary_logs_do_not_
         assert [node.progress("begun")[-1]["restart_count"] for node in (first, second)] == [lives, lives]
         assert main(["restart", job.run_id, f"--endpoint=redis://{endpoint}", "--yes"]) == 0
     job.wait(lambda: not (logs / "attempt_1").exists(), "the end of old logs")
+    shared = Path(f"/proc/{first.process.pid}/maps").read_text().count("memfd:rdzv-workers")
+    assert shared <= 4, "only the last two rounds may keep their memory"
     assert {path.name for path in logs.iterdir()} == {f"attempt_{count + 2}" for count in range(KEPT_ROUNDS)}
 
 
@@ -305,6 +307,17 @@ def test_each_failure_costs_one_restart(run):
     assert job.statuses() == {"a": 1}
     assert [life["restart_count"] for life in node.progress("begun")] == [0, 1, 2]
     assert "ChildFailedError" in node.log()
+
+
+@pytest.mark.parametrize(("how", "status"), [("SIGTERM", 143), ("close", 71)])
+def test_a_pause_between_failed_rounds_can_be_ended(run, endpoint, how, status):
+    job, node = run("ready(); sys.exit(3)", "1", 1, {"leave_notice": 600}, max_restarts=100)
+    says(job, node, "the next one begins in 4 s")
+    if how == "close":
+        assert main(["close", job.run_id, f"--endpoint=redis://{endpoint}", "--yes"]) == 0
+    else:
+        node.signal(signal.SIGTERM)
+    assert job.statuses() == {"a": status}, job.story()
 
 
 def test_a_job_that_only_loses_nodes_gets_nowhere(run):

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from rdzv_core import errors
-from rdzv_core.dynamic.machine.register import Closed, Register
+from rdzv_core.dynamic.machine.news import News, must_leave_unfit
+from rdzv_core.dynamic.machine.register import Closed, Register, Unfit
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.torchrun.rules.status import BY_OUTCOME, BY_RESULT, LauncherResult, exit_status, result_after
 
@@ -75,3 +76,18 @@ def test_diverged_histories_are_ordered_by_close_and_round_before_revision():
 
 def test_programs_of_earlier_releases_still_catch_a_drain_for_failures():
     assert issubclass(errors.RendezvousDrainedError, errors.RendezvousGracefulExitError)
+
+
+@pytest.mark.parametrize(
+    ("news", "unanswered", "must_leave"),
+    [
+        (News(unfit=Unfit.FEW), 0, True),
+        (News(unfit=Unfit.OPEN), 99, False),
+        (News(unfit=Unfit.MOST), 99, False),
+        (News(), 30, False),
+        (News(), 31, True),  # a leader of an older release
+        (News(is_over=True), 0, True),
+    ],
+)
+def test_when_an_unfit_member_leaves(news, unanswered, must_leave):
+    assert must_leave_unfit(news, unanswered, ttl=15) is must_leave

@@ -212,7 +212,8 @@ def test_an_observer_without_an_opinion_leaves_the_ranks_to_an_earlier_one(party
 def test_members_wait_for_a_fault_that_all_have(party: Party, monkeypatch, caplog, then):
     monkeypatch.setattr("rdzv_core.dynamic.runtime.handler.RECHECK_SECONDS", 0.01)
     fault: list[str] = []
-    guests = [party.guest(2, 2, observers=Observers(before_join=lambda *_: next(iter(fault), None))) for _ in "ab"]
+    checked = Observers(before_join=lambda *_: next(iter(fault), None))
+    *guests, newcomer = (party.guest(2, 2, observers=checked) for _ in range(3))
     party.meet(*guests)
     fault.append("/data is away")
     guests[0].handler.report_end(None, "OSError")
@@ -225,7 +226,10 @@ def test_members_wait_for_a_fault_that_all_have(party: Party, monkeypatch, caplo
             with pytest.raises(RendezvousTimeoutError, match="This one: /data is away"):
                 joins[1].result()
         if then == "passes":
+            newcomer.joins()
+            party.until("it waits too", lambda: caplog.text.count("Most hosts fail their checks") == 3)
             fault.clear()
+            party.seen(newcomer)
             assert [join.result().world_size for join in joins] == [2, 2]
         else:
             guests[0].handler.set_closed()

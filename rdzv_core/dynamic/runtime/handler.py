@@ -100,7 +100,9 @@ FINISH_PAUSE = 0.01
 """Seconds between two looks at what the session knows of the end."""
 
 RECHECK_SECONDS = 2.0
-"""Seconds after which a member that waits asks its hooks again."""
+"""Seconds after which a node that waits asks its hooks again."""
+
+SHARED_FAULT = "Most hosts fail their checks, so this one stays, and waits up to %.0f s for that to pass: %s."
 
 SLACK_SECONDS = 5.0
 """Seconds beyond a deadline after which the session itself must be stuck."""
@@ -564,13 +566,31 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     def _ask_before_joining(self, limit: float) -> None:
         veto = self._find_veto()
-        if veto is not None and self._session.follower.stage.member_of is not None and self._runner.is_running:
-            veto = self._outwait(veto, limit)
+        if veto is not None:
+            is_member = self._session.follower.stage.member_of is not None and self._runner.is_running
+            veto = self._outwait(veto, limit) if is_member else self._wait_with_members(veto, limit)
         self._obey_veto(veto)
 
     def _find_veto(self) -> str | None:
         vetoes = (check(self._settings.run_id, self.node_id) for check in self._before_join)
         return next((mask_secrets(str(veto)) for veto in vetoes if veto is not None), None)
+
+    def _wait_with_members(self, veto: str | None, limit: float) -> str | None:
+        """For a new node: wait while most members fail their checks too. Return the veto if it must leave."""
+        deadline, remind_at = time.monotonic() + limit, 0.0
+        while veto is not None and (now := time.monotonic()) < deadline:
+            is_shared = False
+            with suppress(RendezvousError):
+                stored = None if self.is_closed() else self._session.replica.stored
+                is_shared = stored is not None and stored.unfit is Unfit.MOST
+            if not is_shared:
+                return self._find_veto() if remind_at else veto  # the fault may have passed just now
+            if now >= remind_at:
+                remind_at = now + REMINDER
+                logger.warning(SHARED_FAULT, deadline - now, veto)
+            time.sleep(RECHECK_SECONDS)
+            veto = self._find_veto()
+        return veto
 
     def _outwait(self, veto: str | None, limit: float) -> str | None:
         """Wait while other members may have the same fault (rule 21). Return the veto if this node must leave."""
@@ -594,8 +614,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
                 return veto
             if is_shared and now >= remind_at:
                 remind_at = now + REMINDER
-                text = "Most hosts fail their checks, so this one stays, and waits up to %.0f s for that to pass: %s."
-                logger.warning(text, left, veto)
+                logger.warning(SHARED_FAULT, left, veto)
             if now >= checked_at + RECHECK_SECONDS:
                 veto, checked_at = self._find_veto(), time.monotonic()
             else:

@@ -179,6 +179,8 @@ class SteeredRounds(Rounds):
         last, self._last = self._last, None
         if last is not None:
             self._count_restart(last)
+            if last.workers is not None:
+                last.workers.release()
         return super().begin(info)
 
     def check_workers(

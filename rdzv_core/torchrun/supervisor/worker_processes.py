@@ -287,6 +287,11 @@ class WorkerProcesses:
         self._is_abandoned = True
         return sorted(pid for worker in self._workers for pid in worker.family.attached)
 
+    def release(self) -> None:
+        """Give torch its routine back. Else a reference cycle keeps the round's files open until Python collects it."""
+        if self._workers and self._context is not None:
+            del self._context._close
+
     def _find_processes(self) -> list[_Worker]:
         """Return the workers that still have some."""
         children = processes.find_children()
