@@ -204,3 +204,14 @@ def test_an_outage_of_the_whole_store_makes_no_node_lag(hall: Hall):
         node.cut = False
     hall.advance(60.0)
     assert [node.count()["announce"] for node in nodes] == [0, 0]
+
+
+def test_a_store_that_answers_only_reads_is_given_up(hall: Hall):
+    def fail(call: Call) -> None:
+        if call.name in ("keep_alive", "announce"):
+            raise RendezvousConnectionError("No writes.")
+
+    (node,) = members(hall, "a")
+    node.before = fail
+    hall.advance(310.0)
+    assert "longer than store_outage_timeout" in str(node.session.failure)

@@ -341,7 +341,7 @@ def _newcomer_at_the_end(chance: Random, plan: Plan) -> Plan:
     members = min(len(plan.nodes), chance.choice((1, 1, 2)))
     start = plan.last_call + plan.work - plan.scale_up_delay + chance.uniform(-0.1, 0.7)
     nodes = (*(NodePlan() for _ in range(members)), NodePlan(start=round(max(start, plan.last_call + 1.0), 3)))
-    faults = tuple(f for f in plan.faults if getattr(f, "node", 0) < len(nodes))
+    faults = tuple(f for f in plan.faults if (getattr(f, "node", 0) or 0) < len(nodes))
     return replace(plan, nodes=nodes, min_nodes=members, max_nodes=members + 1, uneven=0.0, faults=faults)
 
 

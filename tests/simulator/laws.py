@@ -147,7 +147,8 @@ class Laws:
     @property
     def _time_to_learn(self) -> float:
         """Seconds within which a node that reaches the store acts on what stands there (I6)."""
-        return self._stretch * self.plan.interval + SLACK + 4 * self._delay
+        calls = 4 if self.world.data_lost_at is None else 8  # it first reads the history, and writes what was lost
+        return self._stretch * self.plan.interval + SLACK + calls * self._delay
 
     def disturb(self, until: float | None = None, *, is_slowness: bool = False) -> None:
         """Something happened, or goes on until then, that restarts the time within which all must be well."""

@@ -159,6 +159,7 @@ class Session:
                     self.follower.react_without_store()
                 self.follower.vouch(self.vouching.ranks(self.follower.stage, self._clock.monotonic()))
                 if self._clock.monotonic() >= self.contact.retry_at:
+                    yield from self._probe()
                     yield from self._noting_answers(self._turn())
                     self._faulty_since = None
             except RendezvousConnectionError as error:
@@ -171,6 +172,15 @@ class Session:
         gone = RendezvousClosedError(f"This node has left run '{self._settings.run_id}'.")
         self.follower.fail(gone)
         self._fail_requests(gone)
+
+    def _probe(self) -> Steps[None]:
+        """In a long outage, read first: a keep-alive might renew the lease of a node that hears nothing (rule 11).
+
+        The answer does not end the outage, because the store may still refuse all writes.
+        """
+        if self.leaving is None and self.contact.is_unanswered(self._clock.monotonic()):
+            with suppress(RendezvousStateError):  # the turn's own read raises it
+                yield from ask(CoordinationBackend.get_state)
 
     def _sleep(self) -> Steps[None]:
         """Sleep until a turn is needed. Entering a quiet round needs none, so the user returns sooner."""
@@ -226,10 +236,6 @@ class Session:
         if self.follower.stage.steady and self._is_closed:
             # End the join before the record says "steady", or the next life would restart to admit this node.
             yield from self.follower.react()
-        if self.contact.is_unanswered(self._clock.monotonic()):
-            # Read first: a keep-alive might arrive, and renew the lease of a node that hears nothing (rule 11).
-            with suppress(RendezvousStateError):  # the next read raises it
-                yield from self.replica.read()
         yield from self._be_present()
         if self.replica.is_due:
             yield from self.replica.read()
@@ -248,7 +254,8 @@ class Session:
             self.lease.hosts = {record.node_id: record.addr for record in dead}
             self.presence.keep_alive_soon()  # one of them may have led
         self.presence.answer_if_asked(self.replica.stored)
-        yield from self._waiting.report()
+        if not self.presence.is_outdated(self.follower.stage):  # on a slow store, a log line must not delay the record
+            yield from self._waiting.report()
 
     def _wake_at(self) -> float | None:
         now = self._clock.monotonic()
