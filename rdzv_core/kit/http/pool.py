@@ -20,7 +20,7 @@ from rdzv_core.kit.patience import Connector, Patience
 
 _SLOWER = 4  # a slow server may take so many times as long for its next answer
 _LONGEST = 12  # a pause between two tries grows to so many silences, and to twice that if the server has been slow
-_FADING = 0.75  # what each answer leaves of an earlier slowness
+_MEMORY = 60.0  # seconds for which a slow answer counts
 _MOST_SILENT = 4  # connections that are kept for their answers
 _LOOK = 0.1  # seconds between two looks at them
 
@@ -39,6 +39,7 @@ class _Held:
         self.lent: set[Connection] = set()
         self.answered_at = -math.inf  # when the latest request was sent that has its answer
         self.slowness = 0.0  # seconds for a slow answer or handshake, of late
+        self.slow_at = -math.inf
 
     def next_try_at(self, patience: Patience, first_pause: float, *tries: float) -> float:
         """Return when to make another handshake, after tries at these times. The longer it waits, the rarer."""
@@ -219,8 +220,9 @@ class Pool:
             self._note_speed(held, connection)
 
     def _note_speed(self, held: _Held, connection: Connection) -> None:
-        is_slow = connection.took > self._patience.timeout / 2
-        held.slowness = max(connection.took if is_slow else 0.0, _FADING * held.slowness)
+        now, seconds = monotonic(), connection.took if connection.took > self._patience.timeout / 2 else 0.0
+        if seconds >= held.slowness / 2 or now > held.slow_at + _MEMORY:
+            held.slowness, held.slow_at = seconds, now
 
     # --- late answers
 
@@ -258,7 +260,7 @@ class Pool:
     def _next_try_at(self, held: _Held) -> float:
         if not (last := held.silent[-1]).has_tls:
             return -math.inf
-        tried_at = max([last.asked_at, *(lent.heard_at for lent in held.lent)])
+        tried_at = max([last.asked_at, *(other.heard_at for other in (*held.lent, *held.late))])
         return held.next_try_at(self._patience, self._patience.silence, tried_at)
 
     def _look_at_silent(self, held: _Held) -> None:

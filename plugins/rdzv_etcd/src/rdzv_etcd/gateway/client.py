@@ -370,7 +370,7 @@ class Gateway(Unpicklable):
         with self._pool.borrow(member, min(deadline, monotonic() + self.cluster.share)) as connection:
             answer = _Answer(_post(connection, path, data, token, deadline), connection.read_body(deadline))
         if token is not None:
-            self._login.note_answer()
+            self._login.note_answer(has_worked=answer.status == 200)
         self.usage.calls += 1
         self.usage.sent += len(data)
         self.usage.received += len(answer.body)

@@ -14,6 +14,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from random import SystemRandom
 from time import monotonic
 
 from rdzv_core.kit.backoff import Backoff
@@ -22,6 +23,7 @@ from .cluster import Cluster
 from .errors import Broken, EtcdError
 
 _TIMEOUTS = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
+_CALM_SHARES = 0.35, 0.65  # of that time, a node waits for a calm member at most
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 8.0
 _SLOWER = 50  # on a busy member, one request may take so many times as long as another
@@ -70,6 +72,7 @@ class Login:
         self._authenticate = authenticate
         self._changed = threading.Condition()
         self._token: str | None = None
+        self._worked_at = monotonic()
         self._silent_since: float | None = None  # calls with the token have had no answer
         self._attempts: defaultdict[int, _Attempt] = defaultdict(_Attempt)
 
@@ -138,9 +141,11 @@ class Login:
         if now - since > _SLOWER * time_read(None) and time_read(token) == math.inf:
             self.forget(token)
 
-    def note_answer(self) -> None:
+    def note_answer(self, *, has_worked: bool) -> None:
         """A call with the token was answered."""
         self._silent_since = None
+        if has_worked:
+            self._worked_at = monotonic()
 
     def forget(self, token: str) -> None:
         """Drop a token that etcd refuses, or does not answer."""
@@ -152,7 +157,9 @@ class Login:
         token, was_checked = None, True
         error: Broken | EtcdError | None = None
         try:
-            self._await_calm(member, monotonic() + seconds / 2)
+            # Count from the last call that has worked: the job ends if the outage lasts. Not all stop waiting at once.
+            share = SystemRandom().uniform(*_CALM_SHARES)
+            self._await_calm(member, max(self._worked_at + share * seconds, monotonic() + share * seconds / 8))
             with self._changed:
                 attempt.began = attempt.checked_at = monotonic()
             token = self._token or self._authenticate(member, password, monotonic() + seconds)
