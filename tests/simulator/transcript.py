@@ -75,7 +75,7 @@ class Transcript:
             return
         if name == "keep_alive" and isinstance(answer, KeepAliveAnswer) and answer.known:
             return
-        self._say(node, f"got {name}: {_told(answer)}")
+        self._say(node, f"got {name}: {f'{len(answer)} entries' if name == 'history' else _told(answer)}")
 
     def decided(self, node: Node) -> None:
         """A leader may have come to another conclusion."""
