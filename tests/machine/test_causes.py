@@ -5,12 +5,17 @@ from __future__ import annotations
 import pytest
 
 from rdzv_core.dynamic.machine.causes import failure_cause, stall_cause
+from rdzv_core.dynamic.machine.fitness import cause_of_end
 from rdzv_core.dynamic.machine.record import Record
+from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.report import Evidence, Place, Report, Stall
+from rdzv_core.dynamic.machine.rules import Policy, Rules
+from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.dynamic.wire import read_failure
 
 OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
 BARE, ABORTED, KILLED = "rank 1 exited with status 1", "rank 1 was killed by SIGABRT", "rank 1 was killed by SIGKILL"
+NO_DATA = "rank 0 exited with status 1 (FileNotFoundError: /data)"
 VICTIMS = [
     "RuntimeError: [../gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711",
     "RuntimeError: [../gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 1800000ms for recv operation",
@@ -58,6 +63,27 @@ def stalled(*places) -> list[Record]:
 def test_the_errors_decide_and_not_their_order(failures, host):
     reports = ({"failure": f.text, "evidence": f.evidence, "symptom": f.symptom} for f in map(read_failure, failures))
     assert failure_cause(members(reports), 1).host == host
+
+
+@pytest.mark.parametrize(
+    ("error", "checks", "host"),
+    [
+        (NO_DATA, "fail fail fail", ""),
+        (NO_DATA, "pass fail fail", ""),
+        (NO_DATA, "fail pass pass", "h0"),
+        (NO_DATA, "fail fail pass pass", "h0"),
+        (NO_DATA, "fail", "h0"),
+        (OWN, "fail fail fail", "h0"),
+    ],
+)
+def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, host):
+    failure, reports = read_failure(error), [{"unfit": "no data" * (word == "fail")} for word in checks.split()]
+    reports[0] |= {"failure": failure.text, "evidence": failure.evidence, "symptom": failure.symptom}
+    records, rules = members(reports), Rules(min_nodes=1, max_nodes=9, interval=5.0, ttl=15.0)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r", world=len(records))
+    ranks = {record.node_id: rank for rank, record in enumerate(records)}
+    view = View(register=register, records=tuple(records), members=ranks, fit=True)
+    assert cause_of_end(view, Policy(regroup=0.5, last_call=1.0)).host == host
 
 
 @pytest.mark.parametrize(

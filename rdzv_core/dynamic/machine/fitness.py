@@ -36,6 +36,10 @@ def cause_of_end(view: View, policy: Policy) -> Cause | None:
     if register is None or register.notice or view.gone or not view.reporting:
         return None
     cause = stall_cause(view.live_members, register.round) or failure_cause(view.unfinished, register.round)
+    was_shared = sum(bool(record.report.unfit) for record in view.reporting) >= _most_members(view)
+    if was_shared and cause is not None and cause.node is not None and not cause.is_card_fault:
+        # One worker meets such a fault first. The others wait for it, and never get there.
+        return Cause(reason=f"most hosts have failed their checks, so no single host is the cause: {cause.reason}")
     drain = _aged(register, view, policy).drain
     if cause is not None and drain is not None and _has_come_back(cause, drain, register, view):
         reason = f"draining {drain.name} has not helped, so the program is the likely cause: {cause.reason}"
@@ -86,18 +90,23 @@ def allowed_restarts(view: View) -> int:
 
 
 def count_unfit(view: View, standing: Standing) -> Unfit | None:
-    """How many members fail their checks before the next round; None if none does. One alone is never most."""
+    """How many members fail their checks before the next round; None if none does."""
     register = view.register
     if register is None:
         return None
     unfit = {r.node_id for r in view.reporting if r.report.unfit} - {r.node_id for r in standing.returned}
     if not unfit:
         return None
-    most = max(2, sum(not record.is_retired for record in view.live_members) // 2 + 1)
+    most = _most_members(view)
     if len(unfit) >= most:
         return Unfit.MOST
     possible = unfit.union(record.node_id for record in standing.inside if register.disturbed)
     return Unfit.OPEN if len(possible) >= most else Unfit.FEW
+
+
+def _most_members(view: View) -> int:
+    """How many members are most. One alone never is."""
+    return max(2, sum(not record.is_retired for record in view.live_members) // 2 + 1)
 
 
 def drain_for(cause: Cause, node: Record, view: View) -> Drain:
