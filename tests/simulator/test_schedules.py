@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from dataclasses import replace
 
 import pytest
 
@@ -19,6 +20,7 @@ from tests.simulator.plan import (
     Rollback,
     SilentLink,
     SlowShutdown,
+    SlowStore,
 )
 from tests.simulator.world import play
 
@@ -93,3 +95,13 @@ def test_a_node_of_the_old_primary_replaces_neither_the_round_nor_the_end_of_the
 def test_a_launcher_that_is_stuck_twice_stays_stuck_for_the_longer_time():
     faults = Deaf(at=9.0, seconds=90.0, node=0), Crash(at=11.0, node=1), Deaf(at=17.0, seconds=10.0, node=0)
     holds(Plan(seed=58, nodes=(NodePlan(),) * 3, min_nodes=2, max_nodes=3, leave_timeout=12.0, faults=faults))
+
+
+def test_a_node_that_is_seated_at_its_deadline_keeps_its_record_on_a_slow_store():
+    faults = SlowStore(at=16.92, seconds=300.0, delay=4.0), Crash(at=36.853, node=1)
+    nodes, times = (NodePlan(), NodePlan(), NodePlan(start=32.66)), {"work": 60.0, "join_timeout": 40.0}
+    plan = Plan(seed=5763, nodes=nodes, min_nodes=1, max_nodes=5, collective="independent", faults=faults, **times)
+    outcome = play(replace(plan, last_call=1.0, regroup=0.5), transcript=True)
+    assert outcome.ok, story(outcome)
+    assert [line for line in outcome.transcript if "was seated at the last moment" in line]
+    assert not [line for line in outcome.transcript if "NOT KNOWN" in line]

@@ -525,8 +525,13 @@ class Session:
         """Look, withdraw, look once more, and only then give up (rule 9).
 
         The first look spares the others a member that seems to leave; only the second one can be relied on.
+        On a slow store the record must outlast these calls, because the node may have a seat.
         """
-        view = yield from read_view(self.replica.stored, largest=NAMED_WORLD)
+        register = self.replica.stored
+        calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
+        can_name = calls * self.contact.delay < self.presence.interval
+        view = yield from read_view(register, largest=NAMED_WORLD if can_name else 0)
+        yield from self._stay_present()
         if (yield from self._find_seat()):
             return
         if self.presence.is_there:
@@ -548,8 +553,13 @@ class Session:
             return False
         self.reporter.note("was seated at the last moment; goes on")
         self.follower.extend(self._settings.bootstrap_timeout)
+        yield from self._stay_present()
         yield from self.follower.react()
         return True
+
+    def _stay_present(self) -> Steps[None]:
+        if self.presence.is_there:
+            yield from self._be_present()
 
     # --- what goes wrong ---------------------------------------------------------------------------------
 
