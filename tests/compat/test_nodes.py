@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import re
 import signal
@@ -24,7 +25,7 @@ from rdzv_core.runs import open_run
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import FEWER_AT_FIRST, TTL, Job, Node
-from tests.jobs.looking import history, leader, rounds, wait_for_world, work_in_one_round
+from tests.jobs.looking import history, rounds, wait_for_world, work_in_one_round
 from tests.jobs.test_reached import FORGETS
 
 pytestmark = MARKS
@@ -78,6 +79,18 @@ def train_together(job: Job, *nodes: Node) -> None:
     wait_for_world(job, len(nodes), *(node.name for node in nodes))
 
 
+def has_formed_its_round(job: Job, node: Node) -> bool:
+    """The history says so in all releases, and their logs do not."""
+    number = node.progress("begun")[-1]["round"]
+
+    def leaders() -> list[str]:
+        events = history(job.endpoint, job.run_id, job.backend)
+        return [event["node_id"] for event in events if event["event"] == "round_decided" and event["round"] == number]
+
+    job.wait(leaders, f"round {number} in the history")
+    return leaders()[0] in next(line for line in node.log().splitlines() if "joins run" in line)
+
+
 def end_well(job: Job, *nodes: Node) -> None:
     (job.folder / "end").touch()
     job.expect_to_end_well(*(node.name for node in nodes))
@@ -100,7 +113,7 @@ def test_nodes_are_upgraded_one_after_the_other_and_rolled_back(start, job, old,
         train_together(job, staying)
         nodes[rank] = start(job, commit, RDZV_RANK_HINT=str(rank))
         train_together(job, *nodes)
-        assert leader(job) is staying, job.story()
+        assert has_formed_its_round(job, staying), job.story()
         assert [rounds(node)[-1] for node in nodes] == [(0, 2), (1, 2)]
 
     end_well(job, *nodes)
@@ -175,6 +188,33 @@ def test_the_command_shows_and_restarts_a_run_of_the_other_release(start, releas
     rdzv("restart", "--yes")
     job.wait(lambda: node.lives() > 1, "a restart")
     end_well(job, node)
+
+
+@pytest.mark.parametrize("store", ["redis", exhaustive("etcd")])
+def test_the_history_of_the_last_release_opens_whole_and_adds_up(start, release, job):
+    """Its job has a failure, a loss and a success."""
+    job.worker, job.conf = "obedient", {**job.conf, "keep_alive_interval": 5, "last_call_timeout": 60}
+    stays, dies = start(job, LATEST), start(job, LATEST)
+    job.wait(lambda: stays.progress("ready") and dies.progress("ready"), "the first round")
+    (stays.folder / "exit").write_text("1")
+    job.wait(lambda: len(stays.progress("ready")) == len(dies.progress("ready")) == 2, "a restart")
+    with open_run(job.endpoint, job.run_id, job.backend) as handler:
+        job.wait(lambda: b"".join(handler.backend.history()).count(b"round_completed") == 2, "its entries")
+    dies.kill()
+    job.wait(lambda: len(stays.progress("ready")) == 3, "a round after the loss")
+    (stays.folder / "exit").write_text("0")
+    job.expect_to_end_well(stays.name)
+
+    where = (job.run_id, f"--backend={job.backend}", f"--endpoint={job.endpoint}", "--json")
+    stored = json.loads(run(release(LATEST).python.with_name("rdzv"), "history", *where, cwd=job.folder))
+    *events, account = history(job.endpoint, job.run_id, job.backend)
+    for old, new in zip(stored, events, strict=True):
+        assert new | old == new | {"sentence": old["sentence"]}
+    assert (account["outcome"], account["rounds"]) == ("success", 3)
+    assert {name: cost["faults"] for name, cost in account["causes"].items() if cost["faults"]} == {
+        "failure": 1,
+        "loss": 1,
+    }
 
 
 @pytest.mark.parametrize("store", ["redis"])

@@ -31,8 +31,8 @@ def test_each_node_warns_also_when_none_of_the_first_round_is_left(make_job: Mak
     job.wait(lambda: "AT STEP 50" in a.log() and "AT STEP 50" in b.log(), "the first round")
     a.kill()
     c = job.start("c")
-    warning = f"of run '{job.run_id}' begins at step 1, although round 1 reached step 50."
-    job.wait(lambda: all(f"Round 2 {warning}" in node.log() for node in (b, c)), "the warnings")
+    warning = "Round 2 begins at step 1, although round 1 reached step 50."
+    job.wait(lambda: all(warning in node.log() for node in (b, c)), "the warnings")
     b.kill()
     d = job.start("d")
     job.expect_to_end_well("c", "d")

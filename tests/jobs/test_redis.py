@@ -85,7 +85,7 @@ def test_rdzv_restart_restarts_the_workers_and_costs_no_restart(redis_job, serve
 def test_a_drained_node_ends_well_and_the_others_go_on(redis_job, server, end):
     job = three_at_work(redis_job, max_restarts=0, arguments=[f"--until={end}"])
     drained = with_rank(job, 1)
-    node_id = re.search(r"node (\w+) has rank 1", drained.log())[1]
+    node_id = re.search(r"joins run .* as (\w+)", drained.log())[1]
     assert main(["drain", job.run_id, node_id, f"--endpoint=redis://{server.endpoint}", "--yes"]) == 0
     assert job.statuses(drained.name) == {drained.name: 0}
     assert "for good" in drained.log()

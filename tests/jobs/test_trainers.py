@@ -72,7 +72,7 @@ def test_a_callback_allows_long_pauses_and_shows_a_hang(train, package):
     job = train(package, ["long pauses"], ["long pauses", "hangs"], stall_timeout=5)
     job.wait(lambda: last_to_say(job, "has stalled"), "the restart after the hang")
     job.wait(lambda: "stopped at step 13" in job.nodes["a"].log(), "the step on the first node")
-    assert last_to_say(job, "rank 1 on 127.0.0.2 is in compute (trainer.py:")
+    job.wait(lambda: last_to_say(job, "rank 1 on 127.0.0.2 is in compute (trainer.py:"), "the leader's verdict")
     assert last_to_say(job, "rank 0 on 127.0.0.1 waits in backward")
 
 

@@ -94,7 +94,7 @@ def test_the_job_ends_as_its_workers_do(job, ending):
 def test_pods_that_are_lost_after_their_work_are_not_replaced_after_the_end(job):
     pods = job.trains()
     job.scene.end("long save")
-    (saves,) = [pod for pod in pods if "has rank 0 of 3" in pod.log]
+    (saves,) = [pod for pod in pods if "has node rank 0." in pod.log]
     for pod in {*pods} - {saves}:
         pod.says("has finished, and waits")
         pod.process.send_signal(signal.SIGKILL)
@@ -125,7 +125,7 @@ def test_preempted_pods_save_and_are_replaced_without_counting_as_failed(job, na
 def test_a_job_that_is_drained_below_its_minimum_waits_for_new_pods(job):
     waits, *drained = job.trains()
     for pod in drained:
-        job.rdzv("drain", pod.says(r"node (\S+) has rank")[1])
+        job.rdzv("drain", pod.says(r"joins run .* as (\w+)")[1])
         assert pod.process.wait(120) == 69
     eventually("it is not ready", lambda: not waits.is_ready(), every=0.2)
     job.kubelet.delete(waits)  # must not end the Job

@@ -79,7 +79,8 @@ def test_the_job_with_redis_trains_and_a_drained_pod_fails(namespace, kubelet):
         kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
         for pod in kubelet.start(3, **PATIENT):
             pod.says("step 10 on 3 workers")
-        drain = [Path(sys.executable).with_name("rdzv"), "drain", "train-redis", pod.says(r"node (\S+) has rank")[1]]
+        node_id = pod.says(r"joins run .* as (\w+)")[1]
+        drain = [Path(sys.executable).with_name("rdzv"), "drain", "train-redis", node_id]
         store = ["--backend=redis", f"--endpoint={redis.host}:{redis.port}"]
         subprocess.run([*drain, *store, "--yes"], env={"RDZV_REDIS_PASSWORD": "sesame"}, check=True)
         assert pod.process.wait(120) == 69
