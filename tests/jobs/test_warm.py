@@ -91,6 +91,21 @@ def test_a_spare_starts_warm_and_the_history_says_what_the_restart_cost(make: Ma
     job.wait(lambda: subprocess.check_output(history).count(b"the restart cost") == 1, "the history")
 
 
+@pytest.mark.parametrize(
+    "variables",
+    [{}, {"RDZV_HANG_TIMEOUT": "5m", "RDZV_RUN_KEY": "a-long-key-" * 4, "TORCHELASTIC_ENABLE_FILE_TIMER": "1"}],
+    ids=["defaults", "options that add variables"],
+)
+def test_a_standby_lists_the_names_of_its_first_round(make: MakeJob, variables: dict[str, str]):
+    job = make("2", worker="lists", environment=variables)
+    first = job.start("a", **WARM)
+    await_standbys(job, first, lives=0)
+    assert "lists.py:7." in first.log()
+    job.start("b")
+    assert job.statuses() == {"a": 0, "b": 0}
+    assert "Local rank 0 starts warm" in first.log()
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["fork", pytest.param("spawn", marks=pytest.mark.exhaustive)])
 def test_a_data_loader_and_the_error_file_are_as_in_a_cold_worker(make: MakeJob, tmp_path: Path, monkeypatch, way: str):

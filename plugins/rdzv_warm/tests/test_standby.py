@@ -166,6 +166,144 @@ def test_an_import_that_needs_the_round_waits_for_it(start, put, source: str, wh
     assert warm(standby, command()) == (0, *cold(command())[1:])
 
 
+ROUND = {"RANK": "3", "WORLD_SIZE": "4", "MASTER_ADDR": "node-1"}
+NEXT_ROUND = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "node-2"}
+LISTS = "import copy, json, os, re, subprocess, sys\nPREFIX = 'MY_'\n"
+WHOLE = "reads the whole environment"
+
+
+def in_function(*lines: str) -> str:
+    return "\n    ".join(["def read(env=os.environ):", *lines]) + "\nSAW = read()"
+
+
+def slow_but(fast: int, cases: list) -> list:
+    return [pytest.param(*case, marks=[slow] if index >= fast else []) for index, case in enumerate(cases)]
+
+
+@pytest.mark.parametrize(
+    ("source", "why"),
+    slow_but(
+        5,
+        [
+            ("SAW = sorted(os.environ)", None),
+            ("SAW = {k: v for k, v in os.environ.items() if k.startswith(PREFIX)}", None),
+            ("SAW = {k: v for k, v in os.environ.items() if k.startswith('MASTER_')}", WHOLE),
+            (in_function("env = dict(env)", "return env['MY_A']"), None),
+            (in_function("env = dict(env)", "return env['RANK'], env['WORLD_SIZE']"), "uses RANK"),
+            # names alone
+            ("SAW = any(name.startswith('NOTEBOOK_') for name in os.environ)", None),
+            ("SAW = sorted(os.environ.keys()), len(os.environ), len(os.environ.keys()), bool(os.environ)", None),
+            ("SAW = 'RANK' in list(os.environ), 'GROUP_RANK' in set(os.environ)", None),
+            ("SAW = sorted(os.environ.keys() - {'PATH'})", None),
+            ("SAW = sorted(os.environb), sorted(os.environb.keys())", None),
+            ("SAW = {k: os.environ[k] for k in os.environ if k.startswith(PREFIX)}", None),
+            ("SAW = {k: os.environ[k] for k in os.environ if k.endswith('_SIZE')}", "uses WORLD_SIZE"),
+            ("SAW = 'RANK' in os.environ.keys()", "uses RANK"),
+            ("SAW = 'GROUP_RANK' in os.environ", "uses GROUP_RANK"),
+            ("SAW = b'RANK' in os.environb", "uses RANK"),
+            # loops over items
+            ("SAW = []\nfor k, v in os.environ.items():\n  if k.startswith(PREFIX): SAW.append(v)", None),
+            ("SAW = []\nfor k, v in os.environ.items():\n  if k[:3] != PREFIX: continue\n  SAW.append(v)", None),
+            ("SAW = [v for k, v in os.environ.items() if re.match('my_', k.lower()) and v]", None),
+            ("SAW = [v for k, v in os.environ.items() if any(k.startswith(p) for p in [PREFIX])]", None),
+            ("SAW = [v for k, v in os.environb.items() if k.startswith(b'MY_')]", None),
+            (in_function("p = PREFIX", "return dict(", "(k, v) for k, v in env.items() if p in k)"), None),
+            ("SAW = [v for k, v in os.environb.items() if k == b'RANK']", WHOLE),
+            ("SAW = sorted(k for k, v in os.environ.items() if k != 'PATH')", WHOLE),
+            ("v = ''; SAW = [k for k, v in os.environ.items() if v.startswith('node')]", WHOLE),
+            ("SAW = [k for k, v in os.environ.items() if k.startswith(PREFIX) or v == '2']", WHOLE),
+            ("SAW = []; [0 for k, v in os.environ.items() if SAW.append(k)]; SAW.sort()", WHOLE),
+            ("def mine(k): return k == 'RANK'\nSAW = [v for k, v in os.environ.items() if mine(k)]", WHOLE),
+            ("for k, v in os.environ.items():\n  if k == 'MY_A': pass\n  elif k == 'RANK': SAW = v", WHOLE),
+            ("for k, v in os.environ.items():\n  if k == 'MY_A': pass\n  if k == 'RANK': SAW = v", WHOLE),
+            ("late = (v for k, v in os.environ.items() if k == PREFIX)\nPREFIX = 'RANK'\nSAW = list(late)", WHOLE),
+            ("SAW = sorted(os.environ.items()), [v for k, v in os.environ.items() if k == 'MY_A']", WHOLE),
+            ("exec('SAW = [v for k, v in os.environ.items() if k == PREFIX]')", WHOLE),
+            ("SAW = sorted(os.environ.values())", WHOLE),
+            ("SAW = sorted(os.environb.items())", WHOLE),
+            # copies
+            (in_function("env = dict(env)", "for k in env:", "  if k.startswith(PREFIX): return env[k]"), None),
+            (in_function("mine = env.copy()", "return mine.get('MY_A'), 'GROUP_RANK' in mine"), None),
+            (in_function("mine = {**env}", "return mine.pop('MY_A'), sorted(mine.keys())"), None),
+            (in_function("env = env.copy()", "for k in env:", "  if k.endswith('NK'): return env[k]"), "uses RANK"),
+            (in_function("env = env.copy()", "return env.get('RANK')"), "uses RANK"),
+            (in_function("env = env.copy()", "return env.pop('RANK'), 'RANK' in env"), "uses RANK"),
+            (
+                in_function("env = env.copy()", "env['RANK'] = '9'", "return env['RANK'], env['WORLD_SIZE']"),
+                "uses RANK",
+            ),
+            (in_function("c = env.copy()", "for k in c:", "  if k.endswith('NK'): return env[k]"), "uses RANK"),
+            (in_function("env = env.copy()", "return env") + "['RANK']", WHOLE),
+            (in_function("env = env.copy()", "return sorted(env.values())"), WHOLE),
+            (in_function("env = env.copy()", "return json.dumps(env, sort_keys=True)"), WHOLE),
+            (in_function("env = env.copy()", "return locals()['env']['RANK']"), WHOLE),
+            (in_function("env = env.copy()", "return lambda: env['RANK']") + "()", WHOLE),
+            (in_function("global KEPT", "KEPT = env.copy()") + " or KEPT['RANK']", WHOLE),
+            ("KEPT = os.environ.copy()\nSAW = KEPT['RANK']", WHOLE),
+            ("SAW = dict(os.environ)['RANK'], (os.environ | {})['RANK']", WHOLE),
+            ("SAW = dict(os.environb)[b'RANK']", WHOLE),
+            ("SAW = dict(os.environ)['RANK'], sorted({}.keys())", "uses MASTER_ADDR"),
+            ("SAW = copy.deepcopy(os.environ)['RANK']", WHOLE),
+            ("SAW = 'node-2' in repr(os.environ)", WHOLE),
+            # commands
+            ("SAW = subprocess.check_output(['printenv', 'RANK'])", "calls subprocess.Popen"),
+            ("SAW = subprocess.check_output(['printenv', 'RANK'], env=os.environ.copy())", WHOLE),
+            ("SAW = subprocess.check_output(['uname'], env=os.environ)", WHOLE),
+            ("SAW = subprocess.check_output(['uname'])", None),
+        ],
+    ),
+)
+def test_a_library_that_goes_through_the_environment_waits_only_for_values(start, source: str, why: str | None):
+    """The round has other values than the one that the standby was started in."""
+    write(train="import library\nprint(library.SAW)")
+    install(library=LISTS + source)
+    standby = start(command(MY_A="a", **ROUND))
+    assert until(standby.news).endswith(f", which {why}" if why else "train.py:2")
+    given = command(MY_A="a", **NEXT_ROUND)
+    assert warm(standby, given) == (0, cold(given)[1], "")
+
+
+@slow
+@pytest.mark.parametrize(
+    "source",
+    [
+        "late = (v for k, v in os.environ.items() if k == 'RANK')",
+        "names = os.environ.keys()\nlate = (os.environ[k] for k in list(names) if k == 'RANK')",
+        "def read():\n  env = dict(os.environ)\n  yield\n  yield env['RANK']\nlate = read()\nnext(late)",
+    ],
+)
+def test_a_listing_that_is_used_after_the_round_has_begun_gives_its_values(start, source: str):
+    write(train="import library\nprint(list(library.late))")
+    install(library=LISTS + source)
+    standby = start(command(**ROUND))
+    assert until(standby.news).endswith("train.py:2")
+    assert warm(standby, command(**NEXT_ROUND)) == (0, "['0']\n", "")
+
+
+@slow
+@pytest.mark.parametrize(
+    ("source", "before", "after", "why"),
+    [
+        ("list(os.environ)", {}, {"GROUP_RANK": "1"}, "GROUP_RANK is new"),
+        ("len(os.environ)", {"GROUP_RANK": "1"}, {}, "GROUP_RANK is gone"),
+        (in_function("env = env.copy()", "env.get('GROUP_RANK')"), {}, {"GROUP_RANK": "1"}, "GROUP_RANK is new"),
+        ("[v for k, v in os.environ.items() if 'GROUP' in k]", {}, {"GROUP_RANK": "1"}, "GROUP_RANK is new"),
+        ("[v for k, v in os.environ.items() if PREFIX in k]", {}, {"GROUP_RANK": "1"}, None),
+        ("dict(os.environ)", {}, {"GROUP_RANK": "1"}, None),
+    ],
+)
+def test_it_declines_if_a_library_has_listed_other_names_than_the_round_has(start, source, before, after, why):
+    write(train="import library\nid(0)")
+    install(library=LISTS + source)
+    standby = start(command(**before))
+    until(standby.news)
+    if why:
+        with pytest.raises(Unusable, match=rf"library.py:\d has listed the environment, and the variable {why}"):
+            warm(standby, command(**after))
+    else:
+        assert warm(standby, command(**after)) == (0, "", "")
+
+
 @slow
 def test_a_thread_of_a_library_waits_before_it_writes(start):
     write(train="import library\nprint(open('log').read())", log="")

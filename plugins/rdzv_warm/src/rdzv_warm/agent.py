@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from importlib import import_module
 from subprocess import Popen
 from typing import Any
 
+from rdzv_core.kit.store_tls import StoreTLS, run_key
+from rdzv_warm import channel
 from rdzv_warm.pool import Pool, logger
 from rdzv_warm.process import Command, find_obstacle
 
@@ -18,7 +20,7 @@ _PRIVATE_NAMES = {"_popen", "_stdout", "_stderr", "local_rank_id"}
 
 
 @contextmanager
-def warm_workers(spec: Any) -> Iterator[None]:
+def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
     """Keep standbys for the agent that runs in this thread, and has this ``WorkerSpec``."""
     handler, agent_thread = _subprocess_handler(), threading.get_ident()
     obstacle = find_obstacle((spec.entrypoint, *spec.args)) if handler else "this torch starts them in an unknown way"
@@ -35,7 +37,8 @@ def warm_workers(spec: Any) -> Iterator[None]:
             warm = pool.take(self.local_rank_id, Command(tuple(args), env, tuple(map(os.isatty, outputs))), outputs)
         return warm or start_cold(self, args, env)
 
-    with closing(Pool([_predict_command(spec, rank) for rank in range(spec.local_world_size)])) as pool:
+    names = predict_round(options)
+    with closing(Pool([_predict_command(spec, rank, names) for rank in range(spec.local_world_size)])) as pool:
         handler._popen = start
         try:
             yield
@@ -55,10 +58,23 @@ def _subprocess_handler() -> Any:
     return handler if _PRIVATE_NAMES.issubset(used) and parameters == ("self", "args", "env") else None
 
 
-def _predict_command(spec: Any, local_rank: int) -> Command:
+def predict_round(options: Mapping[str, Any]) -> set[str]:
+    """Return the names of the variables that a round will add. They matter only if an import lists the environment."""
+    names = {*channel.IN_EACH_ROUND, "RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK"}
+    if options["hang_timeout"] or options["stall_timeout"]:
+        names.add("RDZV_WORKER_SAMPLES")
+    if os.environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
+        names.add(channel.TIMER_FILE)
+    if StoreTLS(run_key(options), options["store_tls"]).is_offered:
+        names.add("TORCH_TCPSTORE_TLS_PSK")
+    return names
+
+
+def _predict_command(spec: Any, local_rank: int, of_the_round: set[str]) -> Command:
     """Return how torch will start a worker. If this is wrong, the first worker starts cold, and shows what is right."""
     environment = {
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        **dict.fromkeys(of_the_round, ""),
         **os.environ,
         "LOCAL_RANK": str(local_rank),
         "LOCAL_WORLD_SIZE": str(spec.local_world_size),

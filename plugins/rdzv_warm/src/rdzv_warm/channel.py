@@ -23,17 +23,19 @@ VARIABLE = "RDZV_WARM_STANDBY"
 MOST_PRINTED = 1 << 20
 """Bytes that imports may write to stdout, and to stderr. Linux gives everybody a pipe of this size."""
 
-_OF_THE_ROUND = frozenset(
+IN_EACH_ROUND = frozenset(
     {"RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE", "RDZV_ROUND"}
-    | {"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_TIMER_FILE"}
+    | {"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE"}
 )
+TIMER_FILE = "TORCHELASTIC_TIMER_FILE"
+
 _LARGEST_MESSAGE = 1 << 17
 _MOST_FILES = 4
 
 
 def is_of_the_round(variable: str) -> bool:
     """Whether the value of an environment variable is unknown until a round has formed."""
-    return variable in _OF_THE_ROUND or variable.startswith(("RDZV_WORKER_", "TORCH_TCPSTORE_TLS_"))
+    return variable in (*IN_EACH_ROUND, TIMER_FILE) or variable.startswith(("RDZV_WORKER_", "TORCH_TCPSTORE_TLS_"))
 
 
 def send(channel: socket.socket, message: object, files: Sequence[int] = ()) -> None:

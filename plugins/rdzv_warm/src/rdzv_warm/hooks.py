@@ -25,7 +25,7 @@ def rdzv_launcher(spec: Any, options: OptionValues) -> AbstractContextManager[ob
     if options.get("warm_workers"):
         from rdzv_warm.agent import warm_workers
 
-        return warm_workers(spec)
+        return warm_workers(spec, options)
     is_open = options.sources.get("warm_workers") == "default" and spec.entrypoint == sys.executable
     return hint.suggest_warm_workers() if is_open else None
 

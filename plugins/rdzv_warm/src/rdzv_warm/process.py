@@ -82,6 +82,7 @@ class StandbyProcess:
                 with suppress(OSError):
                     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, channel.MOST_PRINTED)
             settings = [command.environment.get("PYTHONPATH"), other_end.fileno(), lifeline, command.terminals]
+            settings += [name for name in command.environment if channel.is_of_the_round(name)]
             self._process = subprocess.Popen(
                 command.arguments,
                 env={**_with_site(_lasting(command.environment)), channel.VARIABLE: json.dumps(settings)},

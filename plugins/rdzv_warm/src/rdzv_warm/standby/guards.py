@@ -18,19 +18,18 @@ from itertools import takewhile
 from opcode import opname
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 from rdzv_warm.channel import is_of_the_round
 from rdzv_warm.standby import compiler, effects
 from rdzv_warm.standby.calls import Calls
+from rdzv_warm.standby.environment import PrivateCopy, WatchedName
 from rdzv_warm.standby.leading import imported_packages, lines_that_wait
+from rdzv_warm.standby.listings import NameTest, find_name_test, find_private_copy
 from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
 from rdzv_warm.standby.waiting import WORKER_API, Standby
 
-_LIST_THEIR_OWN_VARIABLES = frozenset(
-    {"tqdm.utils", "fsspec.config", "networkx.utils.backends", "numba.core.config", "diffusers.utils.import_utils"}
-)
-"""Modules that go through the environment, but keep only names with their prefix. Many libraries import them."""
+Result = TypeVar("Result")
 
 _COPY_FOR_A_COMMAND = frozenset({"ctypes.util", "platform"})
 """They copy the environment only to ask a program about this machine."""
@@ -49,7 +48,7 @@ class Guards:
     """Watches what the program does, until ``standby`` has become the worker."""
 
     def __init__(self, standby: Standby) -> None:
-        self._standby, self._sources = standby, standby.sources
+        self._standby, self._sources, self._round = standby, standby.sources, standby.round
         self._lock = threading.RLock()
         self._is_judging = False
         """What the guards do themselves is not watched."""
@@ -89,7 +88,7 @@ class Guards:
                 self._preload_compiler()
         self._unwatched(self._standby.wait, where)
 
-    def _unwatched(self, work: Callable[..., str | None], *arguments: Any) -> str | None:
+    def _unwatched(self, work: Callable[..., Result], *arguments: Any) -> Result | None:
         with self._lock:  # other threads stop here while one waits
             if self._is_judging or self._standby.is_worker:
                 return None
@@ -177,27 +176,79 @@ class Guards:
 
         def watched(method: str) -> Callable[..., Any]:
             def call(environ: object, *arguments: Any) -> Any:
+                if method == "__getitem__" and type(arguments[0]) is WatchedName and arguments[0].is_being_copied():
+                    return ""
                 self._guard(self._judge_variable, *arguments[:1])
                 return getattr(plain, method)(environ, *arguments)
 
             return call
 
-        methods = ("__getitem__", "__setitem__", "__delitem__", "__iter__", "__len__", "__repr__")
-        guarded = type(plain.__name__, (plain,), {method: watched(method) for method in methods})
+        names = ("__getitem__", "__setitem__", "__delitem__", "__repr__", "__reduce_ex__", "values")
+        methods = {name: watched(name) for name in names}
+        methods["__iter__"] = lambda environ: iter(self._list_names(environ, plain))
+        methods["__len__"] = lambda environ: len(self._list_names(environ, plain))
+        methods["keys"] = lambda environ: self._keys(environ, plain)
+        methods["items"] = lambda environ: self._items(environ, plain)
+        guarded = type(plain.__name__, (plain,), methods)
         for environ in (os.environ, os.environb):
             environ.__class__ = guarded
             self._standby.undo.callback(setattr, environ, "__class__", plain)
 
     def _judge_variable(self, name: object = None) -> str | None:
         if isinstance(name, str | bytes):
-            variable = os.fsdecode(name)
+            variable = str(os.fsdecode(name))
             self._variables_read.add(variable)
             if not is_of_the_round(variable) or _module(_actor()) == WORKER_API:
                 return None
             return f"{_place(_caller())}, which uses {variable}"
-        if _module(_caller()) in (*_LIST_THEIR_OWN_VARIABLES, *_COPY_FOR_A_COMMAND, _DOTENV):
-            return None
         return f"{_place(_caller())}, which reads the whole environment"
+
+    def _list_names(self, environ: Any, plain: Any) -> list[Any]:
+        """Those of the round come first: a loop that reads or deletes each variable waits before it has begun."""
+
+        def list_ahead() -> list[Any]:
+            self._round.note_listing(_place(_caller()))
+            return [*(_as_key(name, environ) for name in self._round.names), *plain.__iter__(environ)]
+
+        return self._unwatched(list_ahead) or list(plain.__iter__(environ))
+
+    def _keys(self, environ: Any, plain: Any) -> Any:
+        """``dict()`` and ``update()`` also call ``keys()``, and then read each value."""
+        frame = _caller()
+        if _module(frame) in (*_COPY_FOR_A_COMMAND, _DOTENV):
+            return list(plain.__iter__(environ))
+        if environ is os.environ and (names := self._unwatched(self._list_for_copy, frame, plain)):
+            return names
+        if "keys" not in frame.f_code.co_names:  # it would wait at the first value, but rely on the names by then
+            self._guard(self._judge_variable)
+        return plain.keys(environ)
+
+    def _list_for_copy(self, frame: FrameType, plain: Any) -> list[str] | None:
+        if not (variable := find_private_copy(frame, os.environ)):
+            return None
+        self._round.note_listing(_place(frame))
+        copy = PrivateCopy(frame, variable, self._round, partial(self._guard, _place_of_use, frame))
+        return [*copy.names, *plain.__iter__(os.environ)]
+
+    def _items(self, environ: Any, plain: Any) -> Any:
+        if test := self._unwatched(find_name_test, _caller(), environ):
+            return self._tested_items(environ, plain, test)
+        self._guard(self._judge_variable)
+        return plain.items(environ)
+
+    def _tested_items(self, environ: Any, plain: Any, test: NameTest) -> Iterator[tuple[Any, Any]]:
+        """Leave out the items of the round if the loop would skip them all."""
+        self._guard(self._judge_test, environ, test)
+        for name in plain.__iter__(environ):
+            yield name, environ[name]
+
+    def _judge_test(self, environ: Any, test: NameTest) -> str | None:
+        loop = _caller()
+        may_use = test.bind(loop)
+        if any(may_use(_as_key(name, environ)) for name in self._round.names):
+            return self._judge_variable()
+        self._round.note_listing(_place(loop), lambda name: may_use(_as_key(name, environ)))
+        return None
 
     # --- files, processes and the network ----------------------------------------------------------------
 
@@ -289,6 +340,15 @@ def _actor() -> FrameType | None:
         if _module(frame) != "threading":
             outermost = frame
     return None if threading.current_thread() is threading.main_thread() else outermost
+
+
+def _as_key(name: str, environ: Any) -> Any:
+    """Return a name as ``os.environ`` or ``os.environb`` has it."""
+    return environ.decodekey(os.fsencode(name))
+
+
+def _place_of_use(frame: FrameType, variable: str) -> str:
+    return f"{_place(frame)}, which uses {variable}"
 
 
 def _may_need_round(dotenv: str) -> bool:

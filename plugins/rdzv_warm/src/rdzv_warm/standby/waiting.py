@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Any, NoReturn
 
 from rdzv_warm import channel
+from rdzv_warm.standby.environment import RoundVariables
 from rdzv_warm.standby.priority import LowPriority
 from rdzv_warm.standby.sources import Sources
 
@@ -42,11 +43,13 @@ class Standby:
         launcher: The socket to the launcher.
         lifeline: The pipe that kills this process when the launcher ends.
         terminals: Whether the worker's stdout and stderr will probably be terminals.
+        names: The variables that the round will probably have.
     """
 
-    def __init__(self, launcher: int, lifeline: int, terminals: Sequence[bool]) -> None:
+    def __init__(self, launcher: int, lifeline: int, terminals: Sequence[bool], names: Sequence[str]) -> None:
         self.is_worker = False
         self.sources = Sources()
+        self.round = RoundVariables(names)
         self.undo = ExitStack()
         """Closed when this process becomes the worker."""
         self._launcher, self._lifeline = socket.socket(fileno=launcher), lifeline
@@ -108,6 +111,9 @@ class Standby:
             self.decline("an import has asked whether the output is a terminal, and that has changed")
         if _has_children():
             self.decline("an import has started a process, which lacks the variables of the round")
+        if surprise := self.round.find_surprise(variables):
+            self.decline(surprise)
+        self.round.values = variables
         os.environ.update(variables)
         for pipe, output in zip(printed, outputs, strict=True):
             _redirect(pipe, output)

@@ -5,7 +5,7 @@ import os
 import sys
 
 
-def _become_standby(python_path: str | None, channel: int, lifeline: int, terminals: list[bool]) -> None:
+def _become_standby(python_path: str | None, channel: int, lifeline: int, terminals: list[bool], *names: str) -> None:
     sys.path.remove(os.path.dirname(__file__))
     if python_path is None:
         del os.environ["PYTHONPATH"]
@@ -14,7 +14,7 @@ def _become_standby(python_path: str | None, channel: int, lifeline: int, termin
     from rdzv_warm.standby.guards import Guards
     from rdzv_warm.standby.waiting import Standby
 
-    Guards(Standby(channel, lifeline, terminals)).install()
+    Guards(Standby(channel, lifeline, terminals, names)).install()
 
 
 if settings := os.environ.pop("RDZV_WARM_STANDBY", ""):

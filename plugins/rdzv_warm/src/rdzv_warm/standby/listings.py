@@ -1,0 +1,166 @@
+"""What code does with the environment that it goes through, as far as its source proves it.
+
+Two forms get values and still cannot use one of the round unseen: a loop over ``items()`` that first tests the name,
+and a copy in which one function only looks up names. Whatever these functions do not recognise has to wait.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import ChainMap
+from collections.abc import Callable, Iterator
+from copy import copy
+from functools import cache
+from inspect import CO_OPTIMIZED, getattr_static
+from pathlib import Path
+from types import FrameType
+from typing import Any, NamedTuple
+
+_TEST_METHODS = frozenset(
+    {name for name in dir(str) if not name.startswith(("_", "format"))} | {"match", "search", "fullmatch", "decode"}
+)
+_TEST_FUNCTIONS = (re, any, all, len, tuple)
+_LOOKUPS = frozenset({"get", "keys", "pop", "setdefault"})
+_SEE_ALL_VARIABLES = frozenset({"locals", "vars", "eval", "exec"})
+_UNKNOWN = object()
+
+
+class NameTest(NamedTuple):
+    """A loop does nothing with an item unless ``test`` holds."""
+
+    test: ast.expr
+    name: str
+    """The loop's variable for the name of the item."""
+    value: str
+    """The one for its value."""
+
+    def bind(self, frame: FrameType) -> Callable[[Any], bool]:
+        """Return a function that says whether the loop in ``frame`` may use the item with a given name.
+
+        The test gets only plain data, so it runs no code of the program. If it needs more, the answer is yes.
+        """
+        code = compile(ast.fix_missing_locations(ast.Expression(self.test)), "<test of a name>", "eval")
+        found = {
+            node.id: _resolve(node, frame)
+            for node in ast.walk(self.test)
+            if isinstance(node, ast.Name) and node.id != self.value
+        }
+        known = {name: copy(value) for name, value in found.items() if _is_plain(value)}
+        known |= {name: value for name, value in found.items() if any(value is one for one in _TEST_FUNCTIONS)}
+
+        def may_use(name: object) -> bool:
+            try:
+                return bool(eval(code, {**known, self.name: name, "__builtins__": {}}))  # noqa: S307
+            except Exception:
+                return True
+
+        return may_use
+
+
+def find_name_test(frame: FrameType, environ: object) -> NameTest | None:
+    """If ``frame`` calls ``environ.items()`` for a loop that first tests each name, return that test."""
+    nodes = _nodes_at(frame.f_code.co_filename, frame.f_lineno)
+    methods = [node for node in nodes if isinstance(node, ast.Attribute) and node.attr == "items"]
+    if len(methods) != 1 or _resolve(methods[0].value, frame) is not environ:
+        return None
+    for loop in (loop for node in nodes for loop in getattr(node, "generators", [node])):
+        match loop:
+            case ast.For(iter=ast.Call(func=method)) | ast.comprehension(iter=ast.Call(func=method)):
+                if method is methods[0]:
+                    return _read_test(loop)
+    return None
+
+
+def find_private_copy(frame: FrameType, environ: object) -> str | None:
+    """If ``frame`` copies ``environ`` into a local variable in which it only looks up names, return that variable."""
+    code = frame.f_code
+    nodes = _nodes_at(code.co_filename, frame.f_lineno)
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == code.co_name]
+    match [node for node in nodes if isinstance(node, ast.stmt) and node.lineno == frame.f_lineno]:
+        case [ast.Assign(targets=[ast.Name(id=variable)], value=value)] if functions and code.co_flags & CO_OPTIMIZED:
+            is_local = variable in code.co_varnames and variable not in code.co_cellvars
+            if is_local and _is_copy(value, frame, environ) and _only_looks_up(functions[-1], variable, value):
+                return variable
+    return None
+
+
+def _read_test(loop: ast.For | ast.comprehension) -> NameTest | None:
+    tests = loop.ifs if isinstance(loop, ast.comprehension) else []
+    match getattr(loop, "body", None):
+        case [ast.If(test=test, body=[ast.Continue()]), *_]:
+            tests = [ast.UnaryOp(ast.Not(), test)]
+        case [ast.If(test=test, orelse=[])]:
+            tests = [test]
+    whole = ast.BoolOp(ast.And(), [ast.Constant(value=True), *tests])
+    match loop.target:
+        case ast.Tuple(elts=[ast.Name(id=name), ast.Name(id=value)]) if tests and name != value:
+            return NameTest(whole, name, value) if all(map(_changes_nothing, ast.walk(whole))) else None
+    return None
+
+
+def _changes_nothing(node: ast.AST) -> bool:
+    if isinstance(node, ast.Attribute):
+        return node.attr in _TEST_METHODS
+    return not isinstance(node, ast.NamedExpr | ast.Await | ast.Yield | ast.YieldFrom)
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) in (tuple, list, set, frozenset, dict):
+        parts = [*value, *value.values()] if type(value) is dict else value
+        return all(type(part) in (str, bytes, int) for part in parts)
+    return type(value) in (str, bytes, int, re.Pattern)
+
+
+def _is_copy(value: ast.expr, frame: FrameType, environ: object) -> bool:
+    match value:
+        case ast.Call(func=ast.Attribute(value=source, attr="copy"), args=[], keywords=[]):
+            return _resolve(source, frame) is environ
+        case ast.Call(func=function, args=[source], keywords=[]):
+            return _resolve(function, frame) is dict and _resolve(source, frame) is environ
+        case ast.Dict(keys=[None], values=[source]):
+            return _resolve(source, frame) is environ
+    return False
+
+
+def _only_looks_up(function: ast.FunctionDef, variable: str, copying: ast.expr) -> bool:
+    """Whether the dictionary in ``variable`` gives a value only for a name, and never leaves the function."""
+    allowed = {*ast.walk(copying), *_looked_into(function)}
+    for node in ast.walk(function):
+        match node:
+            case ast.AugAssign(target=ast.Name(id=name)) if name == variable:
+                return False
+            case ast.Name(id=name, ctx=ast.Load()):
+                if name in _SEE_ALL_VARIABLES or (name == variable and node not in allowed):
+                    return False
+    return True
+
+
+def _looked_into(function: ast.FunctionDef) -> Iterator[ast.expr]:
+    for node in ast.walk(function):
+        match node:
+            case ast.Subscript(value=mapping) | ast.For(iter=mapping) | ast.comprehension(iter=mapping):
+                yield mapping
+            case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[mapping]):
+                yield mapping
+            case ast.Call(func=ast.Attribute(value=mapping, attr=method)) if method in _LOOKUPS:
+                yield mapping
+
+
+def _resolve(node: ast.expr, frame: FrameType) -> object:
+    """Return the value of a dotted name, without running code of the program."""
+    if isinstance(node, ast.Attribute):
+        return getattr_static(_resolve(node.value, frame), node.attr, _UNKNOWN)
+    names = ChainMap(frame.f_locals, frame.f_globals, frame.f_builtins)
+    return names.get(node.id, _UNKNOWN) if isinstance(node, ast.Name) else _UNKNOWN
+
+
+@cache
+def _nodes_at(file: str, line: int) -> list[ast.AST]:
+    """Return the statements and expressions that span a line, the outer ones first; none if there is no source."""
+    try:
+        tree = ast.parse(Path(file).read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return []
+    placed = (node for node in ast.walk(tree) if isinstance(node, ast.stmt | ast.expr))
+    return [node for node in placed if node.lineno <= line <= (node.end_lineno or node.lineno)]
