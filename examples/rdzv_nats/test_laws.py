@@ -34,10 +34,10 @@ class NatsServer(ProgramServer):
     def endpoint(self) -> str:
         return f"{self.host}:{self.port}"
 
-    def _arguments_for(self, folder: Path) -> list[str]:
+    def program_arguments(self, folder: Path) -> list[str]:
         return ["--addr", self.host, "--port", str(self.port), "--store_dir", str(folder), *self.arguments]
 
-    def _is_ready(self, said: str) -> bool:
+    def is_program_ready(self, said: str) -> bool:
         return "Server is ready" in said
 
 

@@ -94,6 +94,7 @@ class DevServer(ABC):
 class ProgramServer(DevServer):
     """A server that is one program with a temporary folder.
 
+    A subclass defines :attr:`kind`, :attr:`endpoint`, :meth:`program_arguments` and :meth:`is_program_ready`.
     After :meth:`kill`, :meth:`start` restarts it on the same port, with the data in its folder.
 
     Args:
@@ -128,17 +129,28 @@ class ProgramServer(DevServer):
         self._process: subprocess.Popen[bytes] | None = None
         self.folder = None
 
-    @abstractmethod
-    def _arguments_for(self, folder: Path) -> list[str]:
-        """Return the program's arguments. :attr:`port` is known by now."""
+    def program_arguments(self, folder: Path) -> list[str]:
+        """Return the program's arguments. ``folder`` is for its files, and :attr:`port` is known by now."""
+        raise NotImplementedError(f"{type(self).__name__} must define program_arguments(folder).")
 
-    def _environment(self) -> Mapping[str, str] | None:
+    def program_environment(self) -> Mapping[str, str] | None:
         """Return the program's environment; None for that of this process."""
         return None
 
-    @abstractmethod
-    def _is_ready(self, said: str) -> bool:
+    def is_program_ready(self, said: str) -> bool:
         """Return whether the server answers. ``said`` is its output: another program may answer on the port."""
+        raise NotImplementedError(f"{type(self).__name__} must define is_program_ready(said).")
+
+    # Subclasses of earlier releases override these three instead. So the methods above cannot be abstract.
+
+    def _arguments_for(self, folder: Path) -> list[str]:
+        return self.program_arguments(folder)
+
+    def _environment(self) -> Mapping[str, str] | None:
+        return self.program_environment()
+
+    def _is_ready(self, said: str) -> bool:
+        return self.is_program_ready(said)
 
     @property
     def pid(self) -> int | None:

@@ -1,6 +1,7 @@
 """What development servers of all plugins share: a free port, and a process that does not outlive us."""
 
 import os
+import pydoc
 import signal
 import socket
 import subprocess
@@ -11,7 +12,7 @@ import psutil
 import pytest
 from rdzv_testing.conformance import eventually
 
-from rdzv_core.kit.servers import DevServer, free_port, spawn
+from rdzv_core.kit.servers import DevServer, ProgramServer, free_port, spawn
 
 
 def test_a_free_port_can_be_listened_on_and_leaves_room_for_a_cluster_bus():
@@ -177,3 +178,55 @@ def test_a_server_that_ends_by_itself_ends_the_program():
     finally:
         program.kill()
         program.communicate()
+
+
+class Shell(ProgramServer):
+    kind = endpoint = "shell"
+
+    def __init__(self):
+        super().__init__(binary=Path("/bin/sh"))
+
+
+class Today(Shell):
+    def program_arguments(self, folder):
+        return ["-c", 'echo "$0 $WORD."; exec tail -f /dev/null', "today"]
+
+    def program_environment(self):
+        return {**os.environ, "WORD": "new"}
+
+    def is_program_ready(self, said):
+        return "." in said
+
+
+class Earlier(Shell):
+    def _arguments_for(self, folder):
+        return ["-c", 'echo "$0 $WORD."; exec tail -f /dev/null', "earlier"]
+
+    def _environment(self):
+        return {**os.environ, "WORD": "old"}
+
+    def _is_ready(self, said):
+        return "." in said
+
+
+class EarlierBelowToday(Today):
+    """As a subclass of a plugin's server."""
+
+    def _arguments_for(self, folder):
+        *first, name = super()._arguments_for(folder)
+        return [*first, f"below {name}"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "said"), [(Today, "today new.\n"), (Earlier, "earlier old.\n"), (EarlierBelowToday, "below today new.\n")]
+)
+def test_a_subclass_starts_its_program_with_the_methods_of_any_release(kind, said):
+    with kind() as server:
+        assert server.log == said
+
+
+def test_pydoc_shows_what_a_subclass_defines_and_a_missing_method_is_named():
+    shown = pydoc.plaintext.document(ProgramServer)
+    assert all(f"{name}(self" in shown for name in vars(Today) if not name.startswith("_"))
+    with pytest.raises(NotImplementedError, match=r"^Shell must define program_arguments\(folder\)\.$"):
+        Shell().start()

@@ -83,10 +83,10 @@ class ApiServer(ProgramServer):
     def endpoint(self) -> str:
         return f"127.0.0.1:{self.port}"
 
-    def _environment(self) -> dict[str, str]:
+    def program_environment(self) -> dict[str, str]:
         return {"HOME": str(self.home)}
 
-    def _arguments_for(self, folder: Path) -> list[str]:
+    def program_arguments(self, folder: Path) -> list[str]:
         keys = ("tls-cert", "tls-private-key", "service-account-key", "service-account-signing-key")
         return [
             *(f"--{key}-file={self.home / 'server.pem'}" for key in keys),
@@ -103,7 +103,7 @@ class ApiServer(ProgramServer):
             "--service-cluster-ip-range=10.96.0.0/16",
         ]
 
-    def _is_ready(self, said: str) -> bool:
+    def is_program_ready(self, said: str) -> bool:
         with suppress(OSError):
             return self._request("GET", "/readyz")[0] == 200
         return False

@@ -62,9 +62,9 @@ KUBELET = {
 class ServiceApiServer(ApiServer):
     certificate = ApiServer.authority.issue_cert("127.0.0.1", SERVICE)
 
-    def _arguments_for(self, folder: Path) -> list[str]:
+    def program_arguments(self, folder: Path) -> list[str]:
         return [
-            *super()._arguments_for(folder),
+            *super().program_arguments(folder),
             "--bind-address=0.0.0.0",
             "--kubelet-preferred-address-types=InternalIP",
         ]

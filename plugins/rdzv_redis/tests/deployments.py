@@ -60,11 +60,11 @@ def until(what, condition):
 
 
 class Sentinel(RedisServer):
-    def _arguments_for(self, folder):
-        settings, *others = super()._arguments_for(folder)
+    def program_arguments(self, folder):
+        settings, *others = super().program_arguments(folder)
         return [settings, "--sentinel", *others]
 
-    def _is_ready(self, said):
+    def is_program_ready(self, said):
         return "Sentinel ID" in said
 
 

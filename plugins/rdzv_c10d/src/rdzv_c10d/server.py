@@ -46,10 +46,12 @@ class C10dServer(ProgramServer):
         """The value for ``--rdzv-endpoint``."""
         return str(Address(host=self.host, port=self.port))
 
-    def _arguments_for(self, folder: Path) -> list[str]:  # noqa: ARG002 - it has no files
+    def program_arguments(self, folder: Path) -> list[str]:  # noqa: ARG002 - it has no files
+        """Return the arguments that let Python run this module."""
         return ["-m", "rdzv_c10d.server", self.endpoint]
 
-    def _is_ready(self, said: str) -> bool:
+    def is_program_ready(self, said: str) -> bool:
+        """Return whether the program has said that it listens."""
         return _READY in said
 
 

@@ -163,7 +163,8 @@ class EtcdServer(ProgramServer):
 
         return python_etcd().Client(host=self.host, port=self.port, version_prefix="/v2", read_timeout=10)
 
-    def _arguments_for(self, folder: Path) -> list[str]:
+    def program_arguments(self, folder: Path) -> list[str]:
+        """Return the arguments of etcd, with its data in ``folder``."""
         clients = self.endpoint if self._tls else f"http://{self.endpoint}"
         peers = f"http://{Address(host=self.host, port=self._peer_port())}"
         arguments = ["--data-dir", str(self._data_dir or folder / "data")]
@@ -185,10 +186,12 @@ class EtcdServer(ProgramServer):
             port = free_port(self.host)
         return port
 
-    def _environment(self) -> Mapping[str, str]:
+    def program_environment(self) -> Mapping[str, str]:
+        """Leave out the variables ``ETCD_*``, which etcd would take as settings."""
         return {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
 
-    def _is_ready(self, said: str) -> bool:
+    def is_program_ready(self, said: str) -> bool:
+        """Return whether etcd has said that it serves, and answers."""
         if "ready to serve client requests" not in said and "serving client traffic" not in said:  # 3.4 with zap
             return False
         if self._tls:

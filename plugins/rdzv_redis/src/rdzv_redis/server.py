@@ -124,7 +124,8 @@ class RedisServer(ProgramServer):
             return f"{host}:{self.port}"
         return f"{'rediss' if self._tls else 'redis'}://{who}{host}:{self.port}"
 
-    def _arguments_for(self, folder: Path) -> list[str]:
+    def program_arguments(self, folder: Path) -> list[str]:
+        """Write the server's settings into ``folder``, and return its arguments."""
         # The password is in a file: other users can read the arguments of a process.
         secret = (self._password or "").replace("\\", "\\\\").replace('"', '\\"')
         path = folder / "settings"
@@ -142,7 +143,8 @@ class RedisServer(ProgramServer):
             settings += ["--aclfile", str(Path(self._acl_file).absolute())]
         return settings + self._arguments
 
-    def _is_ready(self, said: str) -> bool:
+    def is_program_ready(self, said: str) -> bool:
+        """Return whether the server has said that it is ready, and answers."""
         if "ready to accept connections" not in said.lower():
             return False
         try:
