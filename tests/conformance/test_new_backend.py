@@ -21,6 +21,7 @@ from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.options import OptionError
 
 ROOT = Path(__file__).parents[2]
+GUIDE = (ROOT / "docs" / "write-a-backend.md").read_text()
 
 
 def run(project: Path, *command: str) -> subprocess.CompletedProcess[str]:
@@ -52,13 +53,35 @@ def asked(endpoint: object, run_id: str = "job-7", **options: Any) -> Rendezvous
     return RendezvousParameters("my-store", str(endpoint), run_id, 1, 1, **options)
 
 
-@pytest.mark.slow
-def test_it_keeps_every_law(project: Path):
+def install(project: Path) -> None:
     pip = ["-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-index", "--no-deps"]
     done = run(project, *pip, "--no-build-isolation", "--target", ".", ".")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_it_keeps_every_law(project: Path):
+    install(project)
     done = run(project, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "-k", "TestMyStore")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_the_command_of_the_guide_finds_it_by_its_url(project: Path):
+    install(project)
+    (typed,) = re.findall(r"^\$ rdzv (show .*)", GUIDE, flags=re.MULTILINE)
+    typed = typed.replace("mystore:///dev/shm", f"my-store://{project}")
+    done = run(project, "-c", "from rdzv_core.command import main; main()", *typed.split())
+    assert "No node has joined a run of this name" in done.stdout + done.stderr
+    assert (project / "rdzv.db").exists()
+
+
+def test_the_url_of_the_backend_is_an_endpoint(module: dict[str, Any], tmp_path: Path):
+    assert module["create_handler"](asked(f"my-store://{tmp_path}/rdzv.db")).endpoint.path == f"{tmp_path}/rdzv.db"
+    (call,) = re.findall(r"`rdzv_core\.endpoint\.(parse_endpoint\(.*?\))`", GUIDE)
+    for text in ("mystore://db.example", "db.example"):
+        endpoint = eval(call, {"parse_endpoint": parse_endpoint, "params": asked(text)})
+        assert [(address.host, address.port) for address in endpoint.addresses] == [("db.example", 7000)]
 
 
 def test_all_names_are_replaced(project: Path):
@@ -112,7 +135,7 @@ def test_the_module_that_torch_loads_imports_nothing(project: Path):
 
 @pytest.mark.parametrize("power", Power)
 def test_the_guide_tells_of_each_power(power: Power):
-    assert f"(`{power.name}`)" in (ROOT / "docs" / "write-a-backend.md").read_text()
+    assert f"(`{power.name}`)" in GUIDE
 
 
 # --- the command

@@ -93,11 +93,12 @@ class MystoreBackend(KeyValueBackend):
 
 
 def create_handler(params):
-    if not params.endpoint.startswith("/"):
+    path = params.endpoint.removeprefix("mystore://")  # the command rdzv passes the whole URL
+    if not path.startswith("/"):
         raise ValueError(f"The endpoint '{params.endpoint}' must be a file path that begins with '/'.")
 
     def connect(options):
-        backend = MystoreBackend(params.endpoint, params.run_id, options["lock_timeout"])
-        return backend, Endpoint(scheme="unix", path=params.endpoint)
+        backend = MystoreBackend(path, params.run_id, options["lock_timeout"])
+        return backend, Endpoint(scheme="unix", path=path)
 
     return open_handler(params, connect, options=[LOCK_TIMEOUT])
