@@ -185,8 +185,13 @@ docs: venv ## Build the documentation as a site into build/site, and check its l
 	@NO_MKDOCS_2_WARNING=1 $(RUN) -m mkdocs build --strict
 	@echo "To read and search it: $(RUN) -m mkdocs serve"
 
-dist: venv ## Build the distributions, core and plugins, from the tracked files into dist/
-	@sh scripts/dist.sh $(RUN) dist
+build/dist-tools/made: requirements/constraints.txt
+	@$(or $(PYTHON),python3) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip -q --disable-pip-version-check install -c $< build setuptools
+	@touch $@
+
+dist: build/dist-tools/made ## Build the distributions, core and plugins, from the tracked files into dist/; needs no .venv
+	@sh scripts/dist.sh build/dist-tools/bin/python dist
 
 clean: ## Remove what was built and cached, and .venv
 	rm -rf $(VENV) dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -44,7 +44,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make dist TORCH=no REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+      - run: make dist REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - name: Check that each distribution has the version of the tag, and list them
         id: list
         run: |

@@ -68,7 +68,7 @@ def test_other_pages_install_in_one_of_these_ways(page):
         for pip in ("pip", "uv pip")
     ],
 )
-def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path, request):
+def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path):
     commands = WAYS[way]
     if way == "From a clone":
         commands = f"cd rdzv-core\n{commands}"
@@ -78,7 +78,7 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path,
         project = f'[project]\nname = "mine"\nversion = "1"\n{commands}'
         commands = f"mkdir mine; echo '{project}' >mine/pyproject.toml; pip install ./mine"
     elif way == "Without network access":
-        commands = commands.replace("make dist", f"cp -r '{request.getfixturevalue('dist')}' dist")
+        commands = f"cd rdzv-core\n{commands}test -z \"$(find dist -name 'torch*')\"\n"
         shell(commands.replace("redis", "etcd").replace("pip install", f"{pip} install") + "rm -r dist")  # has an sdist
     shell(commands.replace("pip install", f"{pip} install"))
     shutil.rmtree(tmp_path / "rdzv-core")
@@ -86,6 +86,12 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path,
     with RedisServer() as server:
         options = f"--nnodes=2 --rdzv-backend=redis --rdzv-endpoint={server.endpoint} --rdzv-id=installed"
         assert on_two_nodes(shell, f"torchrun {options} --no-python printenv RANK") == ["0\n", "1\n"]
+
+
+def test_make_dist_needs_neither_torch_nor_the_tools_of_the_tests(tmp_path):
+    planned = run("make", "--dry-run", "--always-make", "dist", f"VENV={tmp_path}/venv")
+    assert "scripts/dist.sh" in planned
+    assert not re.search(r"torch|venv\.sh|dev\.txt", planned.replace(str(ROOT), ""), flags=re.IGNORECASE)
 
 
 @pytest.mark.exhaustive
