@@ -20,6 +20,7 @@ from rdzv_core.dynamic.machine.standing import View
 from rdzv_core.dynamic.wire import decode_page, decode_register, encode_register
 from rdzv_core.errors import RendezvousError, RendezvousStateError
 from rdzv_core.events import Event, RoundDecided
+from rdzv_core.kit.key_value import FIRST_KEEP
 from rdzv_core.runs.past import hosts_of, past_of, read_history
 from rdzv_core.text import read_time
 
@@ -41,7 +42,8 @@ def look(backend: CoordinationBackend) -> Overview:
     with suppress(RendezvousError):  # the present is worth showing without the past
         events = tuple(read_history(backend))
         if view.register is not None and view.register.closed is None and (silence := _silence(backend, events)):
-            lost_at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() - silence))
+            if not _may_be_unrenewed(events, silence, view.register.rules.ttl):
+                lost_at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() - silence))
             if view.records and silence > view.register.rules.ttl:
                 _await_expiry(backend, view.register.rules.ttl)
                 view = read_view(backend)
@@ -69,13 +71,25 @@ def _read_members(backend: CoordinationBackend, register: Register) -> dict[str,
 
 def _silence(backend: CoordinationBackend, events: Sequence[Event]) -> float | None:
     """Seconds since a leader last renewed the register; None if that is unknown."""
-    decided = next((event for event in reversed(events) if isinstance(event, RoundDecided) and event.keep), None)
+    decided = _last_decision(events)
     if decided is None or (left := backend.expires_in()) is None:
         return None
     silence = decided.keep - left
     if left == math.inf and (began := read_time(decided.at)):  # no keep-alive has followed the first round
         silence = time.time() - began
     return silence if 0 <= silence < time.time() else None
+
+
+def _may_be_unrenewed(events: Sequence[Event], silence: float, ttl: float) -> bool:
+    """Whether the register expires when a new one would. If no leader has renewed it, ``silence`` is wrong."""
+    decided = _last_decision(events)
+    if decided is None or not (began := read_time(decided.at)):
+        return False
+    return abs(time.time() - silence + decided.keep - (began + FIRST_KEEP)) <= ttl
+
+
+def _last_decision(events: Sequence[Event]) -> RoundDecided | None:
+    return next((event for event in reversed(events) if isinstance(event, RoundDecided) and event.keep), None)
 
 
 def _await_expiry(backend: CoordinationBackend, ttl: float) -> None:

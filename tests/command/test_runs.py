@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from dataclasses import replace
 
@@ -132,6 +133,18 @@ def test_the_age_of_the_register_tells_since_when_a_run_is_lost(monkeypatch: pyt
     monkeypatch.setattr(MemoryBackend, "expires_in", lambda _: FIRST.keep - 600)
     monkeypatch.setattr("time.time", lambda: 3600.0)
     assert look(backend).sentence == "All nodes are lost since 1970-01-01 00:50 UTC: gpu-1, gpu-2."
+
+
+def test_a_run_that_was_killed_before_its_first_keep_alive_is_not_lost_since_later(monkeypatch: pytest.MonkeyPatch):
+    """Its register has the 15 minutes of a new one, and not the leader's ``keep``."""
+    first = replace(FIRST, keep=330.0, at="1970-01-01 01:00:00.000 UTC")
+    backend, rules = remembering(first), Rules(min_nodes=2, max_nodes=2, interval=5, ttl=15)
+    backend.set_state(
+        encode_register(Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2))
+    )
+    monkeypatch.setattr(MemoryBackend, "expires_in", lambda _: 900 - 700)
+    monkeypatch.setattr("time.time", lambda: 3600.0 + 700)
+    assert re.fullmatch(r"All nodes are lost since .*01:00:00 UTC or later: gpu-1, gpu-2\.", look(backend).sentence)
 
 
 def test_a_round_is_decided_before_it_is_complete_even_if_the_leader_writes_late():

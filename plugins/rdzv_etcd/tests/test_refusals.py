@@ -236,3 +236,4 @@ def test_the_doctor_needs_neither_status_nor_members(front, connect, version, le
     front.answers["version"] = lambda: (200, json.dumps({"etcdserver": version}))
     *_, finding = connect(front.endpoint).examine(1)
     assert (finding.level, finding.text) == (level, f"This is etcd {version}, with a quorum.")
+    assert level == "ok" or finding.advice.startswith("Install etcd 3.5.28 or newer, or 3.4.42 or newer: ")

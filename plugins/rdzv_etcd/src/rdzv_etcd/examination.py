@@ -88,7 +88,7 @@ def _examine_server(gateway: Gateway) -> Finding:
             text += f" Learners, which do not vote: {learners}."
     faults = [fault for fault, fixes in _FAULTS.items() if _has_fault(version, fixes)]
     if faults:
-        advice = f"Install etcd 3.5.13 or newer, or 3.4.31 or newer: this version can {'; '.join(faults)}."
+        advice = f"Install etcd 3.5.28 or newer, or 3.4.42 or newer: this version can {'; '.join(faults)}."
         return Finding(level="warning", check="server", text=text, advice=advice)
     return Finding(level="ok", check="server", text=text)
 
