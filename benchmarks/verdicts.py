@@ -192,7 +192,7 @@ def run(jobs: Sequence[tuple[str, str]], seed: int, together: int, logs: Path, *
 
 
 def table(results: Sequence[Result]) -> Iterator[str]:
-    """The lines of the tables in docs/bad-hosts.md and docs/hangs.md."""
+    """The lines of the tables in docs/performance.md."""
     yield (
         "| job | jobs | restarted | finished | failed as the program's fault | guilty host named | and drained "
         "| innocent hosts named | and drained |"

@@ -53,3 +53,9 @@ def test_the_first_job_of_several_nodes_on_each_page_survives_a_crash():
 def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
     (shown,) = re.findall(r"```toml\n(.*?)```", README, flags=re.DOTALL)
     assert shown in (ROOT / "plugins/rdzv_testing/src/rdzv_testing/template/pyproject.toml").read_text()
+
+
+def test_only_the_page_on_performance_reports_benchmarks():
+    pages = [*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/*/README.md")]
+    reporting = [page for page in pages if re.search(r"python (-m )?benchmarks[./]", page.read_text())]
+    assert reporting == [ROOT / "docs" / "performance.md"]
