@@ -10,17 +10,23 @@ from typing import Any, NoReturn
 
 
 def get_handler() -> Any:
-    """Put rdzv-core in front of torch's registry if the variable is set. torch also expects a creator of handlers."""
-    if os.environ.get("RDZV_OVERRIDE"):
-        registry = sys.modules["torch.distributed.elastic.rendezvous.api"].rendezvous_handler_registry
-        registry.create_handler = partial(_create_handler, registry.create_handler)
+    """Put rdzv-core in front of torch's registry if it may have work. torch also expects a creator of handlers."""
+    api = sys.modules.get("torch.distributed.elastic.rendezvous.api")
+    if api and any(name.startswith("RDZV_") for name in os.environ):  # without the variable, others may need a warning
+        registry = api.rendezvous_handler_registry
+        registry.create_handler = partial(_create_handler, registry, registry.create_handler)
     return _refuse
 
 
-def _create_handler(create_theirs: Any, params: Any) -> Any:
+def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
+    if params.backend not in ("c10d", "static") and not os.environ.get("RDZV_OVERRIDE"):
+        return create_theirs(params)
     from rdzv_core.torchrun.entry import create_handler_with_override
 
-    return create_handler_with_override(params) or create_theirs(params)
+    creator = getattr(registry, "_registry", {}).get(params.backend)
+    module = getattr(getattr(creator, "func", creator), "__module__", None) or "torch."
+    is_torchs = module.startswith("torch.") or params.backend not in ("c10d", "static")
+    return create_handler_with_override(params, is_torchs=is_torchs) or create_theirs(params)
 
 
 def _refuse(params: Any) -> NoReturn:

@@ -6,6 +6,7 @@ import select
 import sys
 import time
 from argparse import ArgumentParser, Namespace
+from contextlib import suppress
 from dataclasses import asdict, replace
 from textwrap import shorten
 from typing import Any
@@ -15,6 +16,7 @@ from rdzv_core.command.parser import Action, add_store_arguments
 from rdzv_core.command.screen import account_lines, print_json, screen, table
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
 from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, sentences
+from rdzv_core.text import some
 
 SECONDS = 1.0
 """Between two looks of ``rdzv watch``."""
@@ -72,11 +74,21 @@ def _show(given: Namespace) -> int:
         seen = look(handler.backend)
         if seen.state == "unknown":
             seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
+        if namesakes := _namesakes(given.run, handler.backend):
+            seen = replace(seen, sentence=f"{seen.sentence} Other jobs with this id are these runs: {namesakes}.")
     if given.json:
         print_json({"run": given.run, **asdict(seen)})
     else:
         sys.stdout.write("\n".join(screen(given.run, seen)) + "\n")
     return int(seen.state in ("unknown", "unreadable"))
+
+
+def _namesakes(run: str, store: CoordinationBackend) -> str:
+    """With ``RDZV_OVERRIDE``, a job whose id was taken has added something to it."""
+    with suppress(RendezvousError):
+        known = {*(store.runs() or ()), *(store.remembered_runs() or ())}
+        return visible(some(sorted(other for other in known if other.startswith(f"{run}@")), 8))
+    return ""
 
 
 def _doubt_on_store(store: CoordinationBackend) -> str:

@@ -184,6 +184,7 @@ class _Register(_Form):
     ledger: _Ledger | None = None
     done: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]*\Z", max_length=LISTED_RANKS // 4)] = ""
     job: _Word = ""
+    origin: Annotated[str, msgspec.Meta(max_length=2000)] = ""
     outlook: Outlook = Outlook.READY
     excused: bool = False
     pause: Annotated[int, msgspec.Meta(ge=0, le=10**9)] = 0

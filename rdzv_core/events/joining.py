@@ -128,8 +128,8 @@ class CommandDiffers(Event):
 
     level = logging.WARNING
     template = (
-        "The members of round {round} of run '{run_id}' have another command or working directory than this node. "
-        "If this is another job, give it its own --rdzv-id: unless a round needs this node, its program does not run, "
+        "The members of round {round} of run '{run_id}' have another command, working directory or master than this "
+        "node. If this is another job, give it its own id: unless a round takes this node, its program does not run, "
         "and it exits with 1"
     )
 

@@ -13,7 +13,8 @@
 ``proc``          what Linux tells about the launcher's descendants
 ================= =====================================================================================================
 
-``log`` chooses which events get a line, and sums the job up in the last one.
+``log`` chooses which events get a line, and sums the job up in the last one. ``moving`` takes a launcher to another run
+if its id is taken.
 
 The launcher reaches the engine only through ``dynamic/door.py``. The leader judges the reports of all nodes, in
 ``dynamic/machine/``.

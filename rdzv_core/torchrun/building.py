@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from copy import copy
+from functools import partial
 from typing import Any
 
 from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
@@ -14,13 +16,9 @@ from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
 from rdzv_core.torchrun.launch import arguments
-from rdzv_core.torchrun.launch.override import (
-    MAX_RESTARTS,
-    OVERRIDE,
-    Override,
-    read_override,
-    warn_of_unused_variables,
-)
+from rdzv_core.torchrun.launch.job_identity import find_run
+from rdzv_core.torchrun.launch.override import Override, read_override
+from rdzv_core.torchrun.launch.variables import MAX_RESTARTS, OVERRIDE, warn_of_unused_variables
 from rdzv_core.torchrun.log import log_of
 from rdzv_core.torchrun.private_torch import agent, assumptions
 
@@ -52,7 +50,7 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
     return handler
 
 
-def build_replacement(params: Any) -> Any:
+def build_replacement(params: Any, *, is_torchs: bool) -> Any:
     """See :func:`rdzv_core.torchrun.entry.create_handler_with_override`."""
     from rdzv_core.torchrun.private_torch.torch_errors import print_errors_without_trace
 
@@ -60,7 +58,7 @@ def build_replacement(params: Any) -> Any:
     if not logging.getLogger("rdzv_core").level:  # torchtune has configured logging, and would show only warnings
         _set_log_level()
     try:
-        if (override := read_override(params, os.environ)) is None:
+        if (override := read_override(params, os.environ, is_torchs=is_torchs)) is None:
             return None
     except OptionError:
         print_errors_without_trace()
@@ -68,9 +66,33 @@ def build_replacement(params: Any) -> Any:
     print_errors_without_trace()
     logger.info("%s: %s", name_release(), override.summary)
     try:
-        return _build(override.parameters, params.backend, has_default_id=override.may_share_id, override=override)
+        if len(override.run_ids) == 1:
+            return _build_for_run(override, params.backend, override.run_ids[0])
+        from rdzv_core.torchrun.moving import MovingHandler
+
+        return MovingHandler(partial(_find_run, override), partial(_build_for_run, override, params.backend))
     except ValueError as error:
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from error
+
+
+def _find_run(override: Override) -> str:
+    from rdzv_core.torchrun.private_torch.torch_errors import torch_errors
+
+    with torch_errors():
+        return find_run(override.parameters.backend, override.parameters.endpoint, override.run_ids, override.job)
+
+
+def _build_for_run(override: Override, name: str, run_id: str) -> Any:
+    parameters = copy(override.parameters)
+    parameters.run_id = run_id
+    if run_id != override.run_ids[0]:
+        logger.info(
+            "Another job has or had the run id '%s', so this one is run '%s'. If they are one job, give all its nodes "
+            "the same RDZV_RUN_ID.",
+            override.run_id,
+            run_id,
+        )
+    return _build(parameters, name, has_default_id=override.may_share_id, override=override)
 
 
 def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, override: Override | None = None) -> Any:

@@ -28,12 +28,12 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
         return build_handler(params, name, backend or name)
 
 
-def create_handler_with_override(params: Any) -> Any:
+def create_handler_with_override(params: Any, *, is_torchs: bool = True) -> Any:
     """Create the handler that ``RDZV_OVERRIDE`` puts in the place of torch's; None if the launcher keeps its own."""
     with _without_garbage_collection():
         from rdzv_core.torchrun.building import build_replacement
 
-        return build_replacement(params)
+        return build_replacement(params, is_torchs=is_torchs)
 
 
 @contextmanager

@@ -13,11 +13,12 @@ from typing import Any
 from torch.distributed.elastic.agent.server import SimpleElasticAgent
 from torch.distributed.elastic.rendezvous import api as torch_api
 
+from rdzv_core.api import Observers
 from rdzv_core.dynamic.door import DynamicRendezvousHandler
+from rdzv_core.events import EventSink
 from rdzv_core.torchrun.barriers.arrival import Shared
 from rdzv_core.torchrun.barriers.joining import Joining
 from rdzv_core.torchrun.launch.arguments import check_without_agent
-from rdzv_core.torchrun.launch.job_identity import Strangers
 from rdzv_core.torchrun.launch.override import Override
 from rdzv_core.torchrun.launch.preparation import prepare_launch
 from rdzv_core.torchrun.private_torch import agent, assumptions
@@ -28,6 +29,7 @@ from rdzv_core.torchrun.supervisor.leaving import Leaving, ending
 from rdzv_core.torchrun.supervisor.preemption import TERMINATED, Preemption, terminated
 from rdzv_core.torchrun.supervisor.rounds import Rounds, SteeredRounds, agents_failure
 from rdzv_core.torchrun.supervisor.signals import LeaveSignals
+from rdzv_core.torchrun.watchers.first_line import FirstLine
 
 
 class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torch has no types here
@@ -53,8 +55,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._handler, self._name, self._override = handler, name, override
         self._undo = ExitStack()
         self._prepare = partial(prepare_launch, stack=self._undo, override=override, has_default_id=has_default_id)
-        self._strangers: Strangers | None = None
         self._watchers = create_watchers(handler)
+        if override and (instead := override.describe_alternative(handler.options, agent.max_restarts())):
+            self._watchers.append(FirstLine(handler.options, instead))
         self._joining = Joining(handler, clock)
         self._preemption = Preemption(handler, clock)
         self._signals = LeaveSignals(lambda reason, kind: handler.post_leave(reason, kind=kind), self._take_sigterm)
@@ -69,7 +72,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def get_run_id(self) -> str:
         """Return the id of the run."""
-        return self._handler.get_run_id()
+        return self._override.run_id if self._override else self._handler.get_run_id()
 
     @property
     def use_agent_store(self) -> bool:
@@ -89,8 +92,6 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         with self._signals.handle_unhandled(), torch_errors(self._handler):
             try:
                 info = self._joining.join(self._shared)
-                if self._strangers is not None:
-                    self._strangers.check(self.get_run_id())
             except BaseException:
                 self._handler.abandon()
                 raise
@@ -143,6 +144,14 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         log_last_line(error)
         return was_heard
 
+    def observe(self, events: EventSink) -> None:
+        """Pass the events of this node to one more sink."""
+        self._handler.observe(Observers(events=events))
+
+    def interrupt(self) -> None:
+        """From another thread: end the wait for a round with an error."""
+        self._handler.abandon()
+
     def _serve(self, caller: Any) -> None:
         """Get to know the agent that calls; None is a program without one."""
         self._handler.note_launcher()
@@ -153,7 +162,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._rounds.close()
         self._rounds = self._rounds_of(caller)
         if caller is not None:
-            self._strangers = self._prepare(self._handler, caller)
+            self._prepare(self._handler, caller)
             if self._override is not None:
                 self._preemption.watch_parent()
 
@@ -173,8 +182,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             return self._rounds.start_workers(start, group)
 
     def _shared(self) -> list[Shared]:
-        shared: list[Shared] = [*self._watchers] if self._handler.round > 1 else []
-        return [*shared, self._strangers] if self._strangers else shared
+        return [*self._watchers] if self._handler.round > 1 else []
 
     def _take_sigterm(self) -> bool:
         """Return whether the node stays."""

@@ -24,7 +24,7 @@ from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.launcher import FEWER_AT_FIRST, TTL, Job, Node
+from tests.jobs.launcher import FEWER_AT_FIRST, MARK, TTL, Job, Node
 from tests.jobs.looking import history, rounds, wait_for_world, work_in_one_round
 from tests.jobs.test_reached import FORGETS
 
@@ -369,3 +369,22 @@ def test_a_node_of_the_last_release_takes_part_in_a_round_that_starts_over(start
     nodes[other] = start(job, other)
     job.expect_to_end_well()
     assert "although round 1 reached step 50" in nodes[TODAY].log()
+
+
+@pytest.mark.parametrize("store", ["redis"])
+@pytest.mark.parametrize("id_from", ["the launcher", exhaustive("RDZV_RUN_ID"), exhaustive("SLURM_JOB_ID")])
+@pytest.mark.parametrize(("begins", "replaces"), [(LATEST, TODAY), exhaustive(TODAY, LATEST)])
+def test_a_job_under_the_variable_takes_replacements_of_the_other_release(start, job, id_from, begins, replaces):
+    job.environment = {"RDZV_OVERRIDE": f"redis://{job.endpoint}"}
+    if id_from != "the launcher":
+        job.environment, job.run_id = job.environment | {id_from: "7", MARK: job.run_id}, "none"
+    job.backend, job.endpoint, job.nnodes = "c10d", f"127.0.0.1:{free_port()}", "2"
+    job.conf = {**job.conf, "keep_alive_interval": 5}
+    nodes = [start(job, begins), start(job, begins)]
+    train_together(job, *nodes)
+    for place in 0, 1:
+        nodes[place].kill()
+        nodes[place] = start(job, replaces)
+        train_together(job, *nodes)
+    end_well(job, *nodes)
+    assert all("RDZV_OVERRIDE replaces" in node.log() for node in job.nodes.values())

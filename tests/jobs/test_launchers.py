@@ -99,7 +99,7 @@ def test_an_unchanged_command_survives_the_loss_of_node_0(job, launcher, store, 
     wait_for_world(job, 2, "first", "other")
     if launcher != DYNAMIC:
         assert (rounds(first), rounds(other)) == ([(0, 2)], [(1, 2)])
-    assert other.log().count("INFO rdzv-core ...: RDZV_OVERRIDE replaces") == 1
+    assert other.log().count(": RDZV_OVERRIDE replaces") == 1
     assert not re.search("WARNING.*RDZV_", other.log())
 
     job.wait(lambda: steps_in(first, 0) > 15, "a checkpoint")
@@ -131,33 +131,44 @@ def test_a_job_that_asks_for_no_restart_fails_at_a_loss(job):
     assert job.statuses("other") == {"other": 1}
 
 
-def test_two_jobs_with_one_typed_id_do_not_mix_on_a_shared_store(job):
-    job.environment |= {"RDZV_RUN_ID": "", "PET_RDZV_ID": "101", "RDZV_KEEP_ALIVE_INTERVAL": "2"}
-    for rank, name in enumerate("ab"):
-        start(job, name, STATIC, rank, *training(job, pace=1), f"--linger={rank}")  # each has its own arguments
-    wait_for_world(job, 2, *"ab")
-    job.endpoint = f"127.0.0.2:{free_port()}"
-    stranger = start(job, "stranger", STATIC, 0, str(WORKERS / "obedient.py"))
-    assert job.statuses("stranger") == {"stranger": 1}
-    assert "RDZV_RUN_ID" in stranger.log().splitlines()[-1]
-    assert [job.nodes[name].lives() for name in ("a", "b", "stranger")] == [1, 1, 0]
+UNTIL_A_FILE = """
+import os, time
+from rdzv_core.worker.board import find_board
+assert find_board(), "the launcher hears of steps in whichever run the job is"
+print("trains as", os.environ["TORCHELASTIC_RUN_ID"], flush=True)
+while not os.path.exists(os.environ["END"]):
+    time.sleep(0.02)
+"""
 
 
-def test_two_trainings_of_one_slurm_job_do_not_share_a_first_round(job):
-    job.environment |= {"RDZV_RUN_ID": "", "SLURM_JOB_ID": "77"}
-    endpoints = {"a": job.endpoint, "b": f"127.0.0.1:{free_port()}"}
-    for rank, name in enumerate("ab"):
-        job.endpoint = endpoints[name]
-        start(job, name, STATIC, rank)
-    job.wait(lambda: any(node.process.poll() for node in job.nodes.values()), "a refusal")
-    refused, staying = sorted(job.nodes.values(), key=lambda node: node.process.poll() is None)
-    assert "belongs to a command with the endpoint" in refused.log()
-    assert refused.lives() == 0
+def test_a_second_job_with_a_taken_id_runs_and_keeps_its_run_when_the_first_has_ended(job, capsys):
+    job.environment |= {
+        "RDZV_RUN_ID": "",
+        "PET_RDZV_ID": "101",
+        "SLURM_JOB_ID": "7",
+        "RDZV_NNODES": "2:3",
+        "RDZV_LAST_CALL_TIMEOUT": "0.1",
+    }
+    job.environment |= {"RDZV_SCALE_UP_DELAY": "0", "RDZV_EXIT_TIMEOUT": "0"}
+    program = [str(WORKERS / "snippet.py"), UNTIL_A_FILE]
+    for names, port in (("ab", free_port()), ("cd", free_port())):
+        job.endpoint = f"127.0.0.1:{port}"
+        nodes = [
+            start(job, name, STATIC, rank, *program, END=str(job.folder / names)) for rank, name in enumerate(names)
+        ]
+        job.wait(lambda nodes=nodes: all("trains as 101" in node.log() for node in nodes), "the job")
+    assert rdzv(["show", "101", f"--endpoint={job.environment['RDZV_OVERRIDE']}"]) == 0
+    (other,) = re.findall(r"these runs: (101@\S+)\.\n", capsys.readouterr().out)
+    assert f"this one is run '{other}'" in job.nodes["c"].log()
 
-    job.endpoint = endpoints[staying.name]
-    start(job, "partner", STATIC, "ab".index(refused.name))
-    job.expect_to_end_well(staying.name, "partner")
-    assert job.nodes["partner"].lives() == 1
+    (job.folder / "ab").touch()
+    job.expect_to_end_well("a", "b")
+    assert [job.nodes[name].log().count("trains as") for name in "ab"] == [1, 1], "nothing has disturbed it"
+    job.nodes["d"].kill()
+    new = start(job, "new", STATIC, 1, *program, END=str(job.folder / "cd"))
+    job.wait(lambda: "trains as 101" in new.log(), "the replacement")
+    (job.folder / "cd").touch()
+    job.expect_to_end_well("c", "new")
 
 
 def test_nodes_of_one_job_may_have_their_own_programs_and_names_for_the_master(job):
@@ -170,18 +181,65 @@ def test_nodes_of_one_job_may_have_their_own_programs_and_names_for_the_master(j
 
 
 def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_one(job):
+    job.environment |= {"RDZV_KEEP_ALIVE_INTERVAL": "2"}
     first, other = (start(job, name, STATIC, rank) for rank, name in enumerate(["first", "other"]))
     wait_for_world(job, 2, "first", "other")
     other.kill()
     early = start(job, "early", STATIC, 1, str(WORKERS / "obedient.py"))
-    assert job.statuses("early") == {"early": 1}
-    assert "run like_nccl.py, and this node would run obedient.py" in early.log()
-    assert early.lives() == 0
-
     changed = start(job, "changed", STATIC, 1, *training(job), "--linger=0")
-    job.expect_to_end_well("first", "changed")
+    assert job.statuses("early", "changed") == {"early": 1, "changed": 1}
+    assert "run like_nccl.py, and this node would run obedient.py" in early.log()
+    assert "this node would run it with other arguments" in changed.log()
+    assert (early.lives(), changed.lives()) == (0, 0)
+
+    start(job, "right", STATIC, 1)
+    job.expect_to_end_well("first", "right")
     assert has_undisturbed_model(job, STEPS)
-    assert ["other arguments" in node.log() for node in (first, changed)] == [False, True]
+    assert len(re.findall("WARNING.* may overwrite or delete", first.log())) == 1
+
+
+def test_a_program_that_dials_the_typed_master_gets_a_warning(job):
+    host, port = job.endpoint.split(":")
+    program = f"import socket; socket.create_connection(({host!r}, {port})).close(); print('is open', flush=True)\n"
+    program += f"while not __import__('os').path.exists({str(job.folder / 'dial')!r}): pass\n"
+    program += f"with socket.create_connection(({host!r}, {port})) as master: master.send(b'?'); master.recv(1)"
+    first = start(job, "first", STATIC, 0, str(WORKERS / "snippet.py"), program)
+    start(job, "other", STATIC, 1, "--no-python", "true")
+    job.wait(lambda: "is open" in first.log(), "a wait for the port")
+    assert "dials the typed master" not in first.log()
+    (job.folder / "dial").touch()
+    job.expect_to_end_well()
+    assert f"dials the typed master {job.endpoint}" in first.log()
+
+
+HANGS_ONCE = """
+import os, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+if os.environ["RANK"] == "1" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    time.sleep(600)
+dist.all_reduce(torch.ones(1))
+dist.destroy_process_group()
+"""
+
+
+def test_two_jobs_of_one_node_end_their_hangs_side_by_side(job):
+    job.environment |= {"RDZV_OVERRIDE": "redis://127.0.0.1:1", "RDZV_HANG_TIMEOUT": "3", "GLOO_SOCKET_IFNAME": "lo"}
+    (job.folder / "hang.py").write_text(HANGS_ONCE)
+    for name, option in (("standalone", "--standalone"), ("static", f"--master-port={free_port()}")):
+        job.run(name, ["torchrun", option, "--nproc-per-node=2", str(job.folder / "hang.py")])
+    job.expect_to_end_well()
+    for node in job.nodes.values():
+        assert "has stalled (a hang): rank 1 on 127.0.0.1 is in <module> (hang.py:5)" in node.log()
+
+
+def test_a_launcher_that_has_registered_its_own_c10d_keeps_it(job):
+    program = """if True:
+        from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry
+        from torch.distributed.run import main
+        registry._registry["c10d"] = lambda params: exit(42)
+        main()"""
+    job.run("node", [sys.executable, "-c", program, *command(job, DYNAMIC, 0, "train.py")[1:]])
+    assert job.statuses() == {"node": 42}
 
 
 @pytest.mark.parametrize("launcher", [STATIC, DYNAMIC])
@@ -213,7 +271,9 @@ def test_a_job_of_one_node_and_a_launcher_in_a_worker_keep_torchs_rendezvous(job
     node = job.run("node", ["torchrun", "--standalone", *inner, sys.executable, "-c", report])
     job.expect_to_end_well()
     assert "inner round: None of inner" in node.log()
-    assert re.findall("RDZV_OVERRIDE.*", node.log()) == ["RDZV_OVERRIDE is not used: this job has one node."]
+    assert re.findall("RDZV_OVERRIDE.*", node.log()) == [
+        "RDZV_OVERRIDE is not used: this job has one node, and no option such as RDZV_HANG_TIMEOUT."
+    ]
 
 
 def test_without_the_variable_torch_loads_nothing_of_the_core_and_keeps_its_registry():
@@ -229,6 +289,7 @@ def test_a_launcher_that_has_configured_logging_still_shows_what_it_waits_for(jo
     node = job.run("node", [sys.executable, "-c", program, *command(job, STATIC, 0, "train.py")[1:]])
     job.wait(lambda: "waits for 1 more node" in node.log(), "the node's wait")
     assert "RDZV_OVERRIDE replaces" in node.log()
+    job.wait(lambda: "they may lack RDZV_OVERRIDE" in node.log(), "a hint")
 
     monkeypatch.setenv("RDZV_OVERRIDE", job.environment["RDZV_OVERRIDE"])
     assert rdzv(["show", job.run_id]) == 0

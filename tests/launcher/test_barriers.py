@@ -18,7 +18,7 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
-from rdzv_core.dynamic.machine.jobs import are_different, of_one_job
+from rdzv_core.dynamic.machine.jobs import Job, Kin, compare
 from rdzv_core.dynamic.machine.news import Trouble
 from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.events import NodeSpare
@@ -37,7 +37,7 @@ if importlib.util.find_spec("torch") is not None:
     from rdzv_core.torchrun.barriers.exit_barrier import Tally
     from rdzv_core.torchrun.barriers.store import AgentStore
     from rdzv_core.torchrun.handler import TorchrunHandler
-    from rdzv_core.torchrun.launch.arguments import tag_job
+    from rdzv_core.torchrun.launch.job_identity import complete_job
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 
@@ -260,6 +260,10 @@ def test_a_finished_node_that_loses_the_store_knows_no_outcome(party: Party, mon
         called_from("torch.distributed.run", first.shutdown)
 
 
+def default_job(spec: Any, handler: Any) -> Job:
+    return complete_job(Job(), spec, handler, "", has_default_id=True)
+
+
 @pytest.mark.parametrize(
     ("other", "max_nodes", "differs"),
     [
@@ -272,18 +276,20 @@ def test_a_finished_node_that_loses_the_store_knows_no_outcome(party: Party, mon
 def test_what_tells_two_jobs_with_a_default_id_apart(party: Party, other: dict, max_nodes: int, differs: bool):
     first = {"role": "", "entrypoint": "a/run", "local_world_size": 1, "rdzv_handler": None}
     specs = [WorkerSpec(**first | changes) for changes in ({}, other)]
-    assert are_different(*(tag_job(spec, party.guest(1, max_nodes).handler) for spec in specs)) == differs
+    assert (
+        compare(*(default_job(spec, party.guest(1, max_nodes).handler) for spec in specs)) is Kin.OTHER_LAUNCH
+    ) == differs
 
 
 @pytest.mark.parametrize(("second_step", "differs"), [("0", False), ("1", True)])
 def test_nodes_with_other_commands_are_one_job_only_in_one_srun(party: Party, monkeypatch, second_step, differs):
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
-    records = []
+    jobs = []
     for step, program in (("0", "first"), (second_step, "second")):
         monkeypatch.setenv("SLURM_STEP_ID", step)
         spec = WorkerSpec(role="", entrypoint=program, local_world_size=1, rdzv_handler=None)
-        records.append(SimpleNamespace(job=tag_job(spec, party.guest(2, 2).handler)))
-    assert (of_one_job(records) != records) == differs
+        jobs.append(default_job(spec, party.guest(2, 2).handler))
+    assert compare(*jobs, has_begun=False).may_join != differs
 
 
 PATIENT = 600.0

@@ -28,8 +28,8 @@ def create(monkeypatch, puppet, whole_stacks):
     with ExitStack() as stack:
 
         def create(**options: Any) -> tuple[Monitor, Mock]:
-            handler = Mock(options=OPTIONS | options, notice=None, news=News(), get_run_id=lambda: "job")
-            monitor = Monitor(handler, create_watchers(handler), 2)
+            handler = Mock(options=OPTIONS | options, notice=None, news=News())
+            monitor = Monitor(handler, create_watchers(handler), "job", 2)
             stack.callback(monitor.end, 1e9)
             return monitor, handler
 

@@ -9,8 +9,14 @@ import pytest
 
 from rdzv_core import rendezvous_handler_registry
 from rdzv_core.options import OptionError
-from rdzv_core.torchrun.launch import schedulers
+from rdzv_core.torchrun.launch import master, schedulers
+from rdzv_core.torchrun.launch.job_identity import checksum_arguments
+from rdzv_core.torchrun.launch.master import Master
 from rdzv_core.torchrun.launch.override import read_override
+from rdzv_core.torchrun.rules.signs import Signs
+from rdzv_core.torchrun.watchers.first_line import FirstLine
+from rdzv_core.torchrun.watchers.interface import Round
+from tests.launcher.scenes import scene
 
 pytestmark = pytest.mark.needs_torch
 
@@ -22,6 +28,14 @@ POD = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "POD_NAMESPACE": "team"}
 @pytest.fixture(autouse=True)
 def _outside_any_pod(monkeypatch, tmp_path):
     monkeypatch.setattr(schedulers, "NAMESPACE_FILE", tmp_path / "namespace")
+
+
+@pytest.fixture(autouse=True)
+def _without_dns(monkeypatch):
+    known = {"node1": ("10.0.0.1",), "me": ("127.0.1.1",)}
+    monkeypatch.setattr(master, "_resolve", lambda host: known.get(host, ()))
+    monkeypatch.setattr(master, "outer_address", lambda: "10.0.0.9")
+    monkeypatch.setattr(master.socket, "gethostbyaddr", lambda _: ("node1.example", [], []))
 
 
 def typed(backend="c10d", run_id="none", nodes=(2, 2), endpoint="algo-1:29500", **config):
@@ -50,6 +64,10 @@ def test_the_variable_takes_the_endpoints_of_the_command(value, backend, endpoin
     [
         (typed(), {"RDZV_OVERRIDE": " "}, ""),
         (typed(), {**NAMED, "TORCHELASTIC_RUN_ID": "mine", "LOCAL_RANK": "0"}, ""),
+        *((typed(), {**NAMED, "RDZV_OVERRIDE": off}, "") for off in ("0", "false", "OFF")),
+        (typed(), {"RDZV_ID": "theirs", "RDZV_BACKEND": "c10d", "RDZV_ENDPOINT": "theirs:1"}, ""),
+        (typed(), {"RDZV_HANG_TIMEOUT": "5m", "RDZV_RUN_ID": "x"}, "RDZV_HANG_TIMEOUT, RDZV_RUN_ID: no effect without"),
+        (typed(), {"RDZV_OVERIDE": "c10d"}, "RDZV_OVERIDE is not read; did you mean RDZV_OVERRIDE?"),
         (typed(nodes=(1, 1)), {**NAMED, "RDZV_NNODES": "1:4"}, "this job has one node"),
         (typed("etcd-v2"), NAMED, "asks for the backend 'etcd-v2'"),
     ],
@@ -84,6 +102,7 @@ def test_the_run_id_is_the_users_or_the_launchers_or_the_schedulers(given, varia
         (STORE, "Set RDZV_RUN_ID"),
         ({**STORE, "MASTER_ADDR": "algo-1", "JOB_NAME": "of-jenkins", "RDZV_ID": "theirs"}, "Set RDZV_RUN_ID"),
         ({**STORE, **POD, "HOSTNAME": "train-worker-0"}, "Set RDZV_RUN_ID"),
+        ({**STORE, "RDZV_RUN_ID": "a/b"}, "cannot have a slash"),
         ({**STORE, "RDZV_RUN_ID": "$(JOB_NAME)"}, "not expanded"),
         ({**NAMED, "RDZV_OVERRIDE": "1"}, "BACKEND://HOST:PORT"),
         ({**NAMED, "RDZV_OVERRIDE": "user:secret@store:6379"}, "BACKEND://HOST:PORT"),
@@ -103,7 +122,7 @@ def test_a_variable_that_cannot_work_is_refused(variables, named):
         ({}, {}, {"placement": "hint", "rank_hint": 3}),
         ({}, {"RDZV_PLACEMENT": "stable"}, {}),
         ({}, {"RDZV_RANK_HINT": "1"}, {"placement": "hint"}),
-        ({"placement": "stable", "is_host": "1", "read_timeout": "600"}, {}, {"placement": "stable"}),
+        ({"placement": "stable", "is_host": "1", "read_timeout": "60"}, {}, {"placement": "stable"}),
         ({"join_timeout": "9"}, {"RDZV_JOIN_TIMEOUT": "1h", "RDZV_PLACEMENT": "sorted"}, {}),
         (
             {"placement": "stable", "is_host": "1"},
@@ -115,6 +134,103 @@ def test_a_variable_that_cannot_work_is_refused(variables, named):
 def test_the_node_rank_is_a_hint_and_variables_win_over_typed_options(config, variables, kept, caplog):
     assert read_override(typed("static", rank=3, **config), {**NAMED, **variables}).parameters.config == kept
     assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("config", "variables", "waits"),
+    [
+        ({"timeout": "3600"}, {"RDZV_OVERRIDE": "c10d"}, {"connect_timeout": 3600}),
+        (
+            {"timeout": 900, "read_timeout": "1800"},
+            {"RDZV_OVERRIDE": "c10d"},
+            {"connect_timeout": 1800, "join_timeout": 1800},
+        ),
+        ({"timeout": 900, "read_timeout": "1800"}, {}, {"join_timeout": 1800}),
+        ({"timeout": "3600"}, {"RDZV_OVERRIDE": "c10d", "RDZV_CONNECT_TIMEOUT": "5"}, {}),
+        ({"timeout": "10", "read_timeout": "5"}, {"RDZV_OVERRIDE": "c10d"}, {}),
+    ],
+)
+def test_a_late_node_0_gets_the_time_that_was_typed(config, variables, waits):
+    config = read_override(typed(**config), {**NAMED, **variables}).parameters.config
+    assert {name: config[name] for name in ("connect_timeout", "join_timeout") if name in config} == waits
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "[::1]", "[::]", "LOCALHOST"])
+def test_a_node_0_that_names_itself_hosts_the_store_for_all(host):
+    ours = read_override(typed("static", endpoint=f"{host}:29500"), {"RDZV_OVERRIDE": "c10d"}).parameters
+    assert ours.endpoint == "localhost:29500"
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "given", "variables", "run_ids"),
+    [
+        ("bert-master-0:23456", "none", POD, ["bert-master-0:23456", "bert-master-0:23456@bert-master-0.team:23456"]),
+        ("10.0.0.1:29500", "none", {}, ["node1:29500"]),
+        ("Node1.example", "101", {}, ["101", "101@node1:29400", "101@node1.example:29400"]),
+        ("node1:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500", "101@node1:29500"]),
+        ("localhost:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500"]),
+        ("node1:29500", "none", {"SLURM_JOB_ID": "8"}, ["slurm-8", "slurm-8@29500", "slurm-8@node1:29500"]),
+        ("algo-1:29500", "101", {}, ["101"]),
+        ("node1:29500", "101", {"RDZV_RUN_ID": "mine"}, ["mine"]),
+    ],
+)
+def test_the_runs_that_a_job_may_have(endpoint, given, variables, run_ids):
+    assert list(read_override(typed(run_id=given, endpoint=endpoint), {**STORE, **variables}).run_ids) == run_ids
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "expected"),
+    [
+        ("node1:7", Master(typed="node1", port=7, name="node1", addresses=("10.0.0.1",))),
+        ("ME.:7", Master(typed="me", port=7, name="me", addresses=("10.0.0.9",))),
+        ("0.0.0.0:7", Master(typed="0.0.0.0", port=7, addresses=("10.0.0.9",), is_local=True)),
+        ("[2001:DB8:0::1]:7", Master(typed="2001:db8:0::1", port=7, addresses=("2001:db8::1",))),
+        ("not-yet", Master(typed="not-yet", port=29400, name="not-yet")),
+    ],
+)
+def test_the_typed_master_is_resolved(endpoint, expected):
+    assert Master.read(endpoint) == expected
+
+
+@pytest.mark.parametrize(
+    "variable", ["RDZV_HANG_TIMEOUT", "RDZV_MAX_RESTARTS", "RDZV_LEAVE_NOTICE", "RDZV_WARM_WORKERS"]
+)
+def test_one_node_with_an_option_gets_a_store_of_its_own(variable):
+    first, second = (read_override(typed(nodes=(1, 1)), {**NAMED, variable: "1"}) for _ in range(2))
+    assert (first.parameters.backend, first.parameters.endpoint, first.run_id) == ("c10d", "localhost:0", "none")
+    assert first.parameters.run_id != second.parameters.run_id
+
+
+def test_a_launcher_keeps_a_c10d_of_its_own(caplog):
+    with caplog.at_level(logging.INFO, "rdzv_core"):
+        assert read_override(typed(), NAMED, is_torchs=False) is None
+    assert "its own backend 'c10d'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("nodes", "variables", "said"),
+    [
+        ((2, 2), {}, "set RDZV_MAX_RESTARTS=0."),
+        ((2, 2), {"RDZV_MAX_RESTARTS": "0"}, ""),
+        ((1, 2), {"RDZV_MAX_RESTARTS": "0"}, "RDZV_NNODES to one number"),
+        ((1, 1), {"RDZV_MAX_RESTARTS": "3"}, "set RDZV_MAX_RESTARTS=0."),
+        ((1, 1), {"RDZV_LEAVE_NOTICE": "9"}, ""),
+    ],
+)
+def test_how_to_end_the_job_in_place_of_a_restart(nodes, variables, said):
+    override = read_override(typed(nodes=nodes), {**NAMED, **variables})
+    text = override.describe_alternative({"hang_timeout": None, "stall_timeout": None}, 0)
+    assert (said in text, bool(text)) == (True, bool(said))
+
+
+@pytest.mark.parametrize(("signs", "levels"), [(Signs(), ["INFO", "WARNING"]), (Signs(calls=1), ["INFO"])])
+def test_only_the_first_restart_of_workers_without_steps_is_a_warning(signs, levels):
+    watcher, said = FirstLine({}, "Do this instead."), []
+    for number in range(1, 4):
+        said += watcher.begin(Round(number=number))
+        watcher.end(scene(1, signs))
+    assert [logging.getLevelName(line.level) for line in said] == levels
+    assert all("checkpoint" in line.text and line.text.endswith("Do this instead.") for line in said)
 
 
 def test_an_option_that_torch_ignores_does_not_end_the_launch(caplog):
@@ -134,3 +250,21 @@ def test_the_summary_has_all_changes_and_no_password():
 
 def test_the_entry_point_of_the_core_is_no_backend():
     assert not [name for name in rendezvous_handler_registry.names() if "override" in name]
+
+
+@pytest.mark.parametrize(
+    ("member", "newcomer", "are_alike"),
+    [
+        ("--name=run_20261226_145210", "--name=run_20261227_030001", True),
+        ("logs/2026-12-26-14-52-10/a", "logs/2026-12-27-03-00-01/a", True),
+        ("2026-12-26T14:52", "2026-12-27T03:00", True),
+        ("--name=1798296730", "--name=1798340401", True),
+        ("logs/2026-12-26-14-52-10/a", "logs/2026-12-26-14-52-10/b", False),
+        ("--data=2026-12-26", "--data=2026-12-27", False),
+        ("--lr=0.1798296730", "--lr=0.1798340401", False),
+        ("--tokens=1000000000", "--tokens=2000000000", False),
+        ("--seed=1", "--seed=2", False),
+    ],
+)
+def test_only_a_time_stamp_may_differ_between_two_starts_of_a_command(member, newcomer, are_alike):
+    assert (checksum_arguments(["train.py", member]) == checksum_arguments(["train.py", newcomer])) == are_alike

@@ -11,6 +11,7 @@ from random import Random
 from msgspec import structs
 
 from rdzv_core.dynamic.engine.clock import Clock
+from rdzv_core.dynamic.engine.kinship import Kinship
 from rdzv_core.dynamic.engine.leading import word
 from rdzv_core.dynamic.engine.lease import Lease
 from rdzv_core.dynamic.engine.lists import publish, read_end, read_page, read_roster, readable_records
@@ -55,7 +56,7 @@ from rdzv_core.dynamic.machine.follow import (
     follow,
     may_have_missed_end,
 )
-from rdzv_core.dynamic.machine.jobs import are_different, is_in_use
+from rdzv_core.dynamic.machine.jobs import is_in_use, job_of
 from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
 from rdzv_core.dynamic.machine.reach import ip_versions, no_connection
 from rdzv_core.dynamic.machine.register import Bootstrap, Closed, DrainKind, Register, Restart, rewritten
@@ -115,10 +116,7 @@ class Follower:
         self.stage = Stage()
         self.news = News()
         self.last_trouble = Trouble()
-        self._is_of_other_job = False
-        """This node has found a round of another job under its default run id (rule 20)."""
-        self._has_command_run: bool | None = None
-        """Whether a round may have run this node's command (rule 20); None until this node has seen one."""
+        self._kinship = Kinship(settings)
         self._entered = 0
         """The last round that this node has returned from."""
         self._has_seen_loss = False
@@ -359,47 +357,32 @@ class Follower:
     # --- at the barrier ----------------------------------------------------------------------------------
 
     def _wait(self, answer: Wait) -> None:
-        if answer.spare and not self.stage.last_round_id and (register := self._replica.stored) is not None:
-            self._is_of_other_job = are_different(register.job, self._presence.identity.job)
-        now, joining, steady_at = self._clock.monotonic(), self.stage.join, self._steady_at()
-        # Not at once, and not as the leader: the nodes of the other job may be dead.
-        spare_for = now - joining.spare_since if joining is not None and joining.spare_since is not None else 0.0
-        if self._is_of_other_job and spare_for > self._settings.rules.interval / 2 and self._lease.tenure is None:
-            self._refuse_shared_id()
-            return
+        now, joining, register, kinship = self._clock.monotonic(), self.stage.join, self._replica.stored, self._kinship
+        if joining is not None and not self.stage.last_round_id:
+            kinship.see(job_of(self._presence.identity), register, now, is_spare=answer.spare)
+            leads = self._lease.tenure is not None
+            if register is not None and kinship.is_refused(register, now, is_spare=answer.spare, leads=leads):
+                self.fail(kinship.refusal())
+                return
+        steady_at = self._steady_at()
         if joining is not None:
-            self._compare_commands()
             self._note_pause(joining, now)
         if answer.spare and joining is not None and joining.spare_since is None:
             self.stage = self.stage.becomes_spare(now)
             assert self._replica.stored is not None
             admitted_in = steady_at - now if steady_at is not None and not self._settings.policy.segment else None
             self._reporter.tell(NodeSpare, round=self._replica.stored.round, admitted_in=admitted_in)
-            if self._has_command_run is False and not self._is_of_other_job:
+            if kinship.has_run is False:
                 self._reporter.tell(CommandDiffers, round=self._replica.stored.round)
         self._reporter.note(answer.why)
         self._tell_restart(is_news=False)
         if steady_at is not None and now >= steady_at:
             self.stage = self.stage.becomes_steady()
 
-    def _compare_commands(self) -> None:
-        """Note whether the members of a round without this node may run its command."""
-        register, own = self._replica.stored, self._presence.identity.command
-        if register is not None and register.round_id and not self._has_command_run:
-            self._has_command_run = not own or register.command in ("", own)
-
-    def _refuse_shared_id(self) -> None:
-        text = (
-            f"Run '{self._settings.run_id}' belongs to a job with another command or working directory. Both got this "
-            "id by default or from their launcher, so this node's program has not run. Give each job its own "
-            "--rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
-        )
-        self.fail(RendezvousStateError(text))
-
     def _steady_at(self) -> float | None:
         """When this newcomer becomes steady (rule 7); None if that would change nothing."""
         register, stage, page = self._replica.stored, self.stage, self._page
-        if register is None or stage.join is None or stage.steady or self._is_of_other_job:
+        if register is None or stage.join is None or stage.steady or self._kinship.is_stranger:
             return None
         if register.round_id in ("", stage.last_round_id) or register.world >= self._settings.rules.max_nodes:
             return None  # no round to disturb, or a member of it, who counts at once, or no room
@@ -416,6 +399,7 @@ class Follower:
             self._reporter.tell(RoundPaused, round=register.round, seconds=register.pause)
 
     def _begin_anew(self, answer: BeginAnew) -> None:
+        self._kinship.see(job_of(self._presence.identity), None, self._clock.monotonic(), is_spare=False)
         self._reporter.note(answer.why)
         if self.stage.after != answer.life:
             self.stage = self.stage.comes_after(answer.life)
@@ -489,7 +473,8 @@ class Follower:
         return self._versions if len(self._versions) > 1 else frozenset()
 
     def _take_seat(self, answer: Seated | Completed, address: Bootstrap | None = None) -> None:
-        seat, self._is_of_other_job = answer.seat, False
+        seat = answer.seat
+        self._kinship.belongs()
         if seat != self.stage.seat:
             self._reporter.tell(RankAssigned, round=seat.round, rank=seat.rank, world=seat.world)
         self.stage = self.stage.sits_down(seat, address)
@@ -532,7 +517,7 @@ class Follower:
                 self._fatal = _as_rendezvous_error(message.error)
             return
         self.stage = self.stage.enters()
-        self._loss_untold, self._has_command_run = seat.round_id, True
+        self._loss_untold, self._kinship.has_run = seat.round_id, True
         follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, seat.round, False
         waited = self._clock.monotonic() - joining.since
         place = {"round": seat.round, "round_id": seat.round_id, "rank": seat.rank, "world": seat.world}
@@ -642,7 +627,7 @@ class Follower:
         gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
         is_own = seat is None or known is None or known.life == seat.life
         outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
-        has_not_run = self._is_of_other_job or (self._has_command_run is False and outcome == "success")
+        has_not_run = self._kinship.is_stranger or (self._kinship.has_run is False and outcome == "success")
         self.news = News(
             waiting=int(must_stop),
             reason=answer.why,
@@ -651,14 +636,8 @@ class Follower:
             closed=closed,
             outcome=None if has_not_run else outcome,
         )
-        if self._is_of_other_job:
-            self._refuse_shared_id()
-        elif has_not_run:
-            text = (
-                f"Run '{run}' has succeeded, but with another command or working directory: this node's program has "
-                "not run. Give each job its own --rdzv-id."
-            )
-            self.fail(RendezvousStateError(text))
+        if has_not_run:
+            self.fail(self._kinship.refusal())
         elif answer.spare and not gave_up:
             text = (
                 f"This node was a spare of run '{run}', which has ended without it ({closed.outcome}): {closed.reason}."

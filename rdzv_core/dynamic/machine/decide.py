@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from rdzv_core.dynamic.machine.causes import failure_cause
 from rdzv_core.dynamic.machine.fitness import futility
-from rdzv_core.dynamic.machine.jobs import is_in_use, of_one_job
+from rdzv_core.dynamic.machine.jobs import common_origin, is_in_use, of_one_job
 from rdzv_core.dynamic.machine.outcome import End, describe_loss, end_of_job, losses_to_tell, outlook_of
 from rdzv_core.dynamic.machine.placement import choose, place
 from rdzv_core.dynamic.machine.reach import retry_pause, unreachable
@@ -264,10 +264,13 @@ def _complete(
     view: View, standing: Standing, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh
 ) -> Decision:
     """Form a round if it may form now; otherwise say what is missing."""
-    candidates = of_one_job([r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)])
+    here = [r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)]
+    candidates = of_one_job(here, rules.min_nodes, view.register, view.members or ())
     count = len(choose(candidates, rules.max_nodes, policy.segment))
     if count < rules.min_nodes:
         why = f"{count} of at least {rules.min_nodes} nodes are at the barrier"
+        if len(here) > len(candidates):
+            why += f"; {len(here) - len(candidates)} more belong to another job"
         return Decision(timers=replace(timers, min_since=None), why=why)
     round_id = view.register.round_id if view.register is not None else ""
     if timers.min_since is None or timers.min_round != round_id:
@@ -343,6 +346,7 @@ def _form(
         drained=register.drained,
         ledger=register.ledger,
         job=chosen[0].job if chosen[0].job and common_minor(view.records) >= 1 else "",
+        origin=_origin(register, chosen, view) if common_minor(view.records) >= 1 else "",
         reason=reason,
         trouble=Restart.UNREACHABLE if no_connection or register.trouble is Restart.UNREACHABLE else None,
     )
@@ -361,6 +365,12 @@ def _pause(register: Register, seconds: int, timers: Timers, now: float, fresh: 
     told = rewritten(register, fresh.write_id, pause=seconds) if is_untold else None
     why = f"rounds fail without progress, so the next one waits {seconds:g} s"
     return Decision(register=told, wake_at=pause.until, timers=replace(timers, pause=pause), why=why)
+
+
+def _origin(last: Register, chosen: Sequence[Record], view: View) -> str:
+    """A job stays the same while one of its members is left (rule 20)."""
+    goes_on = last.origin and any(record.node_id in (view.members or ()) for record in chosen)
+    return last.origin if goes_on else common_origin(chosen)
 
 
 def _marks(chosen: Sequence[Record], standing: Standing, last: Register) -> str:
@@ -424,7 +434,7 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
     register = view.register
     if register is None or not register.round_id:
         return None
-    waiting, lost = _waiting(register, standing, rules, policy), losses_to_tell(standing, rules, policy)
+    waiting, lost = _waiting(register, standing, rules, policy), losses_to_tell(view, standing, rules, policy)
     outlook = outlook_of(view, standing, policy) if waiting or lost or register.restart else Outlook.READY
     same = bool(waiting) == bool(register.waiting) and bool(lost) == bool(register.lost)
     if standing.inside:

@@ -1,34 +1,160 @@
-"""Tells apart jobs that have the same run id (rules 10 and 20).
+"""Is this the same job? One value, and one comparison (rules 10 and 20).
 
-If nobody gave them one, each of their nodes has a tag, ``COMMAND/LAUNCH``. The first part is a checksum of its command.
-The second names the nodes that were started together with it, and is empty if these are too few to be a job of their
-own.
+A run id does not always say: nobody may have given one, a script may have a fixed one, or a shell an exported one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import lru_cache
+from typing import Annotated, TypeAlias
+
+import msgspec
+from msgspec import Meta, Struct, structs
 
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.rules import Rules
 
+LONGEST_NAME, MOST_ADDRESSES = 100, 4
 
-def are_different(one: str, other: str) -> bool:
-    """Whether two tags have neither command nor launch in common. A node without a tag fits any job."""
-    pairs = zip(one.split("/"), other.split("/"), strict=False)
-    return bool(one and other) and not any(ours and ours == theirs for ours, theirs in pairs)
+_Name: TypeAlias = Annotated[str, Meta(max_length=LONGEST_NAME)]
 
 
-def of_one_job(candidates: Sequence[Record]) -> list[Record]:
-    """Return the candidates that may be in a round with the first.
+class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The evidence of which job a node belongs to. An empty field is none: it fits any other."""
 
-    Nodes that need others to reach the minimum may have different commands: some jobs give each node its own arguments.
+    command: _Name = ""
+    """A checksum of the command and the working directory."""
+    tag: _Name = ""
+    """With a default id: ``COMMAND/LAUNCH``. The launch names the nodes that were started together with this one; it is
+    empty if they are too few to be a job of their own."""
+
+    # With RDZV_OVERRIDE, what was typed:
+    port: int = 0
+    host: _Name = ""
+    """The name of the master; empty if it was typed as an address, or is ``local``."""
+    addresses: Annotated[tuple[_Name, ...], Meta(max_length=MOST_ADDRESSES)] = ()
+    local: bool = False
+    """The master's name means another machine in each job, as ``localhost`` does. The addresses are this one's."""
+    scheduler: _Name = ""
+    program: _Name = ""
+    arguments: _Name = ""
+    """These are checksums, except for the program: arguments may hold a secret."""
+    named: bool = False
+    """The user has given the run id to this job, so its nodes may have typed different masters."""
+
+    @property
+    def master(self) -> str:
+        """For people."""
+        return f"{self.host or ('localhost' if self.local else next(iter(self.addresses), '?'))}:{self.port}"
+
+    @property
+    def origin(self) -> str:
+        """What was typed, as it is stored. Older releases have their own places for the other two fields."""
+        return msgspec.json.encode(structs.replace(self, command="", tag="")).decode() if self.port else ""
+
+
+class Kin(Enum):
+    """What a node is to a job."""
+
+    SAME = "it belongs to the job"
+    DOUBTFUL = "it may take a free place; but if no round needs it, its own work was not done"
+    LOOSE = "it may take a free place, but may not wait for one: some jobs give each node its own arguments"
+    OTHER_COMMAND = "it would run something else, such as another stage of a script"
+    OTHER_LAUNCH = "it belongs to another job, which may run under another id"
+
+    @property
+    def may_join(self) -> bool:
+        """Whether it may be in a round with the job's nodes."""
+        return self not in (Kin.OTHER_COMMAND, Kin.OTHER_LAUNCH)
+
+
+def compare(own: Job, job: Job, *, has_begun: bool = True) -> Kin:
+    """Compare a node with a job that ``has_begun``, or with another node that waits for a first round."""
+    if own.port and job.port:
+        is_elsewhere = _is_elsewhere(own, job)
+        if is_elsewhere and not (own.named or job.named):
+            return Kin.OTHER_LAUNCH
+        # Nodes that were sent to one master may begin with different programs, as they may with torch.
+        if (is_elsewhere or has_begun) and (_differ(own.program, job.program) or _differ(own.arguments, job.arguments)):
+            return Kin.OTHER_COMMAND
+        if is_elsewhere:
+            return Kin.DOUBTFUL
+    elif own.tag and job.tag and not _share_a_part(own.tag, job.tag):
+        return Kin.LOOSE if own.tag.endswith("/") and job.tag.endswith("/") else Kin.OTHER_LAUNCH
+    return Kin.DOUBTFUL if has_begun and _differ(own.command, job.command) else Kin.SAME
+
+
+def _is_elsewhere(one: Job, other: Job) -> bool:
+    """Whether torch would have sent these nodes to two masters. Where the endpoints cannot tell, the scheduler does."""
+    if one.port != other.port:
+        return True
+    if not set(one.addresses).isdisjoint(other.addresses):
+        return False
+    if one.host and other.host:  # a pod keeps its name when it gets a new address
+        shorter, longer = sorted((f"{one.host}.", f"{other.host}."), key=len)
+        are_two = not longer.startswith(shorter)
+    else:
+        are_two = bool(one.addresses and other.addresses) and not (one.local or other.local)
+    return are_two or _differ(one.scheduler, other.scheduler)
+
+
+def _differ(ours: str, theirs: str) -> bool:
+    return bool(ours and theirs and ours != theirs)
+
+
+def _share_a_part(one: str, other: str) -> bool:
+    return any(ours and ours == theirs for ours, theirs in zip(one.split("/"), other.split("/"), strict=False))
+
+
+def job_of(value: Record | Register) -> Job:
+    """Return the job of a node, or of the members of a round."""
+    return _read(value.command, value.job, value.origin)
+
+
+@lru_cache(256)
+def _read(command: str, tag: str, origin: str) -> Job:
+    with suppress(ValueError, RecursionError):
+        return structs.replace(msgspec.json.decode(origin or "{}", type=Job), command=command, tag=tag)
+    return Job(command=command, tag=tag)
+
+
+def common_origin(members: Sequence[Record]) -> str:
+    """Return what the members of a job's first round have in common. One member alone shows no rule for programs."""
+    jobs = {job_of(record): None for record in members}
+    typed = [job for job in jobs if job.port]
+    if not typed:
+        return ""
+    first = next((job for job in typed if not job.local), typed[0])
+    varying = {name for name in ("scheduler", "program", "arguments") if len({getattr(job, name) for job in jobs}) > 1}
+    unknown = varying | ({"program", "arguments"} if len(members) == 1 else set())
+    return structs.replace(first, **dict.fromkeys(unknown, "")).origin
+
+
+def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, members: Collection[str]) -> list[Record]:
+    """Return the nodes that may be in the next round.
+
+    If ``members`` of the ``last`` round are among them, the job is theirs. Otherwise it is the first that has enough.
     """
-    first = candidates[0].job if candidates else ""
-    if not first:
-        return list(candidates)
-    return [r for r in candidates if not are_different(first, r.job) or (first.endswith("/") and r.job.endswith("/"))]
+    if not any(record.job or record.origin for record in nodes):
+        return list(nodes)
+    if last is not None and any(record.node_id in members for record in nodes):
+        job = job_of(last)
+        return [record for record in nodes if record.node_id in members or compare(job_of(record), job).may_join]
+    groups: list[tuple[Job, list[Record]]] = []
+    for record in nodes:
+        own = job_of(record)
+        fitting = (index for index, (job, _) in enumerate(groups) if compare(own, job, has_begun=False).may_join)
+        if (index := next(fitting, None)) is None:
+            groups.append((own, [record]))
+            continue
+        job, group = groups[index]
+        group.append(record)
+        groups[index] = own if own.port and (job.local or not job.port) else job, group  # the one that says more
+    return next((group for _, group in groups if len(group) >= minimum), groups[0][1])
 
 
 def is_in_use(register: Register, own: Rules, others: Sequence[Record]) -> bool:

@@ -52,16 +52,16 @@ def outlook_of(view: View, standing: Standing, policy: Policy) -> Outlook:
         return Outlook.READY
     if _is_failing(register, standing):
         return Outlook.FAILING
-    return Outlook.SHORT if _is_short(register.rules, standing, policy) else Outlook.READY
+    return Outlook.SHORT if _is_short(view, register.rules, standing, policy) else Outlook.READY
 
 
-def losses_to_tell(standing: Standing, rules: Rules, policy: Policy) -> int:
+def losses_to_tell(view: View, standing: Standing, rules: Rules, policy: Policy) -> int:
     """Return the lost members of which the others are to know (rule 8)."""
     if policy.restart_on_node_loss == "always" or _have_no_restart(standing):
         return standing.lost
     if policy.restart_on_node_loss == "never" or not standing.lost:
         return 0
-    return 0 if _is_short(rules, standing, policy) else standing.lost
+    return 0 if _is_short(view, rules, standing, policy) else standing.lost
 
 
 def describe_loss(view: View, standing: Standing) -> str:
@@ -89,7 +89,7 @@ def _without_replacement(register: Register, view: View, standing: Standing, pol
         return None
     # A silent member may still come back while the others run.
     is_certain = policy.restart_on_node_loss == "always" and view.withdrawn.issuperset(view.gone)
-    if (standing.inside and not is_certain) or not _is_short(register.rules, standing, policy):
+    if (standing.inside and not is_certain) or not _is_short(view, register.rules, standing, policy):
         return None
     reason = f"{view.describe_loss()}; with --max-restarts=0, a job of fixed size waits for no replacement"
     return End(outcome="failed", reason=reason, delay=_doubt(register.rules, standing))
@@ -100,12 +100,12 @@ def _unfinished_for_good(register: Register, view: View, standing: Standing, pol
     rules = register.rules
     delay = _doubt(rules, standing)
     if standing.inside:
-        goes_on_without = standing.lost and not register.disturbed and not losses_to_tell(standing, rules, policy)
+        goes_on_without = standing.lost and not register.disturbed and not losses_to_tell(view, standing, rules, policy)
         if not goes_on_without or standing.done + standing.lost < register.world:
             return None
     else:
         is_alone = not (standing.returned or standing.newcomers) and any(r.is_retired for r in view.records)
-        if not (standing.retired or is_alone) or not _is_short(rules, standing, policy):
+        if not (standing.retired or is_alone) or not _is_short(view, rules, standing, policy):
             return None
         delay = policy.last_call if standing.returned else delay
     if standing.lost:
@@ -131,10 +131,11 @@ def _have_no_restart(standing: Standing) -> bool:
     return any(record.report.final for record in standing.failed)
 
 
-def _is_short(rules: Rules, standing: Standing, policy: Policy) -> bool:
+def _is_short(view: View, rules: Rules, standing: Standing, policy: Policy) -> bool:
     """Too few nodes are here for a round, also when all members have left this one."""
     here: Iterable[Record] = (*standing.inside, *standing.returned, *standing.newcomers)
-    nodes = of_one_job([record for record in here if record.plays_by(rules) and not record.is_retired])
+    nodes = [record for record in here if record.plays_by(rules) and not record.is_retired]
+    nodes = of_one_job(nodes, rules.min_nodes, view.register, view.members or ())
     return len(choose(nodes, rules.max_nodes, policy.segment)) < rules.min_nodes
 
 

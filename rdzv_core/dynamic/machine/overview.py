@@ -10,6 +10,7 @@ from rdzv_core.dynamic.machine.attendance import NAMED, by_nnodes
 from rdzv_core.dynamic.machine.causes import stall_cause
 from rdzv_core.dynamic.machine.fitness import stragglers
 from rdzv_core.dynamic.machine.hangs import find_delay
+from rdzv_core.dynamic.machine.jobs import of_one_job
 from rdzv_core.dynamic.machine.record import Record, most_common_nnodes, split_by_nnodes
 from rdzv_core.dynamic.machine.register import Closed, Outlook, Register, Unfit
 from rdzv_core.dynamic.machine.rules import Rules
@@ -122,7 +123,7 @@ def _with_nodes(view: View) -> Overview:
     states |= {r.node_id: "finished" for r in view.records if r.done}
     nodes = _nodes(view, states)
     if register is None or not register.round_id:
-        return Overview(state="waiting", sentence=_awaited(waiting, _rules(view)), nodes=nodes)
+        return Overview(state="waiting", sentence=_awaited(view, waiting, _rules(view)), nodes=nodes)
     troubles = _troubles(view, register)
     nodes = tuple(replace(n, trouble=t[0], reason=t[1]) if (t := troubles.get(n.node_id)) else n for n in nodes)
     if has_time_to_save(view, standing) or not (register.disturbed or standing.broken):
@@ -150,7 +151,7 @@ def _with_nodes(view: View) -> Overview:
     elif standing.inside:
         sentence = f"Round {register.round} restarts{reason}. Still running: {_hosts(standing.inside)}."
     else:
-        sentence = f"Round {register.round} is over{reason}. {_awaited(waiting, register.rules)}"
+        sentence = f"Round {register.round} is over{reason}. {_awaited(view, waiting, register.rules)}"
     return Overview(state="restarting", sentence=sentence, nodes=nodes)
 
 
@@ -179,7 +180,7 @@ def _closed(view: View, closed: Closed) -> Overview:
     if leaving:
         sentence += f" These have not left yet: {_hosts(leaving)}."
     if again.records:
-        sentence += f" It starts again. {_awaited(again.records, _rules(again))}"
+        sentence += f" It starts again. {_awaited(again, again.records, _rules(again))}"
     states = dict.fromkeys((r.node_id for r in leaving), "leaving")
     states |= dict.fromkeys((r.node_id for r in again.records), "waiting")
     nodes = _nodes(again, states, leaving)
@@ -223,14 +224,18 @@ def _drained(view: View) -> list[NodeOverview]:
     ]
 
 
-def _awaited(present: Sequence[Record], rules: Rules) -> str:
-    counted, others = split_by_nnodes(present, rules)
+def _awaited(view: View, present: Sequence[Record], rules: Rules) -> str:
+    alike, others = split_by_nnodes(present, rules)
+    counted = of_one_job(alike, rules.min_nodes, view.register, view.members or ())
     missing = rules.min_nodes - len(counted)
     if missing > 0:
         sentence = f"It waits for {missing} more: {len(counted)} of at least {rules.min_nodes} nodes are here."
     else:
         nodes_are = "1 node is" if len(counted) == 1 else f"{len(counted)} nodes are"
         sentence = f"{nodes_are} here: enough for a round, which starts when the last call is over."
+    if len(counted) < len(alike):
+        ids = {record.node_id for record in counted}
+        sentence += f" Not counted, because of another job: {_hosts([r for r in alike if r.node_id not in ids])}."
     if others:
         sentence += f" Not counted, because it differs: {by_nnodes(others)}."
     return sentence

@@ -19,6 +19,9 @@ JOB_ATTRIBUTE = "rdzv-job"
 COMMAND_ATTRIBUTE = "rdzv-command"
 """The attribute for the checksum of a launcher's command, as eight hexadecimal digits."""
 
+ORIGIN_ATTRIBUTE = "rdzv-origin"
+"""The attribute for what a launcher under ``RDZV_OVERRIDE`` has typed: the ``origin`` of its :class:`~.jobs.Job`."""
+
 ONCE_ATTRIBUTE = "rdzv-once"
 """A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
 
@@ -78,6 +81,11 @@ class Record:
     def job(self) -> str:
         """The tag of this node's job; empty if the user has chosen the run id."""
         return self.attrs.get(JOB_ATTRIBUTE, "")[:64]
+
+    @property
+    def origin(self) -> str:
+        """What this node's launcher has typed; empty without ``RDZV_OVERRIDE``."""
+        return self.attrs.get(ORIGIN_ATTRIBUTE, "")
 
     @property
     def command(self) -> str:

@@ -206,6 +206,8 @@ class Register:
     """The ranks that have finished, as the bits of a hexadecimal number. This outlasts their records."""
     job: str = ""
     """The tag of the members' job, if the run has a default id."""
+    origin: str = ""
+    """With ``RDZV_OVERRIDE``: what the members of the job's first round have typed alike."""
     outlook: Outlook = Outlook.READY
     excused: bool = False
     """A member has left because a scheduler has told it to. See :attr:`fails_at_loss`."""
@@ -217,7 +219,9 @@ class Register:
         """Without the fields that nodes of this minor version do not know."""
         if minor >= 1:
             return self
-        plain = replace(self, asked=(), notice=None, ledger=None, done="", job="", outlook=Outlook.READY, excused=False)
+        plain = replace(
+            self, asked=(), notice=None, ledger=None, done="", job="", origin="", outlook=Outlook.READY, excused=False
+        )
         return replace(plain, pause=0, unfit=None)
 
     @property

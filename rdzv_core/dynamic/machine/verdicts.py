@@ -99,7 +99,7 @@ def _end_notice(register: Register, notice: Notice, view: View, standing: Standi
     """Restart when no member that is still in the round can save any more, or when the time is over."""
     reports = [record.report_on(register.round) for record in standing.inside if not record.done]
     unsaved = sum(not (report.saved or report.stopped) for report in reports)
-    lost = losses_to_tell(standing, register.rules, policy)
+    lost = losses_to_tell(view, standing, register.rules, policy)
     if unsaved:
         how = f"nodes that have not saved in time: {unsaved}"
     else:

@@ -694,7 +694,7 @@ def open_handler(
     backend, endpoint = connect(values.only(options))
     place = endpoint or location
     about = f"run '{params.run_id}', backend '{backend.name}'{f' at {place}' if place else ''}"
-    if logger.isEnabledFor(logging.INFO):  # the version is read from a file
+    if params.joins and logger.isEnabledFor(logging.INFO):  # the version is read from a file
         logger.info("%s: %s, %s.", name_release(), about, describe(values))
     for doubt in (*values.warnings, *doubts(values), *_doubts_on_reach(params, endpoint)):
         logger.warning("run '%s': %s", params.run_id, doubt)

@@ -54,33 +54,6 @@ def choose_run_id(params: Any) -> str:
     return run_id
 
 
-def checksum_of_command(spec: Any, handler: DynamicRendezvousHandler, master: str = "") -> str:
-    """Return what tells the command and working directory of torch's ``WorkerSpec`` from others.
-
-    Of a typed ``master``, only the port counts: the nodes of one job may have different names for its host.
-    """
-    program = spec.entrypoint if isinstance(spec.entrypoint, str) else spec.get_entrypoint_name()
-    words = [os.getcwd(), program, *(a for a in spec.args if isinstance(a, str | int | float))]
-    if handler.settings.max_nodes == 1:  # the nodes of a larger job may differ in this
-        words.append(spec.local_world_size)
-    if master:
-        words.append(master.rpartition(":")[2])
-    return f"{zlib.crc32(ascii(words).encode()):08x}"
-
-
-def tag_job(spec: Any, handler: DynamicRendezvousHandler, master: str = "") -> str:
-    """Return the tag that tells the job of torch's ``WorkerSpec`` from others with the same default id.
-
-    A typed ``master`` names the launch. The tag then ends with a slash, so that the leader keeps nobody out of a first
-    round in silence: :mod:`.strangers` judges there.
-    """
-    if master:
-        return f"{checksum_of_command(spec, handler, master)}/{zlib.crc32(ascii(master).encode()):08x}/"
-    step, tasks = slurm.read_step(os.environ)
-    launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
-    return f"{checksum_of_command(spec, handler)}/{launch}"
-
-
 def warn_of_idle_spare(event: Event) -> None:
     """For a run with a default id: jobs that differ only in their environment look like one job with spares."""
     if isinstance(event, NodeSpare) and event.admitted_in is None:

@@ -1,109 +1,115 @@
-"""Keeps the launcher of another job out of a round, before any worker starts.
+"""Gathers the evidence of which job a launcher belongs to, and finds the run of that job on a shared store.
 
-With ``RDZV_OVERRIDE``, several commands easily get one run id: the stages of a script, or two trainings in one Slurm
-job. So the members of each round compare what was typed, in the round's store.
+``dynamic/machine/jobs.py`` compares the evidence.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
+import re
+import time
 import zlib
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
-from rdzv_core.endpoint import is_loopback
-from rdzv_core.errors import RendezvousStateError
+from msgspec import structs
+
+from rdzv_core.dynamic.door import (
+    LONGEST_NAME,
+    MOST_ADDRESSES,
+    DynamicRendezvousHandler,
+    Job,
+    Kin,
+    compare,
+    read_jobs,
+    slurm,
+)
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.runs.opening import open_run
+from rdzv_core.torchrun.launch.master import Master
 
 logger = logging.getLogger(__name__)
 
-FIRST, SETTLED, DIFFERS = "rdzv/launch/first", "rdzv/launch/settled", "rdzv/launch/differs/"
-"""Keys: the launch of the first member to arrive, that of earlier rounds, and each field in which members differ."""
+STORE_PATIENCE, STORE_PAUSE = 300.0, 1.0
+"""Seconds for which a launcher tries to look at a store that is away, and between two tries."""
+
+_TIME_STAMP = re.compile(r"(?<![\d.])(20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?|1[7-9]\d{8})(?!\d)")
+"""A date with its time of day, or seconds since 1970: a replacement has a later one for the same work."""
 
 
-class Launch(NamedTuple):
-    """What was typed on a node. An empty field fits any other."""
-
-    host: str
-    port: str
-    program: str
-    arguments: str
-    """A checksum: they may hold a secret."""
-
-    @classmethod
-    def read(cls, master: str, spec: Any) -> Launch:
-        """From the typed endpoint, and torch's ``WorkerSpec``. Node 0 may call itself ``localhost``."""
-        host, _, port = master.lower().rpartition(":") if ":" in master else (master.lower(), "", "")
-        name, words = spec.get_entrypoint_name(), [word for word in spec.args if isinstance(word, str)]
-        if name.startswith("python") or name == "run_script_path":
-            name = next((os.path.basename(word) for word in words if not word.startswith("-")), name)
-        checksum = f"{zlib.crc32(ascii(words).encode()):08x}"
-        return cls("" if host and is_loopback(host.strip("[]")) else host, port, name, checksum)
-
-    def differs(self, other: Launch, field: str) -> bool:
-        """Whether both know this field, and have different values."""
-        ours, theirs = getattr(self, field), getattr(other, field)
-        return bool(ours and theirs and ours != theirs)
+def typed_job(master: Master, scheduler: str, *, is_named: bool) -> Job:
+    """Return what is known of a job under ``RDZV_OVERRIDE`` before torch has made its agent."""
+    return Job(
+        port=master.port,
+        host=master.name[:LONGEST_NAME],
+        addresses=master.addresses[:MOST_ADDRESSES],
+        local=master.is_local,
+        scheduler=scheduler and _checksum(scheduler),
+        named=is_named,
+    )
 
 
-class Strangers:
-    """What one launcher knows of the job's launch. Nodes that began together may have different programs."""
+def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, master: str, *, has_default_id: bool) -> Job:
+    """Add the command of torch's ``WorkerSpec``. ``master`` is the typed one, if the run id may be shared.
 
-    def __init__(self, own: Launch) -> None:
-        self._own = self._first = self._seen = own
-        self._settled: Launch | None = None
-
-    def offer(self, store: Any) -> None:
-        """Before this member arrives at the store of a round."""
-        if self._settled is not None:
-            store.set(SETTLED, json.dumps(self._settled))
-        self._first = _read(store.compare_set(FIRST, "", json.dumps(self._own)))
-        for field in ("program", "arguments"):
-            if self._own.differs(self._first, field):
-                store.set(DIFFERS + field, "yes")
-
-    def learn(self, store: Any) -> None:
-        """After all members have arrived."""
-        if store.check([SETTLED]):
-            self._seen = _read(store.get(SETTLED))
-        else:
-            varying = {field: "" for field in ("program", "arguments") if store.check([DIFFERS + field])}
-            self._seen = self._first._replace(**varying)
-
-    def check(self, run_id: str) -> None:
-        """Before the workers of a round start.
-
-        Raises:
-            RendezvousStateError: This node is new, and belongs to another job.
-        """
-        if self._settled is not None:
-            return
-        own, job = self._own, self._seen
-        if own.differs(job, "host") or own.differs(job, "port"):
-            raise RendezvousStateError(
-                f"Run '{run_id}' belongs to a command with the endpoint {_address(job)}, and this one has "
-                f"{_address(own)}. If these are two jobs, give each its own RDZV_RUN_ID. If they are one, give all its "
-                "nodes the same RDZV_RUN_ID."
-            )
-        if own.differs(job, "program"):
-            raise RendezvousStateError(
-                f"All members of run '{run_id}' run {job.program}, and this node would run {own.program} with them. "
-                "If a script has several commands, give each its own RDZV_RUN_ID, and skip those that have finished."
-            )
-        if own.differs(job, "arguments"):
-            logger.warning(
-                "This node gives %s other arguments than all members of run '%s' so far. If it is another job or "
-                "stage, stop it now, and give it its own RDZV_RUN_ID.",
-                own.program,
-                run_id,
-            )
-        self._settled = job
+    Older releases compare ``command`` and ``tag``, so these two must stay as they compute them.
+    """
+    program = spec.entrypoint if isinstance(spec.entrypoint, str) else spec.get_entrypoint_name()
+    words = [os.getcwd(), program, *(a for a in spec.args if isinstance(a, str | int | float))]
+    if handler.settings.max_nodes == 1:  # the nodes of a larger job may differ in this
+        words.append(spec.local_world_size)
+    command = _checksum([*words, master.rpartition(":")[2]] if master else words)
+    step, tasks = slurm.read_step(os.environ)
+    launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
+    tag = f"{command}/{f'{_checksum(master)}/' if master else launch}" if has_default_id else ""
+    if not typed.port:
+        return Job(command=command, tag=tag)
+    name, arguments = spec.get_entrypoint_name(), [word for word in spec.args if isinstance(word, str)]
+    if name.startswith("python") or name == "run_script_path":
+        name = next((os.path.basename(word) for word in arguments if not word.startswith("-")), name)
+    name = name.encode("ascii", "replace").decode()[:LONGEST_NAME]
+    return structs.replace(typed, command=command, tag=tag, program=name, arguments=checksum_arguments(arguments))
 
 
-def _read(stored: bytes) -> Launch:
-    """A later release may append fields."""
-    return Launch(*json.loads(bytes(stored))[: len(Launch._fields)])
+def checksum_arguments(arguments: Sequence[str]) -> str:
+    """Return what two starts of one command have in common."""
+    return _checksum([_TIME_STAMP.sub("", word) for word in arguments])
 
 
-def _address(launch: Launch) -> str:
-    return ":".join(filter(None, (launch.host or "localhost", launch.port)))
+def find_run(backend: str, endpoint: str, run_ids: Sequence[str], own: Job) -> str:
+    """Return the run in which this job has nodes, or else the first that no other job has.
+
+    Two jobs that begin together may both find the first one free. The leader then gives it to one of them.
+
+    Raises:
+        RendezvousError: The store cannot be read.
+    """
+    if len(run_ids) == 1:
+        return run_ids[0]
+    jobs = {run_id: _jobs_in(backend, endpoint, run_id) for run_id in run_ids}
+    for run_id in reversed(run_ids):
+        if any(compare(own, job) is not Kin.OTHER_LAUNCH for job in jobs[run_id]):
+            return run_id
+    return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
+
+
+def _jobs_in(backend: str, endpoint: str, run_id: str) -> list[Job]:
+    began, warn_at = time.monotonic(), 0.0
+    with open_run(endpoint, run_id, backend) as handler:
+        while True:
+            try:
+                return read_jobs(handler.backend)
+            except RendezvousConnectionError as error:
+                waited = time.monotonic() - began
+                if error.permanent or waited > STORE_PATIENCE:
+                    raise
+                if waited >= warn_at:
+                    warn_at = waited + 60
+                    text = "This node cannot reach the %s store; retrying for %.0f s: %s"
+                    logger.warning(text, backend, STORE_PATIENCE - waited, error.message)
+            time.sleep(STORE_PAUSE)
+
+
+def _checksum(value: object) -> str:
+    return f"{zlib.crc32(ascii(value).encode()):08x}"

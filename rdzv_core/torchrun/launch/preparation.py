@@ -2,38 +2,67 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import ExitStack
 from typing import Any
 
 from rdzv_core.api import Observers
-from rdzv_core.dynamic.door import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, DynamicRendezvousHandler
-from rdzv_core.torchrun.launch.arguments import checksum_of_command, tag_job, warn_of_idle_spare
+from rdzv_core.dynamic.door import (
+    COMMAND_ATTRIBUTE,
+    JOB_ATTRIBUTE,
+    ONCE_ATTRIBUTE,
+    ORIGIN_ATTRIBUTE,
+    DynamicRendezvousHandler,
+    Job,
+)
+from rdzv_core.events import Event, EventSink, RoundAwaited
+from rdzv_core.torchrun.launch.arguments import warn_of_idle_spare
 from rdzv_core.torchrun.launch.environment import entering_workers
-from rdzv_core.torchrun.launch.job_identity import Launch, Strangers
+from rdzv_core.torchrun.launch.job_identity import complete_job
+from rdzv_core.torchrun.launch.master import watching_for_callers
 from rdzv_core.torchrun.launch.override import Override
 from rdzv_core.torchrun.launch.plugins import enter_plugins
+from rdzv_core.torchrun.launch.variables import OVERRIDE
+
+logger = logging.getLogger(__name__)
 
 
 def prepare_launch(
     handler: DynamicRendezvousHandler, agent: Any, stack: ExitStack, override: Override | None, *, has_default_id: bool
-) -> Strangers | None:
-    """``stack`` gets what must be undone at the end. With an ``override``, return what keeps other jobs out."""
-    spec, settings, strangers = agent.get_worker_group().spec, handler.settings, None
-    master = override.typed_endpoint if override and override.may_share_id else ""
+) -> None:
+    """``stack`` gets what must be undone at the end."""
+    spec, settings = agent.get_worker_group().spec, handler.settings
     if override is not None:
         override.apply_to(agent)
-        strangers = Strangers(Launch.read(master, spec))
+        handler.observe(Observers(events=_hint_when_alone()))
+        if override.watches_master and override.master.port not in (handler.options["bootstrap_ports"] or ()):
+            stack.enter_context(watching_for_callers(override.master))
     if handler.options["hang_timeout"]:  # first: standbys get the same variables
         stack.enter_context(entering_workers(spec))
     enter_plugins(stack, spec, handler.options)
-    attributes = {COMMAND_ATTRIBUTE: checksum_of_command(spec, handler, master)}
+    master = override.typed_endpoint if override and override.may_share_id else ""
+    job = complete_job(override.job if override else Job(), spec, handler, master, has_default_id=has_default_id)
     # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
     restarts = spec.max_restarts if override is None else override.max_restarts
-    if settings.min_nodes == settings.max_nodes and restarts == 0:
-        attributes[ONCE_ATTRIBUTE] = "1"
-    handler.observe(Observers(attributes=attributes))
-    if has_default_id:
-        handler.observe(
-            Observers(attributes={JOB_ATTRIBUTE: tag_job(spec, handler, master)}, events=warn_of_idle_spare)
-        )
-    return strangers
+    attributes = {
+        COMMAND_ATTRIBUTE: job.command,
+        JOB_ATTRIBUTE: job.tag,
+        ORIGIN_ATTRIBUTE: job.origin,
+        ONCE_ATTRIBUTE: "1" if settings.min_nodes == settings.max_nodes and restarts == 0 else "",
+    }
+    handler.observe(Observers(attributes={name: value for name, value in attributes.items() if value}))
+    if has_default_id and (override is None or override.master.is_local):
+        handler.observe(Observers(events=warn_of_idle_spare))
+
+
+def _hint_when_alone() -> EventSink:
+    """A launcher without the variable waits at the typed master, and says nothing."""
+    has_said = False
+
+    def hint(event: Event) -> None:
+        nonlocal has_said
+        if isinstance(event, RoundAwaited) and event.here == 1 < event.min_nodes and not (has_said or event.after_loss):
+            has_said = True
+            logger.info("If other nodes have started, they may lack %s: ssh does not pass variables on.", OVERRIDE)
+
+    return hint

@@ -25,6 +25,12 @@ def read_job_id(environ: Mapping[str, str]) -> str:
     return slurm.read_run_id(environ) or _read_kubernetes_job(variables)
 
 
+def qualified(host: str, environ: Mapping[str, str]) -> str:
+    """Return a name that no other host has. In a pod, the typed one holds only in its namespace."""
+    namespace = _read_namespace(environ) if environ.get("KUBERNETES_SERVICE_HOST") else ""
+    return f"{host}.{namespace}" if namespace and namespace not in host.split(".")[1:] else host
+
+
 def _read_kubernetes_job(variables: Mapping[str, str]) -> str:
     """Other programs set ``JOB_NAME`` too, so it counts only in a pod."""
     name, uid = variables.get("JOB_NAME", ""), variables.get("JOB_UID", "")

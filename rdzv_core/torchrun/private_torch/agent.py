@@ -58,6 +58,19 @@ def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
     setattr(agent, name, lambda *arguments: around(find(), *arguments))
 
 
+def keep_methods(agent: Any) -> Callable[[], None]:
+    """Return a function that undoes each :func:`wrap_method` from now on. ``agent`` may be None."""
+    own = vars(agent) if agent is not None else {}
+    before = {name: value for name, value in own.items() if callable(getattr(type(agent), name, None))}
+
+    def restore() -> None:
+        for name in [name for name in own if callable(getattr(type(agent), name, None))]:
+            del own[name]
+        own.update(before)
+
+    return restore
+
+
 @contextmanager
 def telling_restarts(agent: Any, count: int) -> Iterator[None]:
     """Let the workers that start meanwhile get this ``TORCHELASTIC_RESTART_COUNT``. torch names their logs by it."""

@@ -54,11 +54,16 @@ def carry_out(actions: Iterable[Action], handler: DynamicRendezvousHandler, memo
 
 
 class Monitor:
-    """Watches the workers of one round. Create it before they start, and call :meth:`begin` when they have."""
+    """Watches the workers of one round. Create it before they start, and call :meth:`begin` when they have.
 
-    def __init__(self, handler: DynamicRendezvousHandler, watching: Iterable[Watcher], workers: int) -> None:
+    ``run_id`` is the one that torch gives to the workers.
+    """
+
+    def __init__(
+        self, handler: DynamicRendezvousHandler, watching: Iterable[Watcher], run_id: str, workers: int
+    ) -> None:
         self._handler, self._watchers = handler, watching
-        self.memory = SharedMemory(handler.get_run_id(), workers, handler.options)
+        self.memory = SharedMemory(run_id, workers, handler.options)
         self.samplers: dict[int, WorkerSampler] = {}
         """By rank in the job."""
         self._round: Round | None = None

@@ -76,7 +76,8 @@ class Rounds:
         self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self.await_outcome)
         if self.agent is not None:
             spec = self.agent.get_worker_group().spec
-            self._monitor = Monitor(self._handler, self._watchers, spec.local_world_size)
+            run_id = spec.rdzv_handler.get_run_id()
+            self._monitor = Monitor(self._handler, self._watchers, run_id, spec.local_world_size)
             pass_variables(spec, is_watched=bool(self._handler.options["hang_timeout"]))
         limits = limits_of(self._handler, self.agent if self.is_steered else None)
         self.current = Supervision(self._handler, limits, self._store, self._monitor, self._sigterm_at)
