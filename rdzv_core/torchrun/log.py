@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable
 
 from rdzv_core.dynamic.door import VERBS, DynamicRendezvousHandler, describe_job, describe_loss
+from rdzv_core.errors import RendezvousError
 from rdzv_core.events import (
     Event,
     JoinGivenUp,
@@ -119,7 +120,9 @@ class NodeLog:
                 is_news = event.outcome != "success" and not (self._cause and self._cause in event.reason)
             case RoundCompleted():
                 self._cause, self._has_said_why = "", False
-            case JoinGivenUp() | JoinVetoed():
+            case JoinGivenUp():  # a wait that a signal has interrupted ends with no error of its own
+                self._has_said_why |= event.error != RendezvousError.__name__
+            case JoinVetoed():
                 self._has_said_why = True
         return event.level if is_news else logging.DEBUG, event.sentence
 

@@ -88,7 +88,7 @@ def test_a_drained_node_ends_well_and_the_others_go_on(redis_job, server, end):
     node_id = re.search(r"joins run .* as (\w+)", drained.log())[1]
     assert main(["drain", job.run_id, node_id, f"--endpoint=redis://{server.endpoint}", "--yes"]) == 0
     assert job.statuses(drained.name) == {drained.name: 0}
-    assert "for good" in drained.log()
+    assert re.search("must stay out of run .* ran `rdzv drain`", drained.log())
     wait_for_world(job, 2, *others(job, drained))
     end.touch()
     job.expect_to_end_well()

@@ -110,6 +110,24 @@ SCENES = {
         None,
         [*START, "INFO This node leaves the run: it got SIGTERM. The job has had 1 round in 30 s."],
     ),
+    "a signal ends the first wait": (
+        [
+            FIRST[0],
+            at(5, events.JoinGivenUp, error="RendezvousError", reason="The wait was interrupted.", waited=5.0),
+            at(5, events.NodeLeft, reason="it got SIGTERM"),
+        ],
+        None,
+        [START[0], "INFO This node leaves the run: it got SIGTERM."],
+    ),
+    "the error of a join says why the node leaves": (
+        [
+            FIRST[0],
+            at(5, events.JoinGivenUp, error="RendezvousTimeoutError", reason="Too few nodes.", waited=5.0),
+            at(5, events.NodeLeft, reason="its join has failed"),
+        ],
+        None,
+        [START[0]],
+    ),
     "a replacement knows only its own time": (
         [*begins(0, 2), *ends(30, 2)],
         "success",
