@@ -156,6 +156,13 @@ def test_a_hang_and_a_failure_stand_on_the_row_of_their_host():
     }
 
 
+def test_a_round_that_hangs_ends_at_its_last_move():
+    facts = {"round": 1, "host": "a", "reason": "", "seconds": 600.0}
+    hang = RoundStalled(run_id="job", node_id="a", backend="redis", at=at(900), **facts)
+    events = [decided(100, 1, 1, joined=("a",)), completed(110, 1), hang, decided(900, 2, 1, idle=30.0)]
+    assert [(phase.end, phase.trouble) for phase in phases(events) if phase.round] == [(270, ("a", "hung"))]
+
+
 def test_text_from_the_store_stays_text():
     evil = "</text><script>alert(1)</script>\x1b[2J\ud800\0"
     events = [decided(100, 1, 1, joined=(evil,)), completed(110, 1), lost(200, evil), closed(300)]

@@ -38,7 +38,7 @@ NO_HOST = "no single host"
 MARKS = {
     "lost": "m-5 -5l10 10m0 -10l-10 10",
     "failed": "m0 -7l7 13h-14z",
-    "hung": "m-6 -6h4v12h-4zm8 0h4v12h-4z",
+    "hung": "m0 -8l8 8l-8 8l-8 -8z",
 }
 """The shape of each fault, from its middle. Colour alone does not tell them apart."""
 
@@ -124,8 +124,9 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
         match event:
             case RoundDecided():
                 gone = leaving(event.left)
-                if number is not None and event.idle > 0:
-                    end_phase(ago=event.idle)
+                idle = event.idle + (trouble.seconds if isinstance(trouble, RoundStalled) else 0.0)
+                if number is not None and idle > 0:
+                    end_phase(ago=idle)
                     number = None
                 end_phase()
                 mark_trouble()
