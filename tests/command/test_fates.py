@@ -68,7 +68,7 @@ def test_a_run_whose_nodes_were_killed_is_lost(backend: str, endpoint: str, rdzv
     assert row.split()[:3] == ["0", "127.0.0.2", "lost"]
 
 
-def test_a_run_that_has_ended_says_how_when_and_where(backend: str, node, rdzv):
+def test_a_run_that_has_ended_says_when_and_how(backend: str, node, rdzv):
     handler = node("127.0.0.2", store_outage_timeout=1)
     handler.next_rendezvous()
     handler.end("success", "all is done")
@@ -77,7 +77,7 @@ def test_a_run_that_has_ended_says_how_when_and_where(backend: str, node, rdzv):
         (run,) = json.loads(rdzv("--json", "list", "--all"))
         assert (run["run"], run["state"], run["outcome"]) == ("job", "ended", "success")
     said = rdzv("show", "job")
-    assert all(part in said for part in ("(success)", " UTC", "127.0.0.2")), said
+    assert re.match(r"Run 'job': The job ended at [-\d]+ [:\d]+ UTC \(success\): ", said), said
     assert re.search("all is done|1 of 1 members of round 1 have finished", said), "the node or the leader closes it"
 
 
@@ -86,7 +86,7 @@ def test_an_unfit_host_is_listed_with_its_reason(node, rdzv):
     unfit.observe(Observers(before_join=lambda *_: "its disk is full"))
     with pytest.raises(RendezvousVetoError):
         unfit.next_rendezvous()
-    eventually("it is in the history", lambda: "(127.0.0.3) may not join" in rdzv("history", "job"))
+    eventually("it is in the history", lambda: "on 127.0.0.3 may not join" in rdzv("history", "job"))
     node("127.0.0.2").next_rendezvous()
     assert re.search(r"127\.0\.0\.3 +unfit .* its disk is full", rdzv("show", "job"))
 

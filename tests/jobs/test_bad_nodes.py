@@ -69,7 +69,7 @@ def test_a_hang_ends_and_costs_no_restart(make, end, fault):
         bad = start_three(job, "--hang-at=5")
 
     job.wait(lambda: all(steps_in(node, 1) for node in job.nodes.values()), "steps in a new round")
-    wait_until_all_say(job, "no worker progresses")
+    wait_until_all_say(job, "Round 1 has stalled (a hang)")
     wait_for_history(job, "rank 2 on 127.0.0.3 is " + ("stopped by a signal" if fault == "stopped" else "in main"))
     wait_for_history(job, "2 ranks wait in all_reduce (resume.py:")
     assert "in all_reduce\n" in job.nodes["a"].log()
