@@ -130,7 +130,7 @@ hang-libraries: programs ## Not in CI: also install wandb and torchdata into bui
 test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
-	$(PYTEST) $(SPREAD) tests/worker/test_resumes.py \
+	$(PYTEST) $(SPREAD) tests/worker/test_resumes.py plugins/rdzv_drill/tests/test_recipes.py \
 		$(patsubst %,tests/jobs/test_%.py,trainers launchers resuming recipes) $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
@@ -166,6 +166,7 @@ bench: venv conda ## What a round costs and how soon it is released, beside the 
 	$(RUN) -m benchmarks.recovery
 	$(RUN) -m benchmarks.progress
 	$(RUN) -m benchmarks.counting
+	$(RUN) -m benchmarks.drill
 	$(RUN) -m benchmarks.endings
 	$(RUN) -m benchmarks.faults
 	$(RUN) -m benchmarks.bursts

@@ -60,6 +60,7 @@ nav:
       - Overview: README.md
       - docs/first-job.md
       - docs/resumable.md
+      - Drill your script: plugins/rdzv_drill/README.md
       - docs/concepts.md
       - docs/install.md
       - docs/from-torch.md

@@ -62,7 +62,8 @@ def test_a_plugin_adds_schemes_and_commands(line: str, status: int, said: str, t
 
 
 @pytest.mark.parametrize(
-    ("command", "plugin"), [("dashboard", "dashboard"), ("timeline", "dashboard"), ("new-backend", "testing")]
+    ("command", "plugin"),
+    [("dashboard", "dashboard"), ("drill", "drill"), ("timeline", "dashboard"), ("new-backend", "testing")],
 )
 def test_a_missing_command_says_what_to_install(command: str, plugin: str, capsys, monkeypatch):
     alone = Installation(plugins=Installation.read().plugins)

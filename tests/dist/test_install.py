@@ -96,6 +96,20 @@ def test_make_dist_needs_neither_torch_nor_the_tools_of_the_tests(tmp_path):
 
 @pytest.mark.exhaustive
 @pytest.mark.needs_torch
+@pytest.mark.parametrize("way", ["From a clone", "From git", "Without network access"])
+def test_the_drill_passes_a_script_after_each_way_to_install(shell, way, request):
+    commands = WAYS[way].replace("redis", "drill")
+    if way == "From a clone":
+        commands = f"cd rdzv-core\n{commands}"
+    elif way == "Without network access":
+        commands = commands.replace("make dist", f"cp -r '{request.getfixturevalue('dist')}' dist")
+    shell(commands)
+    script = "mv rdzv-core/plugins/rdzv_drill/tests/trainee.py .; rm -rf rdzv-core"
+    assert shell(f"{script}; rdzv drill --kill-at=8 -- python trainee.py .").endswith("The script resumes rightly.\n")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.needs_torch
 def test_the_example_of_two_nodes_trains(shell, tmp_path):
     """Only the server's address and the shared folder differ from the page."""
     code = code_by_heading("examples/two_nodes.md")

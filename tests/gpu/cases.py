@@ -1,10 +1,13 @@
-"""The cases of ``make test-gpu``. Each is a job of two launchers with one card each, which meet in a folder."""
+"""The cases of ``make test-gpu``. Most are a job of two launchers with one card each, which meet in a folder."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -202,6 +205,22 @@ def _warm(scene: Scene) -> str:
     return f"{training}; {warm} workers start warm; {len(standbys)} standbys had {devices} files of a GPU open"
 
 
+def _drill(scene: Scene) -> str:
+    recipe, folder = Path(__file__).parents[2] / "examples" / "recipes" / "ddp.py", scene.job.folder
+    drill = [Path(sys.executable).with_name("rdzv"), "drill", "--kill-at=14", f"--timeout={PATIENCE}", "--json", "--"]
+    job = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=3"]
+    variables = {**scene.job.environment, "TMPDIR": str(folder), "RES_OPTIONS": "timeout:1 attempts:1"}
+    if scene.is_stand_in:
+        variables["CUDA_VISIBLE_DEVICES"] = ""
+    folder.mkdir(parents=True, exist_ok=True)
+    done = subprocess.run([*drill, *job, recipe], cwd=folder, env=os.environ | variables, capture_output=True)
+    found = json.loads(done.stdout)
+    if found["verdict"] != "right":
+        return f"{found['verdict']}: {found['reason']}"
+    scene.seconds = found["cost"]["seconds_to_first_step"]
+    return f"the recipe resumes rightly after step {found['cost']['resumed_after']}"
+
+
 def _open_files(pid: int) -> list[str]:
     found = []
     for link in Path(f"/proc/{pid}/fd").iterdir():
@@ -254,4 +273,5 @@ CASES = (
         expected=f"{_BOTH}; 2 workers start warm; 2 standbys had 0 files of a GPU open",
         play=_warm,
     ),
+    Case(name="drill", expected="the recipe resumes rightly after step 10", play=_drill),
 )

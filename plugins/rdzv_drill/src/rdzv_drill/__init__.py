@@ -1,0 +1,51 @@
+"""``rdzv drill`` kills a job, starts it again, and compares the repeated steps with their first run.
+
+- ``probe/`` runs inside the job, and writes fingerprints of each step into a journal.
+- ``running/`` starts the command, follows the journal, and ends all processes.
+- ``judging/`` turns two journals into a verdict. It is pure.
+
+Functions import what takes long, because ``rdzv --help`` imports this module.
+"""
+
+from __future__ import annotations
+
+from argparse import REMAINDER, ArgumentParser, Namespace
+
+from rdzv_core.command import Action
+
+__all__: list[str] = []
+
+
+def drill_command(parser: ArgumentParser) -> Action:
+    """Check that a training script resumes rightly: kill it, start it again, and compare the repeated steps."""
+    parser.usage = "%(prog)s --kill-at STEP [--timeout SECONDS] [--json] -- COMMAND ..."
+    parser.epilog = (
+        "The script writes its real checkpoints, so give it a new output folder. "
+        "Exit status: 0 if it resumes rightly, 1 if it does not, 2 if the drill cannot tell."
+    )
+    parser.add_argument(
+        "--kill-at", type=int, required=True, metavar="STEP", help="a step of the optimizer, a few after a checkpoint"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=float,
+        default=600,
+        metavar="SECONDS",
+        help="give up if the job makes no step for so long (default: %(default)s)",
+    )
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+    parser.add_argument("command", nargs=REMAINDER, metavar="COMMAND", help="what runs the whole job on this host")
+
+    def run(given: Namespace) -> int:
+        from rdzv_drill.drill import drill
+
+        command = given.command[1:] if given.command[:1] == ["--"] else given.command
+        if not command:
+            parser.error("name the command of the job, as in: rdzv drill --kill-at=14 -- python train.py")
+        if given.kill_at < 2:
+            parser.error("--kill-at must be 2 or more: a checkpoint and a step must come before the kill")
+        if not given.timeout > 0:
+            parser.error("--timeout must be more than 0")
+        return drill(command, kill_at=given.kill_at, timeout=given.timeout, as_json=given.json)
+
+    return run

@@ -1,0 +1,29 @@
+"""Runs inside each Python of the job, and writes a record of each step into the journal.
+
+It needs only torch and the standard library, and its imports are relative: the job may have an environment of its own.
+It never imports torch first, draws no random number, and changes no tensor.
+"""
+
+from __future__ import annotations
+
+import os
+
+from .imports import after_import
+from .journal import JOURNAL, LAST_STEP, Journal
+
+
+def install() -> None:
+    """Watch this process as soon as it imports torch. Outside a drill, do nothing."""
+    if JOURNAL not in os.environ:
+        return
+    journal, last_step = Journal(os.environ[JOURNAL]), int(os.environ[LAST_STEP])
+
+    def watch() -> None:
+        with journal.catching():
+            from .hooks import hook_into_torch
+
+            hook_into_torch(journal, last_step)
+
+    journal.greet()
+    os.register_at_fork(after_in_child=journal.greet)
+    after_import("torch", watch)

@@ -1,0 +1,104 @@
+"""Collects the data of the next update: what enters the model, and what the loaders deliver."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from .fingerprints import DATA_RUNS, data_in, leaves, of_text, of_value
+from .randomness import random_states
+from .records import Batch, Delivery, Input
+
+MOST_CALLS = 10_000
+"""Of one update. The limit bounds the memory of a process that never makes one."""
+
+
+@dataclass(kw_only=True)
+class Call:
+    """An outermost call of a module or of a compiled function."""
+
+    inputs: tuple[Input, ...]
+    random: dict[str, str]
+    has_backward: bool = False
+
+    def note_backward(self, _gradient: object) -> None:
+        """The hook of the call's outputs."""
+        self.has_backward = True
+
+
+class Batches:
+    """Of one process."""
+
+    def __init__(self) -> None:
+        self._calls: deque[Call] = deque(maxlen=MOST_CALLS)
+        self._deliveries: dict[str, Delivery] = {}
+        self._random: dict[str, str] = {}
+        self._drawn: set[str] = set()
+        self._computed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """The memory of outputs. It is known again after ``detach()``."""
+
+    def enter(self, arguments: object) -> Call | None:
+        """Note the arguments of a call, if it may be one that trains."""
+        if not torch.is_grad_enabled():
+            return None
+        random = random_states()
+        self._drawn |= {name for name, state in self._random.items() if random.get(name) != state}
+        inputs = tuple(
+            Input(fingerprint=of_value(leaf, DATA_RUNS), is_computed=self._is_computed(leaf))
+            for leaf in data_in(arguments)
+        )
+        self._calls.append(call := Call(inputs=inputs, random=random))
+        return call
+
+    def leave(self, call: Call | None, output: object) -> None:
+        """Note the result of a call."""
+        for tensor in leaves(output):
+            if (memory := _memory_of(tensor)) is not None:
+                self._computed[id(memory)] = memory
+            if call and getattr(tensor, "grad_fn", None) is not None:
+                tensor.register_hook(call.note_backward)
+        if call:
+            self._random = random_states()
+
+    def deliver(self, dataset: Any, indices: Any, batch: object, *, has_workers: bool) -> None:
+        """Note a batch of a loader."""
+        while isinstance(dataset, torch.utils.data.Subset):  # a random split hides behind equal indices
+            if isinstance(indices, list):
+                indices = [int(dataset.indices[index]) for index in indices]
+            dataset = dataset.dataset
+        is_stream = isinstance(dataset, torch.utils.data.IterableDataset)
+        size = len(dataset) if not is_stream and hasattr(dataset, "__len__") else ""
+        self._deliveries[f"{type(dataset).__name__} {size}"] = Delivery(
+            indices=None if is_stream or indices is None else of_text([of_value(one) for one in leaves(indices)]),
+            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),
+            has_workers=has_workers,
+        )
+
+    def take(self) -> Batch:
+        """Return the data since the last update. A call without a backward pass was an evaluation."""
+        calls = [call for call in self._calls if call.has_backward] or list(self._calls)
+        distinct = dict.fromkeys(call.inputs for call in calls)  # a line search repeats a batch, any number of times
+        self._random = random_states()
+        batch = Batch(
+            inputs=tuple(one for inputs in distinct for one in inputs),
+            deliveries=self._deliveries,
+            random=calls[0].random if calls else self._random,
+            drawn=tuple(sorted(self._drawn)),
+        )
+        self._calls.clear()
+        self._deliveries, self._drawn = {}, set()
+        return batch
+
+    def _is_computed(self, leaf: Any) -> bool:
+        if isinstance(leaf, torch.nn.Parameter) or getattr(leaf, "grad_fn", None) is not None:
+            return True
+        return id(_memory_of(leaf)) in self._computed
+
+
+def _memory_of(leaf: Any) -> Any:
+    is_plain = type(leaf) is torch.Tensor and leaf.layout == torch.strided
+    return leaf.untyped_storage() if is_plain else None

@@ -1,0 +1,100 @@
+"""Fingerprints of tensors. They read a sample of a large tensor, and do no arithmetic."""
+
+from __future__ import annotations
+
+import ctypes
+import dataclasses
+import hashlib
+from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+RUN = 64
+"""A sample consists of runs of so many neighbours, spread over the tensor. Single numbers would each miss the cache."""
+
+WEIGHT_RUNS, DATA_RUNS = 32, 1024
+"""Data gets the larger sample, because much of it may be padding."""
+
+_DEEPEST = 6
+_PLAIN = (str, bytes, int, float)
+
+
+def of_text(value: object) -> str:
+    """Return the fingerprint of a value's ``repr()``."""
+    return _digest(repr(value).encode())
+
+
+def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
+    """Return the fingerprint of one of the :func:`leaves`. A single number has the same one in any type."""
+    if isinstance(value, torch.Tensor):
+        sample = value if type(value) is torch.Tensor and not value.ndim else sample_of(value, runs)
+        if sample.numel() != 1:
+            return _digest(ctypes.string_at(sample.data_ptr(), sample.numel() * sample.element_size()))
+        value = sample.item()
+    if _is_array(value):
+        return of_text(value.tolist()) if value.dtype.hasobject else _digest(value.tobytes())
+    return of_text(float(value) if hasattr(value, "__float__") else value)
+
+
+def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
+    """Return some numbers of this process's part of a tensor, side by side on the CPU."""
+    tensor = tensor.detach()
+    if type(tensor) is not torch.Tensor or tensor.is_nested or tensor.layout != torch.strided:
+        tensor = _values_of(tensor)
+    if tensor.is_meta or not tensor.untyped_storage().nbytes():  # FSDP frees the memory of tensors that live on
+        return torch.empty(0, device="cpu")
+    tensor = tensor.contiguous()
+    if (size := tensor.numel()) > runs * RUN:
+        tensor = tensor.as_strided((runs, RUN), ((size - RUN) // (runs - 1), 1)).contiguous()
+    return tensor if tensor.is_cpu else tensor.cpu()
+
+
+def _values_of(tensor: Any) -> Any:
+    """Return the dense tensor inside a sharded, nested, sparse or quantized one."""
+    if hasattr(tensor, "to_local"):
+        tensor = tensor.to_local()
+    if tensor.is_nested:
+        return tensor.values()
+    if tensor.layout != torch.strided:
+        return tensor.to_sparse_coo().coalesce().values()
+    if hasattr(tensor, "__tensor_flatten__"):
+        return _values_of(getattr(tensor, tensor.__tensor_flatten__()[0][0]))
+    return tensor
+
+
+def leaves(value: Any, depth: int = 0) -> Iterator[Any]:
+    """Yield the tensors, arrays, numbers, modules and plain lists in a batch or a state, in a fixed order."""
+    if isinstance(value, (torch.Tensor, torch.nn.Module, int, float)) or type(value).__module__ == "numpy":
+        yield value
+        return
+    if isinstance(value, Mapping):
+        members = [value[key] for key in sorted(value, key=str)]
+    elif isinstance(value, (list, tuple)):
+        if value and all(isinstance(member, _PLAIN) for member in value):
+            yield list(value)
+            return
+        members = list(value)
+    elif dataclasses.is_dataclass(value):
+        members = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    elif isinstance(value, SimpleNamespace) or hasattr(type(value), "to"):  # a class for batches
+        members = [getattr(value, "__dict__", None)]
+    else:
+        return
+    if depth < _DEEPEST:
+        for member in members:
+            yield from leaves(member, depth + 1)
+
+
+def data_in(value: Any) -> list[Any]:
+    """Return the leaves that can be training data. Single numbers cannot: they are counters and settings."""
+    return [leaf for leaf in leaves(value) if isinstance(leaf, (torch.Tensor, list)) or _is_array(leaf)]
+
+
+def _is_array(leaf: Any) -> bool:
+    return hasattr(leaf, "tobytes") and bool(leaf.ndim)
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha1(data, usedforsecurity=False).hexdigest()[:16]

@@ -1,0 +1,53 @@
+"""Calls a function when the program has imported a module."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+
+def after_import(name: str, act: Callable[[], None]) -> None:
+    """Call ``act`` once, when the module is complete. That may be now."""
+    if name in sys.modules:
+        act()
+    else:
+        sys.meta_path.insert(0, _Finder(name, act))
+
+
+class _Finder:
+    def __init__(self, name: str, act: Callable[[], None]) -> None:
+        self._name, self._act = name, act
+        self._is_off = False
+
+    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != self._name or self._is_off:
+            return None
+        self._is_off = True  # another finder may ask all finders in turn
+        try:
+            specs = (one.find_spec(name, path, target) for one in sys.meta_path if hasattr(one, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._is_off = False
+        if spec and spec.loader:
+            spec.loader = _Loader(spec.loader, self._finish)  # type: ignore[assignment]
+        return spec
+
+    def _finish(self) -> None:
+        self._is_off = True  # to leave sys.meta_path would disturb an import in another thread
+        self._act()
+
+
+class _Loader:
+    def __init__(self, loader: Any, act: Callable[[], None]) -> None:
+        self._loader, self._act = loader, act
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._act()

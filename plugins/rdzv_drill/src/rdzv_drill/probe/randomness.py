@@ -1,0 +1,22 @@
+"""Reads the global generators of random numbers."""
+
+from __future__ import annotations
+
+import sys
+
+import torch
+
+from .fingerprints import DATA_RUNS, of_text, of_value
+
+
+def random_states() -> dict[str, str]:
+    """Return a fingerprint for each generator that the program can have used."""
+    states = {"torch": of_value(torch.get_rng_state(), DATA_RUNS)}
+    if torch.cuda.is_initialized():
+        states["CUDA"] = of_value(torch.cuda.get_rng_state())
+    if python := sys.modules.get("random"):
+        states["Python"] = str(hash(python.getstate()[1]))
+    if numpy := sys.modules.get("numpy.random"):
+        state = numpy.get_state(legacy=False)["state"]
+        states["NumPy"] = of_text([of_value(state[key]) for key in sorted(state)])
+    return states

@@ -1,0 +1,93 @@
+"""Writes a record for each update of an optimizer, and holds the process after the last step."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from typing import Any
+
+import torch
+
+from .batches import Batches
+from .fingerprints import of_text, sample_of
+from .journal import Journal
+from .records import State, Update
+from .states import States, parameters_of
+
+
+class Updates:
+    """Of one process."""
+
+    def __init__(self, journal: Journal, batches: Batches, last_step: int) -> None:
+        self._journal, self._batches, self._last_step = journal, batches, last_step
+        self._states = States()
+        self._counts: Counter[int] = Counter()
+        self._begun: dict[int, State] = {}
+        self.scaler: Any = None
+        """The gradient scaler whose ``step()`` runs now."""
+
+    @property
+    def step(self) -> int:
+        """The number of steps so far."""
+        return max(self._counts.values(), default=0)
+
+    @property
+    def count(self) -> int:
+        """The number of updates so far."""
+        return self._counts.total()
+
+    def begin(self, optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+        """The hook before ``step()``. With a closure, as in Lightning, the forward pass is still to come."""
+        with self._journal.catching():
+            has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
+            if "param_groups" in vars(optimizer) and (has_closure or not _is_empty(optimizer)):
+                self._begun[id(optimizer)] = self._states.read(optimizer, self.scaler)
+
+    def end(self, optimizer: Any, *_: object) -> None:
+        """The hook after ``step()``. If an optimizer calls another, only the inner one counts."""
+        if state := self._begun.get(id(optimizer)):
+            self._begun.clear()
+            self._write(optimizer, state, is_skipped=False)
+
+    def skip(self, optimizer: Any) -> None:
+        """Note a step that the scaler has left out. It has used its batch."""
+        with self._journal.catching():
+            while "param_groups" not in vars(optimizer):  # a framework's wrapper
+                optimizer = vars(optimizer).get("optimizer") or optimizer._optimizer
+            self._write(optimizer, self._states.read(optimizer, self.scaler), is_skipped=True)
+
+    def _write(self, optimizer: Any, state: State, *, is_skipped: bool) -> None:
+        with self._journal.catching():
+            number = self._states.number_of(optimizer)
+            self._counts[number] += 1
+            rank, world = _place()
+            update = Update(
+                pid=os.getpid(),
+                rank=rank,
+                world=world,
+                step=self.step,
+                optimizer=number,
+                kind=type(optimizer).__name__,
+                shapes=of_text([tuple(one.shape) for one in parameters_of(optimizer)]),
+                state=state,
+                batch=self._batches.take(),
+                at=time.monotonic(),
+                is_skipped=is_skipped,
+            )
+            self._journal.write("update", update)
+        while self.step >= self._last_step:  # the drill kills the job when all ranks are here
+            time.sleep(60)
+
+
+def _is_empty(optimizer: Any) -> bool:
+    """``get_state_dict()`` makes a step without a rate and without gradients, only to create the state."""
+    if any(group.get("lr") != 0 for group in optimizer.param_groups):
+        return False
+    return not any(one.grad is not None and sample_of(one.grad).any() for one in parameters_of(optimizer))
+
+
+def _place() -> tuple[int, int]:
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        return torch.distributed.get_rank(), torch.distributed.get_world_size()
+    return int(os.environ.get("RANK") or 0), int(os.environ.get("WORLD_SIZE") or 1)

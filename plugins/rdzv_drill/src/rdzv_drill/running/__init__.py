@@ -1,0 +1,1 @@
+"""Starts the command of a job, follows it, and ends all its processes."""

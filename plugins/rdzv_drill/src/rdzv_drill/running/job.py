@@ -1,0 +1,65 @@
+"""One start of the command, below a keeper and with the probe in its environment."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from rdzv_drill import probe
+from rdzv_drill.probe.journal import JOURNAL, LAST_STEP
+from rdzv_drill.running.processes import descendants
+
+_KEEPER = (
+    "import sys; sys.path[:] = sys.argv[1].split(':'); import json; from rdzv_drill.running.keeper import keep; "
+    "keep(sys.argv[3:], json.loads(sys.argv[2]))"
+)
+"""It takes our path: with ``-c`` or ``-m`` alone, a file in the job's folder could hide a module."""
+
+
+def variables_for(journal: Path, last_step: int) -> dict[str, str]:
+    """Return the environment variables that bring the probe into each Python."""
+    path = [str(Path(probe.__file__).with_name("site")), os.environ.get("PYTHONPATH")]
+    return {
+        "PYTHONPATH": os.pathsep.join(filter(None, path)),
+        "PYTHONUNBUFFERED": "1",  # or the kill would drop the end of the log
+        JOURNAL: str(journal),
+        LAST_STEP: str(last_step),
+    }
+
+
+class Job:
+    """A context manager. When it is left, all processes of the job have ended."""
+
+    def __init__(self, command: Sequence[str], journal: Path, log: Path, last_step: int) -> None:
+        variables = variables_for(journal, last_step)
+        with log.open("wb") as output:
+            self._keeper = subprocess.Popen(
+                [sys.executable, "-c", _KEEPER, ":".join(sys.path), json.dumps(variables), *command],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=output,
+                start_new_session=True,
+            )
+        self._end: int | str | None = None
+
+    def __enter__(self) -> Job:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._keeper.communicate()
+
+    def end(self) -> int | str | None:
+        """Return the command's exit status, or why it did not start; None while it runs."""
+        assert self._keeper.stdout
+        if self._end is None and select.select([self._keeper.stdout], [], [], 0)[0]:
+            self._end = json.loads(self._keeper.stdout.readline() or '"the process that keeps the job has ended"')
+        return self._end
+
+    def processes(self) -> list[int]:
+        """Return the ids of the job's living processes."""
+        return descendants(self._keeper.pid)

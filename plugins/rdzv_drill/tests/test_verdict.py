@@ -1,0 +1,249 @@
+"""The verdict on made-up journals. The first start saves after step 2, and is killed at step 5."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from rdzv_drill import report
+from rdzv_drill.judging import findings
+from rdzv_drill.judging.findings import Cost, Outcome, Remedy, Result
+from rdzv_drill.judging.starts import GRACE, Ending, Start, Watch, ending_of
+from rdzv_drill.judging.verdict import judge, obstacle, steps_to_repeat
+from rdzv_drill.probe.records import Batch, Delivery, Input, State, Update
+
+RIGHT, WRONG, UNKNOWN = Outcome
+
+
+def update(n: int, rank: int = 0, optimizer: int = 1, **changes) -> Update:
+    """Step ``n`` of a right script. A change is a field of any record; ``{n}`` in its texts stands for the step."""
+
+    def fill(value):
+        value = value(n) if callable(value) else value
+        return value.format(n=n) if isinstance(value, str) else value
+
+    def changed(record):
+        return replace(record, **{name: fill(value) for name, value in changes.items() if hasattr(record, name)})
+
+    state = State(weights=f"w{optimizer}.{n}", moments=f"m{optimizer}.{n}", rates=(n / 10,))
+    batch = Batch(inputs=inputs(f"x{rank}.{{n}}")(n), random={"torch": "unused"})
+    place = {"pid": rank, "rank": rank, "world": 2, "step": n, "optimizer": optimizer, "at": 10.0 + n}
+    return changed(Update(**place, kind="Adam", shapes=f"s{optimizer}", state=changed(state), batch=changed(batch)))
+
+
+def inputs(*texts: str):
+    """A text that begins with ``=`` is computed by a module."""
+    return lambda n: tuple(Input(fingerprint=text.format(n=n), is_computed=text[0] == "=") for text in texts)
+
+
+def loader(indices: str | None, *parts: str, has_workers: bool = False):
+    def deliveries(n: int):
+        texts = tuple(part.format(n=n) for part in parts)
+        return {"data": Delivery(indices=indices and indices.format(n=n), parts=texts, has_workers=has_workers)}
+
+    return deliveries
+
+
+def start(steps, changes=None, *, only=None, optimizers=(1,), **fields) -> Start:
+    """Two ranks make these steps. ``only`` names the rank or the optimizer that gets the changes."""
+    updates = []
+    for count, n in enumerate(steps, 1):
+        for place in ({"rank": rank, "optimizer": number} for rank in (0, 1) for number in optimizers):
+            own = (changes or {}) if (only or {}).items() <= place.items() else {}
+            updates.append(replace(update(n, **place, **own), step=count))
+    usual = {"ending": Ending.KILLED, "last_step": 5, "began": 6.0, "saves": (2,), "updates": tuple(updates)}
+    return Start(**usual | fields)
+
+
+FIRST, REPEATED = range(1, 6), range(3, 6)
+DRAWN = {"drawn": ("torch",), "random": lambda n: {"torch": f"r{n}"}}
+OTHER = {"drawn": ("torch",), "random": lambda n: {"torch": f"other{n}"}}
+AVERAGE = {"copies": lambda n: ("frozen", f"c{n}")}
+LOADED = {"inputs": inputs("x{n}"), "deliveries": loader("i{n}", "x{n}", "y{n}", has_workers=True)}
+PLATEAU = {"schedules": (("ReduceLROnPlateau", ""),)}
+LATER_RATE = {"rates": lambda n: (0.3 if n == 3 else 0.01,)}
+
+# What both starts have, what the second has instead, the outcome, and a row of the table.
+TABLE = {
+    "all is the same": ({}, {}, RIGHT, "batches restored"),
+    "other weights": ({}, {"weights": "?"}, WRONG, "weights not restored they are not those after step 2"),
+    "the initial weights": ({}, {"weights": "w1.1"}, WRONG, "weights not restored they are not those after step 2"),
+    "an empty optimizer": ({}, {"moments": "m1.1"}, WRONG, "the state of Adam is not that after step 2"),
+    "later arithmetic differs": ({}, {"weights": lambda n: "w1.3" if n == 3 else "?"}, RIGHT, "weights restored"),
+    "no state": ({"moments": "none"}, {}, RIGHT, "optimizer restored"),
+    "a later rate": ({}, LATER_RATE, WRONG, "the rate in step 4 is 0.01, and was 0.4"),
+    "a rate up to rounding": ({}, {"rates": lambda n: (n / 10 + 1e-12,)}, RIGHT, "learning rate restored"),
+    "a rate that follows the loss": (PLATEAU, LATER_RATE, RIGHT, "learning rate restored"),
+    "such a rate is not loaded": (PLATEAU, {"rates": (1.0,)}, WRONG, "the rate in step 3 is 1, and was 0.3"),
+    "another overflow": ({}, {**LATER_RATE, "is_skipped": True}, RIGHT, "learning rate restored"),
+    "a lost schedule": ({"schedules": (("StepLR", "2"),)}, {"schedules": (("StepLR", "0"),)}, WRONG, "the StepLR is"),
+    "a finished schedule": ({"schedules": (("LinearLR", ""),)}, {"schedules": (("LinearLR", "5"),)}, RIGHT, ""),
+    "a lost scale": ({"scale": 8.0}, {"scale": 64.0}, WRONG, "the scale is 64, and was 8"),
+    "an average": (AVERAGE, {}, RIGHT, "model copies restored"),
+    "a lost average": (AVERAGE, {"copies": ("frozen",)}, WRONG, "model copies not restored"),
+    "a copy for an evaluation": ({"copies": lambda n: (f"c{n > 2}",)}, {"copies": ()}, RIGHT, ""),
+    "dropout": ({**DRAWN, "drawn": ()}, {**OTHER, "drawn": ()}, RIGHT, "random numbers remark those of torch differ"),
+    "restored generators": (DRAWN, {}, RIGHT, "random numbers restored"),
+    "an unused generator": ({}, {"random": {"torch": "?"}}, RIGHT, "random numbers not used"),
+    "the data begins anew": (
+        {"inputs": inputs("x{n}")},
+        {"inputs": lambda n: inputs("x{n}")(n - 2)},
+        WRONG,
+        "step 3 gets the batch of step 1 again",
+    ),
+    "the last batch": ({"inputs": inputs("x{n}")}, {"inputs": lambda n: inputs("x{n}")(n % 5)}, WRONG, "step 5 gets"),
+    "fewer parts": ({"inputs": inputs("a{n}", "b{n}")}, {"inputs": inputs("b{n}")}, WRONG, "gets another batch"),
+    "no batch": ({"inputs": ()}, {}, UNKNOWN, "batches unknown the drill saw no batch"),
+    "noise or samples": (DRAWN, {**OTHER, "inputs": inputs("?{n}")}, UNKNOWN, "may be other samples"),
+    "not noise, for it is restored": (DRAWN, {"inputs": inputs("?{n}")}, WRONG, "step 3 gets another batch"),
+    "noise beside the samples": (
+        {**DRAWN, "inputs": inputs("x{n}", "z{n}")},
+        {**OTHER, "inputs": inputs("x{n}", "z1")},
+        RIGHT,
+        "batches remark",
+    ),
+    "a mask proves nothing": (
+        {**DRAWN, "inputs": inputs("mask", "x{n}")},
+        {**OTHER, "inputs": inputs("mask", "?{n}")},
+        UNKNOWN,
+        "may be other samples",
+    ),
+    "outputs differ": ({"inputs": inputs("x{n}", "=a{n}")}, {"inputs": inputs("x{n}", "=b")}, RIGHT, ""),
+    "only outputs are seen": ({"inputs": inputs("=a{n}")}, {"inputs": inputs("=b{n}")}, UNKNOWN, ""),
+    "augmentation": (
+        LOADED,
+        {"inputs": inputs("?{n}"), "deliveries": loader("i{n}", "?{n}", "y{n}")},
+        RIGHT,
+        "batches remark",
+    ),
+    "equal indices only": (LOADED, {"inputs": inputs("?{n}"), "deliveries": loader("i{n}", "?{n}")}, UNKNOWN, ""),
+    "other indices": (LOADED, {"inputs": inputs("?{n}"), "deliveries": loader("?", "?{n}")}, WRONG, "another batch"),
+    "a shuffled evaluation": (LOADED, {"deliveries": loader("?", "?")}, RIGHT, "batches restored"),
+    "constant inputs": ({**LOADED, "inputs": inputs("grid")}, {"deliveries": loader("?", "?")}, WRONG, "another batch"),
+}
+
+
+def text_of(verdict) -> str:
+    return " ".join(report.as_text(verdict, None).split())
+
+
+@pytest.mark.parametrize(("both", "instead", "outcome", "row"), TABLE.values(), ids=TABLE)
+def test_the_repeated_steps_decide(both, instead, outcome, row):
+    verdict = judge(start(FIRST, both), start(REPEATED, both | instead))
+    assert verdict.outcome is outcome, text_of(verdict)
+    assert row in text_of(verdict)
+    assert sum(one.result is Result.NOT_RESTORED for one in verdict.findings) == (outcome is WRONG)
+
+
+EXITED, TWO = {"ending": Ending.EXITED}, {"optimizers": (1, 2)}
+IDLE = {"weights": lambda n: f"w{max(n, 4)}", "moments": "none"}
+TAKEN = ("The server socket has failed to listen. EADDRINUSE, message: address already in use",)
+STARTS = {
+    "one rank": (start(FIRST), start(REPEATED, {"moments": "?"}, only={"rank": 1}), WRONG, "on rank 1, the state of"),
+    "one rank begins anew": (
+        start(FIRST),
+        start(REPEATED, {"weights": "w1.1", "moments": "m1.1"}, only={"rank": 1}),
+        WRONG,
+        "on rank 1, they are not those after step 2",
+    ),
+    "the second optimizer": (
+        start(FIRST, **TWO),
+        start(REPEATED, {"moments": "?"}, only={"optimizer": 2}, **TWO),
+        WRONG,
+        "the state of optimizer 2 (Adam) is not",
+    ),
+    "an optimizer is left out": (start(FIRST, **TWO), start(REPEATED), WRONG, "optimizer 2 (Adam) in its turn"),
+    "from step 0": (start(FIRST), start([1, 2, 3]), WRONG, "it begins at step 0 again"),
+    "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "the first start never had these"),
+    "nothing was saved": (start(FIRST, saves=()), start([1, 2, 3]), UNKNOWN, "saw no checkpoint before the kill"),
+    "a save was not seen": (start(FIRST, saves=()), start(REPEATED), RIGHT, "went on after step 2"),
+    "nothing was learnt": (start(FIRST, IDLE), start(REPEATED, IDLE), UNKNOWN, "No weight has changed"),
+    "an older checkpoint": (start(FIRST, saves=(2, 4)), start(REPEATED), RIGHT, "checkpoint remark it loads that of"),
+    "it finishes": (start(FIRST), start(REPEATED, **EXITED, status=0), RIGHT, ""),
+    "it finishes early": (start(FIRST), start([3], **EXITED, status=0), WRONG, "ends after 1 of the repeated steps"),
+    "it does nothing": (start(FIRST), start([], **EXITED, status=0), WRONG, "ends before its first step"),
+    "it fails": (start(FIRST), start([], **EXITED, status=1, output=("KeyError",)), WRONG, "job: KeyError"),
+    "it fails later": (start(FIRST), start([3], **EXITED, status=1), WRONG, "fails with status 1 after 1 of"),
+    "it fails without a save": (start(FIRST, saves=()), start([], **EXITED, status=1), UNKNOWN, "saw no checkpoint"),
+    "it is killed": (start(FIRST), start([], **EXITED, status=-9), UNKNOWN, "was killed by signal 9"),
+    "its port is taken": (start(FIRST), start([], **EXITED, status=1, output=TAKEN), UNKNOWN, "failed with status 1"),
+    "it hangs": (start(FIRST), start([3], ending=Ending.TIMED_OUT), UNKNOWN, "stood still after step 1"),
+    "it restarts": (start(FIRST), start(REPEATED, {"pid": lambda n: n}), UNKNOWN, "as the same rank"),
+    "other ranks": (start(FIRST), start([], updates=(update(3),)), UNKNOWN, "has other ranks"),
+}
+
+
+@pytest.mark.parametrize(("first", "second", "outcome", "words"), STARTS.values(), ids=STARTS)
+def test_whole_starts(first, second, outcome, words):
+    assert obstacle(first) is None
+    verdict = judge(first, second)
+    assert verdict.outcome is outcome, text_of(verdict)
+    assert words in text_of(verdict)
+
+
+@pytest.mark.parametrize(
+    ("first", "words"),
+    [
+        (start([], ending=Ending.NOT_STARTED, error="x: No such file"), "did not start: x: No such file."),
+        (start([1], ending=Ending.PROBE_FAILED, error="TypeError"), "could not read the job: TypeError."),
+        (start([], ending=Ending.UNSEEN), "cannot see into it"),
+        (start([], ending=Ending.TIMED_OUT), "no step of an optimizer"),
+        (start([], updates=(update(5),), ending=Ending.RANKS_MISSING), "Only 1 of 2 ranks"),
+        (start([1, 2], **EXITED, status=0), "ended after step 2, before the kill at step 5"),
+        (start([1, 2], **EXITED, status=3), "failed with status 3 after step 2"),
+        (start([], **EXITED, status=0), "no step of an optimizer"),
+        (start([], **EXITED, status=0, is_probed=False), "saw no Python"),
+        (start(FIRST, {"pid": lambda n: n // 3}), "as the same rank"),
+    ],
+)
+def test_a_first_start_that_gives_nothing_to_compare(first, words):
+    assert obstacle(first).outcome is UNKNOWN
+    assert words in obstacle(first).reason
+
+
+@pytest.mark.parametrize(
+    ("watch", "ending"),
+    [
+        (Watch(seconds_without_step=99), None),
+        (Watch(seconds_without_step=101), Ending.TIMED_OUT),
+        (Watch(world=2, ranks_at_end=1), None),
+        (Watch(world=2, ranks_at_end=2), Ending.KILLED),
+        (Watch(world=2, ranks_at_end=1, seconds_without_step=GRACE + 1), Ending.RANKS_MISSING),
+        (Watch(end="No such file"), Ending.NOT_STARTED),
+        (Watch(end=1), Ending.EXITED),
+        (Watch(end=0, has_processes=False), Ending.EXITED),
+        (Watch(end=0), None),  # a shell script has put the job into the background
+        (Watch(end=0, seconds_without_step=GRACE + 1), Ending.EXITED),
+        (Watch(seconds_unseen=GRACE - 1), None),
+        (Watch(seconds_unseen=GRACE + 1), Ending.UNSEEN),
+        (Watch(ranks_at_end=1, has_trouble=True), Ending.PROBE_FAILED),
+    ],
+)
+def test_when_a_start_is_over(watch, ending):
+    assert ending_of(watch, timeout=100) is ending
+
+
+@pytest.mark.parametrize(("saves", "steps"), [((), 20), ((5, 10), 10), ((19,), 3)])
+def test_the_second_start_repeats_all_steps_since_the_last_save(saves, steps):
+    assert steps_to_repeat(start([], last_step=20, saves=saves)) == steps
+
+
+def test_the_cost_is_the_time_until_the_job_is_back():
+    cost = judge(start(FIRST), start(REPEATED)).cost
+    assert cost == Cost(resumed_after=2, steps=3, seconds=9.0, seconds_to_first_step=7.0)
+
+
+def test_json_has_the_verdict_and_the_ranks():
+    found = json.loads(report.as_json(judge(*STARTS["one rank"][:2]), Path("logs")))
+    assert list(found) == ["verdict", "status", "reason", "findings", "cost", "output", "logs"]
+    assert (found["verdict"], found["status"], found["logs"]) == ("wrong", 1, "logs")
+    assert [(row["part"], row["ranks"]) for row in found["findings"] if row["remedy"]] == [("optimizer", [1])]
+
+
+def test_each_remedy_links_to_a_heading():
+    links = {one.link for one in vars(findings).values() if isinstance(one, Remedy)}
+    assert links
+    for page, anchor in (link.split("#") for link in links):
+        assert f"\n## {anchor.replace('-', ' ')}\n" in (Path(__file__).parents[3] / page).read_text().lower()
