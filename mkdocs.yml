@@ -57,6 +57,7 @@ not_in_nav: |
 
 nav:
   - Start:
+      - All pages: docs/README.md
       - Overview: README.md
       - docs/first-job.md
       - docs/resumable.md

@@ -53,6 +53,14 @@ def test_a_spare_takes_the_place_of_the_node_that_the_readme_kills(reader):
     reader.read("node 3", "trains")
 
 
+def test_two_variables_of_the_readme_end_a_hang_on_one_node(reader):
+    """With the script of the page on hangs, fewer workers, and a shorter timeout."""
+    (reader.folder / "train.py").write_text(blocks("docs/hangs.md", "Try it")[0].text)
+    (block,) = blocks("README.md", "2. Protect one node")
+    _install, typed = block.text.split("\n", 1)
+    reader.play("node", typed.replace("=5m", "=5s").replace("=8", "=2") + "finished")
+
+
 def test_the_readme_meets_on_redis(reader):
     (reader.folder / "train.py").write_text("import os\nopen(f'rank-{os.environ[\"RANK\"]}', 'w').close()")
     with RedisServer() as server:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 import re
+from collections import Counter
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -59,3 +60,19 @@ def test_only_the_page_on_performance_reports_benchmarks():
     pages = [*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/*/README.md")]
     reporting = [page for page in pages if re.search(r"python (-m )?benchmarks[./]", page.read_text())]
     assert reporting == [ROOT / "docs" / "performance.md"]
+
+
+def test_the_readme_says_how_large_the_core_is():
+    rows = re.findall(r"^\| .* \| (`.*`) \| ([\d,]+) \|$", README, flags=re.MULTILINE)
+    said = {tuple(re.findall(r"`(.*?)`", folders)): int(lines.replace(",", "")) for folders, lines in rows}
+    counted: Counter[str] = Counter()
+    for path in (ROOT / "rdzv_core").rglob("*.py"):
+        top, *below = path.relative_to(ROOT / "rdzv_core").parts
+        counted[top if below else "."] += len(path.read_text().splitlines())
+    assert {folder for folders in said for folder in folders} == counted.keys() - {"_old"}
+    assert said == pytest.approx({folders: sum(counted[folder] for folder in folders) for folders in said}, rel=0.1)
+
+
+def test_the_front_page_lists_every_guide():
+    linked = set(re.findall(r"\]\((.*?)\)", (ROOT / "docs" / "README.md").read_text()))
+    assert {page.name for page in ROOT.glob("docs/*.md")} - linked == {"README.md"}
