@@ -71,6 +71,15 @@ def test_a_wrong_command_line_starts_nothing(words):
     assert (done.returncode, done.stdout, done.stderr[:6]) == (2, "", "usage:")
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs_torch
+@pytest.mark.timeout(300)
+def test_a_long_job_without_the_probe_is_ended_before_the_timeout():
+    done = drill(sys.executable, "-I", "-c", "import signal, torch; signal.pause()")
+    assert done.returncode == 2
+    assert "cannot see into it" in done.stdout
+
+
 def test_the_program_keeps_its_sitecustomize_and_its_path(tmp_path):
     (tmp_path / "sitecustomize.py").write_text("MINE = True")
     program = "import sys, sitecustomize; print(sitecustomize.MINE, sys.path[1], 'torch' in sys.modules)"

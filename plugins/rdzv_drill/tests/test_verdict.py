@@ -139,7 +139,6 @@ def test_the_repeated_steps_decide(both, instead, outcome, row):
 
 EXITED, TWO = {"ending": Ending.EXITED}, {"optimizers": (1, 2)}
 IDLE = {"weights": lambda n: f"w{max(n, 4)}", "moments": "none"}
-TAKEN = ("The server socket has failed to listen. EADDRINUSE, message: address already in use",)
 STARTS = {
     "one rank": (start(FIRST), start(REPEATED, {"moments": "?"}, only={"rank": 1}), WRONG, "on rank 1, the state of"),
     "one rank begins anew": (
@@ -168,7 +167,12 @@ STARTS = {
     "it fails later": (start(FIRST), start([3], **EXITED, status=1), WRONG, "fails with status 1 after 1 of"),
     "it fails without a save": (start(FIRST, saves=()), start([], **EXITED, status=1), UNKNOWN, "saw no checkpoint"),
     "it is killed": (start(FIRST), start([], **EXITED, status=-9), UNKNOWN, "was killed by signal 9"),
-    "its port is taken": (start(FIRST), start([], **EXITED, status=1, output=TAKEN), UNKNOWN, "failed with status 1"),
+    "its port is taken": (
+        start(FIRST),
+        start([], **EXITED, status=1, is_disturbed=True),
+        UNKNOWN,
+        "failed with status 1",
+    ),
     "it hangs": (start(FIRST), start([3], ending=Ending.TIMED_OUT), UNKNOWN, "stood still after step 1"),
     "it restarts": (start(FIRST), start(REPEATED, {"pid": lambda n: n}), UNKNOWN, "as the same rank"),
     "other ranks": (start(FIRST), start([], updates=(update(3),)), UNKNOWN, "has other ranks"),

@@ -8,6 +8,7 @@ import copy
 import itertools
 import os
 import pickle
+import signal
 import sys
 from pathlib import Path
 
@@ -85,6 +86,8 @@ if FILE.exists() and not has("bad-no-load"):
     step = (
         STEPS if has("bad-end") else state["step"] + has("bad-next") + state["missing" if has("bad-crash") else "zero"]
     )
+    if has("killed"):
+        signal.raise_signal(signal.SIGKILL)
     for name, part in parts.items():
         if not has(f"bad-{name}") and not has(f"bad-{name}-on-{rank}"):
             part.load_state_dict(state[name])
@@ -129,7 +132,9 @@ def backward():
 def save():
     if has("zero"):
         optimizer.consolidate_state_dict()
-    if rank == 0:
+    if has("lists"):
+        FILE.write_bytes(pickle.dumps({name: one.tolist() for name, one in model.state_dict().items()}))
+    elif rank == 0:
         state = {"step": step, "zero": 0, **{name: part.state_dict() for name, part in parts.items()}}
         FILE.write_bytes(pickle.dumps(state)) if has("pickle") else torch.save(state, FILE)
 

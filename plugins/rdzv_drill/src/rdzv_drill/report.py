@@ -19,7 +19,7 @@ def as_text(verdict: Verdict, logs: Path | None) -> str:
     """Return a table, the remedies and the cost. The last line is the verdict."""
     width = max((len(finding.part) for finding in verdict.findings), default=0)
     rows = [f"{one.part:{width}}  {one.result.value:12}  {one.detail}".rstrip() for one in verdict.findings]
-    remedies = [f"{one.remedy.text} See {one.remedy.link}" for one in verdict.findings if one.remedy]
+    remedies = [f"{one.text} See {one.link}" for one in dict.fromkeys(row.remedy for row in verdict.findings) if one]
     output = ["The last output of the job:", *(f"  {line}" for line in verdict.output)] if verdict.output else []
     end = [
         *([_cost(verdict.cost)] if verdict.cost else []),

@@ -42,6 +42,8 @@ class Start:
     error: str = ""
     """Why the command did not start, or the probe has failed."""
     output: tuple[str, ...] = ()
+    is_disturbed: bool = False
+    """Its log shows a cause outside the script: a port was taken, or a worker was killed."""
 
     def by_rank(self) -> dict[int, list[Update]]:
         """Return the updates of each rank."""

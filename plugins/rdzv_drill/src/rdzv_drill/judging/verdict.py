@@ -65,7 +65,10 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
         return _unknown(_no_checkpoint(first))
     is_initial = all(new[rank][0].state.weights == old[rank][0].state.weights for rank in old)
     if is_initial and not _has_trained(first):
-        return _unknown(f"No weight has changed before the checkpoint of step {first.saves[-1]}. Kill the job later.")
+        return _unknown(
+            f"No weight has changed before the checkpoint of step {first.saves[-1]}. "
+            "So a resume looks like a new start. Check that the model learns, or choose a later step."
+        )
     if is_initial:
         detail = f"it begins at step 0 again, although it has saved after step {first.saves[-1]}"
     else:
@@ -85,8 +88,7 @@ def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
     """The second start has not made its steps. That is the script's fault if it has ended by itself."""
     reason = _why_over(second, "second")
     is_own_end = second.ending is Ending.EXITED and second.status is not None and 0 <= second.status < 126
-    is_port_taken = any("address already in use" in line.lower() for line in second.output)
-    if not is_own_end or is_port_taken or not second.is_probed:
+    if not is_own_end or second.is_disturbed or not second.is_probed:
         return _unknown(reason, second)
     if not first.saves and not rows:
         return _unknown(f"{reason} {_no_checkpoint(first)}", second)

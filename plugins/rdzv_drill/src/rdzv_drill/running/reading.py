@@ -53,8 +53,17 @@ class JournalReader:
 
 def last_output(log: Path) -> tuple[str, ...]:
     """Return the lines that most likely say why a job has ended: those up to its first exception, or the last."""
-    with log.open("rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL))
-        lines = [line.rstrip()[:300] for line in file.read().decode(errors="replace").splitlines() if line.strip()]
+    lines = [line.rstrip()[:300] for line in _tail(log).splitlines() if line.strip()]
     errors = (at for at, line in enumerate(lines, 1) if re.match(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)\b", line))
     return tuple(lines[: next(errors, None)][-LAST_LINES:])
+
+
+def is_disturbed(log: Path) -> bool:
+    """Whether a port was taken, or torchrun reports that a worker was killed, as for lack of memory."""
+    return re.search(r"address already in use|exitcode\s*: -9\b", _tail(log), re.IGNORECASE) is not None
+
+
+def _tail(log: Path) -> str:
+    with log.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL))
+        return file.read().decode(errors="replace")

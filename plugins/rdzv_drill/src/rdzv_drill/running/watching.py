@@ -9,7 +9,7 @@ from pathlib import Path
 from rdzv_drill.judging.starts import Ending, Start, Watch, ending_of
 from rdzv_drill.running.job import Job
 from rdzv_drill.running.processes import bytes_written, has_torch
-from rdzv_drill.running.reading import JournalReader, last_output
+from rdzv_drill.running.reading import JournalReader, is_disturbed, last_output
 
 POLL, LOOK_EVERY, SAY_EVERY = 0.02, 1.0, 5.0
 """Seconds between two reads of the journal, two looks at the processes, and two lines of progress."""
@@ -38,6 +38,7 @@ def run_start(command: Sequence[str], stem: Path, last_step: int, timeout: float
         status=end if isinstance(end, int) else None,
         error=end if isinstance(end, str) else "".join(journal.troubles[:1]),
         output=last_output(log),
+        is_disturbed=is_disturbed(log),
     )
 
 
