@@ -97,13 +97,8 @@ def test_make_dist_needs_neither_torch_nor_the_tools_of_the_tests(tmp_path):
 @pytest.mark.exhaustive
 @pytest.mark.needs_torch
 @pytest.mark.parametrize("way", ["From a clone", "From git", "Without network access"])
-def test_the_drill_passes_a_script_after_each_way_to_install(shell, way, request):
-    commands = WAYS[way].replace("redis", "drill")
-    if way == "From a clone":
-        commands = f"cd rdzv-core\n{commands}"
-    elif way == "Without network access":
-        commands = commands.replace("make dist", f"cp -r '{request.getfixturevalue('dist')}' dist")
-    shell(commands)
+def test_the_drill_passes_a_script_after_each_way_to_install(shell, way):
+    shell("cd rdzv-core\n" + WAYS[way].replace("redis", "drill"))
     script = "mv rdzv-core/plugins/rdzv_drill/tests/trainee.py .; rm -rf rdzv-core"
     assert shell(f"{script}; rdzv drill --kill-at=8 -- python trainee.py .").endswith("The script resumes rightly.\n")
 
