@@ -125,7 +125,10 @@ class Redis:
                 self._client.echo(THE_END)
                 return int(counter.communicate(timeout=60)[0])
 
-            yield count
+            try:
+                yield count
+            finally:
+                counter.kill()  # after a round that has failed, it would wait for ever
 
     def _bytes(self) -> int:
         info = self._client.info("stats")
