@@ -39,6 +39,18 @@ def test_a_right_script_gets_status_0(tmp_path):
     assert not list(tmp_path.glob("rdzv-drill-*"))
 
 
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(300)
+def test_a_script_may_resume_only_after_a_restart_by_its_launcher(tmp_path):
+    (tmp_path / "train.py").write_text(f"""if True:
+        import os, runpy, sys
+        sys.argv += ["bad-no-load"] if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" else []
+        runpy.run_path({TRAINEE[1]!r}, run_name="__main__")""")
+    done = drill("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "train.py", ".", "ddp")
+    assert done.returncode == 0, done.stdout
+
+
 @pytest.mark.needs_torch
 @pytest.mark.timeout(300)
 def test_a_wrong_script_gets_status_1():

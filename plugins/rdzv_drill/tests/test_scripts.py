@@ -12,7 +12,6 @@ from rdzv_drill.drill import start_twice
 from rdzv_drill.judging.findings import Outcome, Result, Verdict
 from rdzv_drill.report import as_text
 from rdzv_drill.running import watching
-from rdzv_drill.running.job import variables_for
 
 from tests.jobs.fork_server import ForkServer
 
@@ -34,9 +33,9 @@ def forks():
 @pytest.fixture
 def drill(forks, tmp_path, monkeypatch):
     class ForkedJob:
-        def __init__(self, command, journal, log, last_step):
+        def __init__(self, command, of_the_probe, log):
             variables = {"OMP_NUM_THREADS": "1", "RES_OPTIONS": "timeout:1 attempts:1", "CUDA_VISIBLE_DEVICES": ""}
-            self._fork = forks.start(command, os.environ | variables | variables_for(journal, last_step), log)
+            self._fork = forks.start(command, os.environ | variables | of_the_probe, log)
             self.end, self.processes = self._fork.poll, list
 
         def __enter__(self):

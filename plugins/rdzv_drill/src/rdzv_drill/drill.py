@@ -40,12 +40,12 @@ def drill(command: Sequence[str], *, kill_at: int, timeout: float, as_json: bool
 def start_twice(command: Sequence[str], folder: Path, kill_at: int, timeout: float) -> Verdict:
     """Run both starts, with their logs and journals in ``folder``, and judge them."""
     _say(f"First start: it runs until step {kill_at}.")
-    first = run_start(command, folder / "first", kill_at, timeout, _say)
+    first = run_start(command, folder / "first", kill_at, timeout, _say, is_restart=False)
     if verdict := obstacle(first):
         return verdict
     steps = steps_to_repeat(first)
     _say(f"Killed the job at step {kill_at}. Second start: it runs for {steps} steps.")
-    return judge(first, run_start(command, folder / "second", steps, timeout, _say))
+    return judge(first, run_start(command, folder / "second", steps, timeout, _say, is_restart=True))
 
 
 def _say(text: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from .imports import after_import
-from .journal import JOURNAL, LAST_STEP, Journal
+from .journal import IS_RESTART, JOURNAL, LAST_STEP, Journal
 
 
 def install() -> None:
@@ -17,6 +17,8 @@ def install() -> None:
     if JOURNAL not in os.environ:
         return
     journal, last_step = Journal(os.environ[JOURNAL]), int(os.environ[LAST_STEP])
+    if os.environ.get(IS_RESTART):
+        _pose_as_a_restart()
 
     def watch() -> None:
         with journal.catching():
@@ -27,3 +29,10 @@ def install() -> None:
     journal.greet()
     os.register_at_fork(after_in_child=journal.greet)
     after_import("torch", watch)
+
+
+def _pose_as_a_restart() -> None:
+    """Some scripts resume only after a restart by their launcher. This launcher is new, and knows of none."""
+    for name, first in (("TORCHELASTIC_RESTART_COUNT", 0), ("RDZV_ROUND", 1)):
+        if os.environ.get(name) == str(first):
+            os.environ[name] = str(first + 1)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-JOURNAL, LAST_STEP = "RDZV_DRILL_JOURNAL", "RDZV_DRILL_LAST_STEP"
+JOURNAL, LAST_STEP, IS_RESTART = "RDZV_DRILL_JOURNAL", "RDZV_DRILL_LAST_STEP", "RDZV_DRILL_IS_RESTART"
 """The variables by which the drill tells the probe where to write, and after which step to wait for the kill."""
 
 

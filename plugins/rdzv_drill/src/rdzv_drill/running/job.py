@@ -7,11 +7,11 @@ import os
 import select
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rdzv_drill import probe
-from rdzv_drill.probe.journal import JOURNAL, LAST_STEP
+from rdzv_drill.probe.journal import IS_RESTART, JOURNAL, LAST_STEP
 from rdzv_drill.running.processes import descendants
 
 _KEEPER = (
@@ -21,7 +21,7 @@ _KEEPER = (
 """It takes our path: with ``-c`` or ``-m`` alone, a file in the job's folder could hide a module."""
 
 
-def variables_for(journal: Path, last_step: int) -> dict[str, str]:
+def variables_for(journal: Path, last_step: int, *, is_restart: bool) -> dict[str, str]:
     """Return the environment variables that bring the probe into each Python."""
     path = [str(Path(probe.__file__).with_name("site")), os.environ.get("PYTHONPATH")]
     return {
@@ -29,14 +29,14 @@ def variables_for(journal: Path, last_step: int) -> dict[str, str]:
         "PYTHONUNBUFFERED": "1",  # or the kill would drop the end of the log
         JOURNAL: str(journal),
         LAST_STEP: str(last_step),
+        IS_RESTART: "1" if is_restart else "",
     }
 
 
 class Job:
     """A context manager. When it is left, all processes of the job have ended."""
 
-    def __init__(self, command: Sequence[str], journal: Path, log: Path, last_step: int) -> None:
-        variables = variables_for(journal, last_step)
+    def __init__(self, command: Sequence[str], variables: Mapping[str, str], log: Path) -> None:
         with log.open("wb") as output:
             self._keeper = subprocess.Popen(
                 [sys.executable, "-c", _KEEPER, ":".join(sys.path), json.dumps(variables), *command],

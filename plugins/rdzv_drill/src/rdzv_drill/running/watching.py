@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from rdzv_drill.judging.starts import Ending, Start, Watch, ending_of
-from rdzv_drill.running.job import Job
+from rdzv_drill.running.job import Job, variables_for
 from rdzv_drill.running.processes import bytes_written, has_torch
 from rdzv_drill.running.reading import JournalReader, is_disturbed, last_output
 
@@ -18,11 +18,13 @@ QUIET, LONGEST_SAVE = 0.3, 60.0
 """The kill waits until the job has written nothing for the first of these times, but no longer than the second."""
 
 
-def run_start(command: Sequence[str], stem: Path, last_step: int, timeout: float, say: Callable[[str], None]) -> Start:
+def run_start(
+    command: Sequence[str], stem: Path, last_step: int, timeout: float, say: Callable[[str], None], *, is_restart: bool
+) -> Start:
     """Run the command, and kill it after ``last_step``. The log and the journal get the name ``stem``."""
     log, path = stem.with_suffix(".log"), stem.with_suffix(".journal")
     journal, began = JournalReader(path), time.monotonic()
-    with Job(command, path, log, last_step) as job:
+    with Job(command, variables_for(path, last_step, is_restart=is_restart), log) as job:
         ending = _follow(job, journal, last_step, timeout, say)
         if ending is Ending.KILLED:
             _await_saves(job)
