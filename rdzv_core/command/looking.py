@@ -74,8 +74,8 @@ def _show(given: Namespace) -> int:
         seen = look(handler.backend)
         if seen.state == "unknown":
             seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
-        if namesakes := _namesakes(given.run, handler.backend):
-            seen = replace(seen, sentence=f"{seen.sentence} Other jobs with this id are these runs: {namesakes}.")
+        if namesakes := _name_namesakes(given.run, handler.backend):
+            seen = replace(seen, sentence=f"{seen.sentence} {namesakes}")
     if given.json:
         print_json({"run": given.run, **asdict(seen)})
     else:
@@ -83,11 +83,12 @@ def _show(given: Namespace) -> int:
     return int(seen.state in ("unknown", "unreadable"))
 
 
-def _namesakes(run: str, store: CoordinationBackend) -> str:
+def _name_namesakes(run: str, store: CoordinationBackend) -> str:
     """With ``RDZV_OVERRIDE``, a job whose id was taken has added something to it."""
     with suppress(RendezvousError):
         known = {*(store.runs() or ()), *(store.remembered_runs() or ())}
-        return visible(some(sorted(other for other in known if other.startswith(f"{run}@")), 8))
+        if others := sorted(other for other in known if other.startswith(f"{run}@")):
+            return f"Other jobs with this id are these runs: {visible(some(others, 8))}."
     return ""
 
 
@@ -137,6 +138,7 @@ def history_command(parser: ArgumentParser) -> Action:
 def _history(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         entries, has_nodes = handler.backend.history(), handler.backend.count() > 0
+        namesakes = _name_namesakes(given.run, handler.backend)
     events, account = list(read_events(entries)), read_account(entries, time.time() if has_nodes else None)
     told = zip(events, sentences(events), strict=True)
     if given.json:
@@ -150,6 +152,9 @@ def _history(given: Namespace) -> int:
             f"rdzv: there is no history of run '{given.run}', or the backend keeps none, or the run has another "
             "RDZV_RUN_KEY\n"
         )
+    if namesakes:
+        sys.stdout.flush()
+        sys.stderr.write(f"rdzv: {namesakes}\n")
     return int(not events)
 
 

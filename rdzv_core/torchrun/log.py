@@ -92,6 +92,7 @@ class NodeLog:
         """Why the round ends, as the log has said."""
         self._has_said_why = False
         """The log has said why this node leaves, or its error will."""
+        self._has_left = False
 
     def __call__(self, event: Event) -> None:
         """Log the event. Its values are in ``record.rdzv_event``."""
@@ -99,6 +100,11 @@ class NodeLog:
         level, text = self._line(event)
         if logger.isEnabledFor(level):
             logger.log(level, "%s", text, extra={"rdzv_event": event.to_dict()})
+
+    def leave_unheard(self, reason: str) -> None:
+        """Log the last line of a node that goes without a word to the store."""
+        level, text = self._last_line(f"This node leaves the run: {reason}.")
+        logger.log(level, "%s", text)
 
     def _line(self, event: Event) -> tuple[int, str]:
         is_news = True
@@ -109,7 +115,7 @@ class NodeLog:
             case RoundDecided() if event.round > 1 and event.changes:
                 return event.level, f"Round {event.round} has other nodes ({event.changes})."
             case NodeLeft():
-                return self._last_line(event)
+                return self._last_line(event.sentence)
             case RoundDecided() | MembersLost() | NodeDrained():
                 is_news = False
             case NodeJoining():
@@ -119,23 +125,23 @@ class NodeLog:
             case RunClosed():
                 is_news = event.outcome != "success" and not (self._cause and self._cause in event.reason)
             case RoundCompleted():
-                self._cause, self._has_said_why = "", False
+                self._cause, self._has_said_why, self._has_left = "", False, False
             case JoinGivenUp():  # a wait that a signal has interrupted ends with no error of its own
                 self._has_said_why |= event.error != RendezvousError.__name__
             case JoinVetoed():
                 self._has_said_why = True
         return event.level if is_news else logging.DEBUG, event.sentence
 
-    def _last_line(self, event: NodeLeft) -> tuple[int, str]:
-        outcome = self._outcome()
-        if outcome in ("failed", "no progress"):
-            return logging.DEBUG, event.sentence  # the last line follows torch's own report, and has the cause
+    def _last_line(self, sentence: str) -> tuple[int, str]:
+        outcome, had_left, self._has_left = self._outcome(), self._has_left, True
+        if had_left or outcome in ("failed", "no progress"):
+            return logging.DEBUG, sentence  # the last line of a failure follows torch's own report, and has the cause
         if outcome in VERBS and (summary := self.experience.describe(VERBS[outcome])):
-            return event.level, summary
+            return logging.INFO, summary
         if not self._has_said_why:
-            return event.level, f"{event.sentence} {self.experience.describe('The job has had')}".rstrip()
+            return logging.INFO, f"{sentence} {self.experience.describe('The job has had')}".rstrip()
         summary = self.experience.describe("This node leaves after")
-        return (event.level, summary) if summary else (logging.DEBUG, event.sentence)
+        return (logging.INFO, summary) if summary else (logging.DEBUG, sentence)
 
 
 _logs: weakref.WeakKeyDictionary[DynamicRendezvousHandler, NodeLog] = weakref.WeakKeyDictionary()

@@ -145,7 +145,6 @@ def test_a_second_job_with_a_taken_id_runs_and_keeps_its_run_when_the_first_has_
     job.environment |= {
         "RDZV_RUN_ID": "",
         "PET_RDZV_ID": "101",
-        "SLURM_JOB_ID": "7",
         "RDZV_NNODES": "2:3",
         "RDZV_LAST_CALL_TIMEOUT": "0.1",
     }
@@ -159,6 +158,8 @@ def test_a_second_job_with_a_taken_id_runs_and_keeps_its_run_when_the_first_has_
         job.wait(lambda nodes=nodes: all("trains as 101" in node.log() for node in nodes), "the job")
     assert rdzv(["show", "101", f"--endpoint={job.environment['RDZV_OVERRIDE']}"]) == 0
     (other,) = re.findall(r"these runs: (101@\S+)\.\n", capsys.readouterr().out)
+    assert rdzv(["history", "101", f"--endpoint={job.environment['RDZV_OVERRIDE']}"]) == 0
+    assert other in capsys.readouterr().err
     assert f"this one is run '{other}'" in job.nodes["c"].log()
 
     (job.folder / "ab").touch()

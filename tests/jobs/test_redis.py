@@ -253,6 +253,7 @@ def test_a_member_that_is_cut_off_hears_from_the_other_that_the_run_is_closed(re
             main(["--endpoint", f"redis://{server.endpoint}", "close", job.run_id, "--yes"])
         assert job.statuses() == {"a": 71, "b": 71}
         assert "another node has told it" in victim.log()
+        assert "Closed by hand after 1 round" in victim.log().splitlines()[-1]
 
 
 # --- ids ---------------------------------------------------------------------------------------------------------

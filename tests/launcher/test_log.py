@@ -146,3 +146,14 @@ def test_one_line_for_each_thing(happened: list, outcome: str | None, lines: lis
         log(event)
     assert [f"{r.levelname} {r.message}" for r in caplog.records if r.levelno > logging.DEBUG] == lines
     assert [record.rdzv_event for record in caplog.records] == [event.to_dict() for _, event in happened]
+
+
+def test_a_node_without_its_store_sums_up_once(caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("rdzv_core"), "propagate", True)
+    caplog.set_level(logging.INFO, "rdzv_core")
+    log = NodeLog(lambda: "success", iter([0, 0, 0, 30, 31]).__next__)
+    for _, event in FIRST:
+        log(event)
+    log.leave_unheard("the job has ended")
+    log(ends(31, 1)[1][1])
+    assert caplog.messages[len(START) :] == ["Succeeded after 1 round in 30 s."]

@@ -166,11 +166,11 @@ def test_a_node_0_that_names_itself_hosts_the_store_for_all(host):
     [
         ("bert-master-0:23456", "none", POD, ["bert-master-0:23456", "bert-master-0:23456@bert-master-0.team:23456"]),
         ("10.0.0.1:29500", "none", {}, ["node1:29500"]),
-        ("Node1.example", "101", {}, ["101", "101@node1:29400", "101@node1.example:29400"]),
-        ("node1:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500", "101@node1:29500"]),
-        ("localhost:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500"]),
+        ("Node1.example", "101", {}, ["101", "101@29400", "101@node1:29400", "101@node1.example:29400"]),
+        ("node1:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500", "101@29500", "101@node1:29500"]),
+        ("localhost:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500", "101@29500"]),
         ("node1:29500", "none", {"SLURM_JOB_ID": "8"}, ["slurm-8", "slurm-8@29500", "slurm-8@node1:29500"]),
-        ("algo-1:29500", "101", {}, ["101"]),
+        ("algo-1:29500", "101", {}, ["101", "101@29500"]),
         ("node1:29500", "101", {"RDZV_RUN_ID": "mine"}, ["mine"]),
     ],
 )

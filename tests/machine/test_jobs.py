@@ -25,6 +25,7 @@ TYPED = {  # what differs from JOB: what the node is before a first round, and a
     "a pod with the same name has a new address": ({"addresses": ("10.0.0.8",)}, SAME, SAME),
     "one job of the scheduler for each node": ({"scheduler": "8"}, SAME, SAME),
     "node 0 calls itself localhost": (LOCAL, SAME, SAME),
+    "the same without a scheduler": ({**LOCAL, "scheduler": ""}, DOUBTFUL, DOUBTFUL),
     "localhost in another job of the scheduler": ({**LOCAL, "scheduler": "8"}, LAUNCH, LAUNCH),
     "unless that is the master": ({**LOCAL, "addresses": ("10.0.0.1",), "scheduler": "8"}, SAME, SAME),
     "the same name in another cluster": ({"addresses": ("10.9.0.1",), "scheduler": "8"}, LAUNCH, LAUNCH),

@@ -81,7 +81,7 @@ def compare(own: Job, job: Job, *, has_begun: bool = True) -> Kin:
         # Nodes that were sent to one master may begin with different programs, as they may with torch.
         if (is_elsewhere or has_begun) and (_differ(own.program, job.program) or _differ(own.arguments, job.arguments)):
             return Kin.OTHER_COMMAND
-        if is_elsewhere:
+        if is_elsewhere or _may_be_elsewhere(own, job):
             return Kin.DOUBTFUL
     elif own.tag and job.tag and not _share_a_part(own.tag, job.tag):
         return Kin.LOOSE if own.tag.endswith("/") and job.tag.endswith("/") else Kin.OTHER_LAUNCH
@@ -100,6 +100,12 @@ def _is_elsewhere(one: Job, other: Job) -> bool:
     else:
         are_two = bool(one.addresses and other.addresses) and not (one.local or other.local)
     return are_two or _differ(one.scheduler, other.scheduler)
+
+
+def _may_be_elsewhere(one: Job, other: Job) -> bool:
+    """A node calls itself the master, on another machine than the other's master, and no scheduler says why."""
+    are_apart = bool(one.addresses and other.addresses) and set(one.addresses).isdisjoint(other.addresses)
+    return are_apart and (one.local or other.local) and not (one.scheduler and other.scheduler)
 
 
 def _differ(ours: str, theirs: str) -> bool:

@@ -80,7 +80,9 @@ class Override:
             hang = "After a hang it always restarts; RDZV_MAX_ROUNDS_WITHOUT_PROGRESS ends one that gets no further."
             has_restarts = restarts if self.max_restarts is None else self.max_restarts
             has_timeout = options["hang_timeout"] or options["stall_timeout"]
-            return " ".join(filter(None, [crash if has_restarts else "", hang if has_timeout else ""]))
+            if not has_timeout:
+                return crash if has_restarts else ""
+            return f"{crash if has_restarts else f'A crash ends the job, unless you set {MAX_RESTARTS}.'} {hang}"
         is_fixed = self.parameters.min_nodes == self.parameters.max_nodes
         if is_fixed and self.max_restarts == 0:
             return ""
@@ -193,8 +195,10 @@ def _may_be_master(params: Any, master: Master) -> bool:
 
 def _run_ids(run_id: str, master: Master, scheduler: str) -> tuple[str, ...]:
     """From what all nodes of a job have alike for certain, to what tells most jobs apart."""
-    hosts = [master.short_name, master.name]
-    marks = [f"{mark}:{master.port}".removeprefix(f"{run_id}:") for mark in (scheduler, *hosts) if mark]
+    port = str(master.port)
+    of_scheduler = [f"{scheduler}:{port}".removeprefix(f"{run_id}:")] if scheduler else []
+    of_hosts = [f"{host}:{port}" for host in (master.short_name, master.name) if host]
+    marks = [*of_scheduler, *([] if run_id in of_hosts else [port]), *of_hosts]
     return (run_id, *(f"{run_id}@{mark}" for mark in dict.fromkeys(marks) if mark != run_id))
 
 

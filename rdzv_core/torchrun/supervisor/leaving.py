@@ -12,6 +12,7 @@ from rdzv_core.dynamic.door import DynamicRendezvousHandler, WorkerFailure, clos
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousVetoError
 from rdzv_core.events import LeaveKind
 from rdzv_core.text import some
+from rdzv_core.torchrun.log import log_of
 from rdzv_core.torchrun.private_torch import agent
 from rdzv_core.torchrun.private_torch.torch_errors import ending_with, last_line, log_last_line, with_last_line
 from rdzv_core.torchrun.rules.status import LauncherResult, exit_status
@@ -64,11 +65,15 @@ class Leaving:
         self._before()
         try:
             if outcome is None:
-                return self._handler.leave(reason, SHUTDOWN_SECONDS, kind=kind)
-            return self._handler.end(outcome, reason, timeout=timeout, kind=kind)
+                was_heard = self._handler.leave(reason, SHUTDOWN_SECONDS, kind=kind)
+            else:
+                was_heard = self._handler.end(outcome, reason, timeout=timeout, kind=kind)
         except Exception:
             logger.exception("Could not leave the rendezvous: the others notice after the keep-alive TTL.")
-            return False
+            was_heard = False
+        if not was_heard:
+            log_of(self._handler).leave_unheard(reason)
+        return was_heard
 
     def after_sigterm(self) -> BaseException:
         """Leave, and return what ends the launcher."""
