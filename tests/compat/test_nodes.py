@@ -84,7 +84,8 @@ def has_formed_its_round(job: Job, node: Node) -> bool:
     number = node.progress("begun")[-1]["round"]
 
     def leaders() -> list[str]:
-        events = history(job.endpoint, job.run_id, job.backend)
+        with mock.patch.dict(os.environ, job.environment):  # for the run key
+            events = history(job.endpoint, job.run_id, job.backend)
         return [event["node_id"] for event in events if event["event"] == "round_decided" and event["round"] == number]
 
     job.wait(leaders, f"round {number} in the history")
