@@ -95,7 +95,7 @@ def test_a_temporary_loss_of_the_quorum_removes_no_node(cluster, nodes):
     lost_until = time.monotonic() + 3 * TTL
     late = meet(nodes(1, 3, 4, scale_up_delay=0.5, store_outage_timeout=60))
     while time.monotonic() < lost_until:
-        assert [handler.num_nodes_waiting() for handler in handlers] == [0, 0, 0]
+        assert [handler.num_nodes_waiting() for handler in handlers] == [0, 0, 0], handlers[0].news
         time.sleep(0.1)
     assert late[0].blocks()
     for member in lost:
