@@ -53,7 +53,7 @@ if TYPE_CHECKING:
         rendezvous_handler_registry,
     )
 
-__version__ = "0.1.11"
+__version__ = "0.1.12"
 
 sys.meta_path.insert(0, _MovedModules())  # first: in a checkout, __pycache__ keeps the folders of moved packages
 

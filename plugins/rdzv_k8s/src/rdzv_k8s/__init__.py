@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 __all__ = ["create_handler"]
 
-__version__ = "0.1.11"
+__version__ = "0.1.12"
 
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:

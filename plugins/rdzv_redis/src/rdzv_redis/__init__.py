@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.11"
+__version__ = "0.1.12"
 
 
 _HOMES = {
