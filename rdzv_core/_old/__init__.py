@@ -53,5 +53,7 @@ class MovedModules:
         """Let Python create an empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the empty module."""
-        sys.modules[module.__name__] = import_module(str(_present_name(module.__name__)))
+        """Replace the empty module. A thread that waits for this import still gets it, so it forwards its names."""
+        present = str(_present_name(module.__name__))
+        vars(module)["__getattr__"] = lambda name: getattr(import_module(present), name)
+        sys.modules[module.__name__] = import_module(present)

@@ -59,3 +59,28 @@ def test_the_old_testing_package_says_what_to_install():
 def test_an_earlier_import_path_gives_the_present_module():
     for old, new in MOVED.items():
         assert import_module(f"rdzv_core.{old}") is import_module(f"rdzv_core.{new}")
+
+
+IN_THREADS = """
+import sys, threading, rdzv_core
+from concurrent.futures import ThreadPoolExecutor
+
+def run(together):
+    together.wait()
+    exec(sys.argv[1], {})
+
+sys.setswitchinterval(1e-6)
+list(ThreadPoolExecutor(8).map(run, [threading.Barrier(8)] * 8))
+"""
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "from rdzv_core.tls import client_context",
+        "from rdzv_core.tls import *; client_context",
+        "from rdzv_core.runtime.register_coordination import RegisterCoordination",
+    ],
+)
+def test_several_threads_can_import_an_earlier_path_at_once(statement):
+    subprocess.run([sys.executable, "-c", IN_THREADS, statement], check=True, timeout=100)
