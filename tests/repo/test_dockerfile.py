@@ -1,0 +1,43 @@
+"""The image of examples/kubernetes, without Docker. `make test-cluster` builds the real one."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+import sysconfig
+
+import pytest
+
+from tests.dist.outside import ROOT, run
+
+LOAD = """
+import sys
+from importlib.metadata import distributions
+
+sys.path += sys.argv[1:]
+for distribution in distributions(path=sys.argv[1:2]):
+    for point in distribution.entry_points:
+        point.load()
+        print(point.name)
+"""
+
+
+@pytest.mark.slow
+def test_every_entry_point_loads_from_what_the_dockerfile_copies(tmp_path):
+    """setuptools builds a wheel even if a module is missing."""
+    text = (ROOT / "examples/kubernetes/Dockerfile").read_text()
+    for sources, target in re.findall(r"^COPY (.+) /(src\S*)$", text, flags=re.MULTILINE):
+        (folder := tmp_path / target).mkdir(parents=True, exist_ok=True)
+        for source in map(ROOT.joinpath, sources.split()):
+            if source.is_dir():
+                shutil.copytree(source, folder, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
+            else:
+                shutil.copy(source, folder)
+    (projects,) = re.findall(r"^RUN pip install .*? (/src.*)", text, flags=re.MULTILINE)
+    install = "install", "--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--target=site"
+    run(sys.executable, "-m", "pip", *install, *(f".{project}" for project in projects.split()), cwd=tmp_path)
+
+    # With -S, Python reads no .pth file. So it finds our libraries, but not the editable install of this tree.
+    loaded = run(sys.executable, "-I", "-S", "-c", LOAD, tmp_path / "site", sysconfig.get_path("purelib"))
+    assert {"rdzv", "rdzv-override", "k8s", "redis"} <= set(loaded.split())
