@@ -159,6 +159,5 @@ def _history(given: Namespace) -> int:
 
 
 def _as_entry(account: Account, last: dict[str, Any]) -> dict[str, Any]:
-    """Programs that read the list expect the fields of every event."""
-    common = {"level": "INFO", "run_id": last["run_id"], "node_id": "", "backend": last["backend"], "at": last["at"]}
-    return {"event": "account", **common, **account.to_dict()}
+    """Programs that read the list may take its last element for the last event, and expect its fields."""
+    return {**last, "event": "account", "level": "INFO", "node_id": "", **account.to_dict()}

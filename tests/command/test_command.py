@@ -126,6 +126,7 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
     kinds = [event["event"] for event in events]
     assert kinds == ["round_decided", "round_completed"] * 3 + ["run_closed", "account"]
     assert (events[-1]["rounds"], events[-1]["causes"]["other"]["restarts"]) == (3, 2)
+    assert "with `rdzv close`" in events[-1]["reason"]
     assert events[0]["joined"] == ["127.0.0.1", "127.0.0.1"]
     assert "ran `rdzv restart`" in events[2]["reason"]
     for handler in join.handlers:
