@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 SITE = Path(sysconfig.get_path("purelib"))
-RELEASES = ("46339aa", "a95d3d4", "e729d1d", "a4b613b", "80303cf")
+RELEASES = ("46339aa", "a95d3d4", "e729d1d", "a4b613b", "80303cf", "57c7267")
 """Oldest first, as in docs/compatibility.md."""
 FIRST, LATEST = RELEASES[0], RELEASES[-1]
 MINOR_1 = "7804fb3"

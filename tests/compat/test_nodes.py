@@ -31,6 +31,7 @@ from tests.jobs.test_reached import FORGETS
 pytestmark = MARKS
 
 TODAY = "today"
+BEFORE_ACCOUNTS = "80303cf"
 STORES = {"redis": "redis", "etcd": "etcd-v3", "c10d": "rdzv-c10d"}
 """The backend for each server."""
 
@@ -192,10 +193,11 @@ def test_the_command_shows_and_restarts_a_run_of_the_other_release(start, releas
 
 
 @pytest.mark.parametrize("store", ["redis", exhaustive("etcd")])
-def test_the_history_of_the_last_release_opens_whole_and_adds_up(start, release, job):
+@pytest.mark.parametrize("commit", [BEFORE_ACCOUNTS, LATEST])
+def test_the_history_of_a_release_opens_whole_and_adds_up(start, release, job, commit):
     """Its job has a failure, a loss and a success."""
     job.worker, job.conf = "obedient", {**job.conf, "keep_alive_interval": 5, "last_call_timeout": 60}
-    stays, dies = start(job, LATEST), start(job, LATEST)
+    stays, dies = start(job, commit), start(job, commit)
     job.wait(lambda: stays.progress("ready") and dies.progress("ready"), "the first round")
     (stays.folder / "exit").write_text("1")
     job.wait(lambda: len(stays.progress("ready")) == len(dies.progress("ready")) == 2, "a restart")
@@ -207,9 +209,10 @@ def test_the_history_of_the_last_release_opens_whole_and_adds_up(start, release,
     job.expect_to_end_well(stays.name)
 
     where = (job.run_id, f"--backend={job.backend}", f"--endpoint={job.endpoint}", "--json")
-    stored = json.loads(run(release(LATEST).python.with_name("rdzv"), "history", *where, cwd=job.folder))
+    stored = json.loads(run(release(commit).python.with_name("rdzv"), "history", *where, cwd=job.folder))
     *events, account = history(job.endpoint, job.run_id, job.backend)
-    for old, new in zip(stored, events, strict=True):
+    assert stored[-1].keys() <= account.keys()
+    for old, new in zip(stored, events if commit == BEFORE_ACCOUNTS else [*events, account], strict=True):
         assert new | old == new | {"sentence": old["sentence"]}
     assert (account["outcome"], account["rounds"]) == ("success", 3)
     assert {name: cost["faults"] for name, cost in account["causes"].items() if cost["faults"]} == {
@@ -315,7 +318,8 @@ def test_nodes_of_two_releases_restart_and_end_one_job(start, job, leads):
 
 
 @pytest.mark.parametrize("store", ["redis"])
-def test_an_old_member_goes_on_when_a_card_has_used_up_the_restarts(start, job):
+@pytest.mark.parametrize("commit", [LATEST, exhaustive("80303cf")])
+def test_an_old_member_goes_on_when_a_card_has_used_up_the_restarts(start, job, commit):
     program = """if True:
         import os, pathlib, time, rdzv_core.worker
         folder = pathlib.Path(os.environ["RDZV_TEST_PROGRESS"])
@@ -328,7 +332,7 @@ def test_an_old_member_goes_on_when_a_card_has_used_up_the_restarts(start, job):
     job.conf = {**job.conf, "keep_alive_interval": 5, "drain_bad_nodes": True, "exit_timeout": 0}
     bad = start(job, TODAY)
     job.wait(lambda: "waits for 1 more" in bad.log(), "the leader")
-    old = start(job, LATEST)
+    old = start(job, commit)
     job.wait(lambda: bad.lives() and old.lives(), "the first round")
     spare = start(job, TODAY)
     job.wait(lambda: "spare" in spare.log(), "the spare")

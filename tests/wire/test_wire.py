@@ -29,8 +29,9 @@ from rdzv_core.dynamic.machine.register import (
     Page,
     Register,
     Restart,
+    Unfit,
 )
-from rdzv_core.dynamic.machine.report import Evidence, Notice, Report, Stall
+from rdzv_core.dynamic.machine.report import Evidence, Notice, Position, Report, Stall, Standstill
 from rdzv_core.dynamic.machine.rules import Rules
 from rdzv_core.errors import RendezvousStateError
 from rdzv_core.hooks.manager import ATTRIBUTES_LIMIT
@@ -42,6 +43,7 @@ RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
 FIRST = Register(life="6b1d", revision=1, write_id="90aa", rules=RULES)
 ROUND = replace(FIRST, revision=7, write_id="51c3", round=3, round_id="e07f", world=2, reason="round 3 with 2 members")
 PLAIN = Record(node_id="4f2a", seq=1, addr="10.0.0.7", pid=4711, local_id=0, min_nodes=2, max_nodes=4)
+ORIGIN = '{"port":29500,"host":"gpu-01","program":"train.py","arguments":"5d41402a"}'
 
 # Never change a file of golden/: a store may hold it. A new version gets new files, and old ones stay readable.
 GOLDEN: dict[str, Register | Record | Page] = {
@@ -89,6 +91,33 @@ GOLDEN: dict[str, Register | Record | Page] = {
         asked=("8c31",),
         notice=Notice(seconds=60.0, reason="gpu-07 leaves"),
         ledger=Ledger(failures=(Failure(name="gpu-07", reason="rank 13 failed", age=2.5),), step=4210, futile=1),
+    ),
+    "record-minor-6": replace(
+        PLAIN,
+        minor=6,
+        lags=True,
+        attrs={"rdzv-origin": ORIGIN},
+        report=Report(
+            round=3,
+            failure="rank 13 failed",
+            evidence=Evidence.HIDDEN,
+            standstill=Standstill(
+                seconds=61.5,
+                positions=(Position(rank=12, loads=True, sign="reads"), Position(rank=13, exited=True)),
+                moves=True,
+                overdue=True,
+            ),
+            just_ended=True,
+            allowed=3,
+            unfit="its disk is full",
+        ),
+    ),
+    "register-minor-6": replace(
+        ROUND,
+        origin=ORIGIN,
+        pause=4,
+        unfit=Unfit.MOST,
+        ledger=Ledger(hang="7c1e", streak=2, suspect="gpu-07", tried="an ECC error"),
     ),
     "page": Page(round_id="e07f", ranks={"4f2a": 0, "8c31": 1}),
     "page-empty": Page(round_id="e07f", ranks={}),
