@@ -69,7 +69,7 @@ check: lint ## Lint, format, types, layers, texts, and the tests that need no se
 
 accept: venv ## Write all generated files anew: tables, stories, the list of public names. Then read the diff
 	RDZV_ACCEPT=1 $(PYTEST) -q $(QUICK) $$(grep -rlw is_accepting --include='test_*.py' tests plugins)
-	@git status --short
+	@test ! -e .git || git status --short
 
 test: lint servers ## The checks and the tests that find most faults: in minutes
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)

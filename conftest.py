@@ -66,7 +66,11 @@ NEEDS = {
         lambda: shutil.which("chromium") is not None,
         "chromium is not on PATH (Debian: apt-get install chromium)",
     ),
-    "needs_history": (releases.are_in_history, "this clone lacks the earlier releases (git fetch --unshallow)"),
+    "needs_git": (lambda: shutil.which("git") is not None, "git is not on PATH (Debian: apt-get install git)"),
+    "needs_history": (
+        releases.are_in_history,
+        "git's history of the earlier releases is missing (git clone, or git fetch --unshallow)",
+    ),
     "needs_namespaces": (
         can_make_namespaces,
         "there are no network namespaces: they need root and the program ip (Debian: apt-get install iproute2)",

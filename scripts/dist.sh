@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds sdist and wheel of the core and of each plugin: sh scripts/dist.sh PYTHON DIRECTORY
-# Only tracked files go in. REPOSITORY is the repository's web page, if it has one: see index_pages.py.
+# project_files.py says which files go in. REPOSITORY is the repository's web page, if it has one: see index_pages.py.
 set -eu
 
 python=$1
@@ -9,10 +9,11 @@ cd "$(dirname "$0")/.."
 tree=$(mktemp -d)
 trap 'rm -rf "$tree"' EXIT
 
-git ls-files -z >"$tree/.files"
+"$python" scripts/project_files.py >"$tree/.files"
 tar -c --null -T "$tree/.files" -f "$tree/.tar"
 tar -x -f "$tree/.tar" -C "$tree"
-"$python" scripts/index_pages.py "$tree" "${REPOSITORY:-}" "$(git rev-parse HEAD)"
+commit=$(git --git-dir=.git rev-parse --verify HEAD 2>/dev/null) || commit=HEAD
+"$python" scripts/index_pages.py "$tree" "${REPOSITORY:-}" "$commit"
 rm -rf "$out"
 for project in "$tree" "$tree"/plugins/*; do
     [ -f "$project/pyproject.toml" ] || continue

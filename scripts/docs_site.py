@@ -18,6 +18,7 @@ from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 from mkdocs.utils import get_relative_url
+from project_files import project_files
 
 ROOT = Path(__file__).resolve().parents[1]
 SHOWN_AS_THEY_ARE = (".md", ".png", ".svg", ".css")
@@ -34,8 +35,7 @@ DIAGRAM = '<pre class="mermaid">'
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Return the files of the theme, the tracked pages and pictures, and what they link to."""
     site = Files(file for file in files if file.src_dir != config.docs_dir)
-    listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True)
-    tracked = {ROOT / name for name in listed.stdout.splitlines()}
+    tracked = {ROOT / name for name in project_files()}
     tracked |= {folder for path in tracked for folder in path.parents if ROOT in folder.parents}
 
     def include(path: Path) -> Path:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from scripts.project_files import ask_git
+
 ROOT = Path(__file__).parents[2]
 SITE = Path(sysconfig.get_path("purelib"))
 RELEASES = ("46339aa", "a95d3d4", "e729d1d", "a4b613b", "80303cf", "57c7267")
@@ -36,7 +38,7 @@ class Release:
 
 
 def are_in_history() -> bool:
-    return subprocess.run(["git", "show", "-s", *RELEASES, MINOR_1], cwd=ROOT, capture_output=True).returncode == 0
+    return bool(ask_git("show", "-s", *RELEASES, MINOR_1))
 
 
 def run(*command: str | Path, cwd: Path) -> str:

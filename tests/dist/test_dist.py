@@ -22,10 +22,11 @@ from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 
 from scripts.index_pages import rewrite_links
+from scripts.project_files import project_files
 from tests.dist.outside import REPOSITORY, ROOT, lend_torch, run
 
-TRACKED = subprocess.run(["git", "ls-files"], capture_output=True, text=True, check=True, timeout=60, cwd=ROOT).stdout
-PLUGINS = sorted({name.split("/")[1] for name in fnmatch.filter(TRACKED.split(), "plugins/*/pyproject.toml")})
+TRACKED = project_files()
+PLUGINS = sorted({name.split("/")[1] for name in fnmatch.filter(TRACKED, "plugins/*/pyproject.toml")})
 PROJECTS = ["rdzv_core", *PLUGINS]
 
 pytestmark = [pytest.mark.xdist_group("dist"), pytest.mark.timeout(600)]
@@ -86,7 +87,7 @@ def test_a_wheel_holds_its_package_and_nothing_else(wheels, project):
     assert f"{project}/py.typed" in names
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
     source = f"{project}/" if project == "rdzv_core" else f"plugins/{project}/src/{project}/"
-    inside = {f"{project}/{name.removeprefix(source)}" for name in TRACKED.split() if name.startswith(source)}
+    inside = {f"{project}/{name.removeprefix(source)}" for name in TRACKED if name.startswith(source)}
     assert {name for name in names if ".dist-info/" not in name} == inside
 
 

@@ -95,6 +95,7 @@ def test_make_dist_needs_neither_torch_nor_the_tools_of_the_tests(tmp_path):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.needs_history
 @pytest.mark.needs_torch
 @pytest.mark.parametrize("way", ["From a clone", "From git", "Without network access"])
 def test_the_drill_passes_a_script_after_each_way_to_install(shell, way):
@@ -104,6 +105,7 @@ def test_the_drill_passes_a_script_after_each_way_to_install(shell, way):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.needs_history
 @pytest.mark.needs_torch
 def test_the_example_of_two_nodes_trains(shell, tmp_path):
     """Only the server's address and the shared folder differ from the page."""
@@ -121,6 +123,7 @@ def test_the_example_of_two_nodes_trains(shell, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.needs_history
 @pytest.mark.needs_torch
 def test_uv_finds_the_plugin_of_an_extra_in_a_clone(shell):
     assert "rdzv-etcd @ file:" in shell('cd rdzv-core; uv pip install ".[etcd]"; uv pip freeze')

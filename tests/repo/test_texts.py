@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
+
+from scripts.project_files import project_files
 
 try:
     import tomllib
@@ -21,11 +22,10 @@ PLUGINS = sorted(path.parent.name for path in ROOT.glob("plugins/*/pyproject.tom
 
 def tracked_texts() -> dict[str, str]:
     """Tracked files by path, as they are now; binary ones left out."""
-    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, timeout=60)
     texts = {}
-    for name in listed.stdout.decode().split("\0"):
+    for name in project_files():
         path = ROOT / name
-        if name and path.is_file():
+        if path.is_file():
             try:
                 texts[name] = path.read_text(encoding="utf-8")
             except UnicodeDecodeError:

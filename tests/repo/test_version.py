@@ -40,6 +40,7 @@ def not_upgraded(root: Path) -> list[str]:
     ]
 
 
+@pytest.mark.needs_history
 def test_changed_code_has_a_higher_version():
     assert not not_upgraded(ROOT), "users may have installed this commit; run: python scripts/raise_version.py"
 
@@ -49,6 +50,7 @@ def test_the_changelog_begins_with_this_version():
     assert Version(newest) == version_in((ROOT / "pyproject.toml").read_text())
 
 
+@pytest.mark.needs_git
 @pytest.mark.parametrize("published_by", ["push", "pause"])
 def test_a_forgotten_version_is_noticed(tmp_path, monkeypatch, published_by):
     def commit(name: str, text: str, hour: int) -> None:

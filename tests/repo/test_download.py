@@ -1,0 +1,48 @@
+"""The checks work in a download, which lacks the history and perhaps git."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+
+import pytest
+
+from scripts.project_files import project_files
+from tests.dist.outside import ROOT, run
+
+OURS = [".ci/run", ".gitignore", "a page.md", "tests/dist/a.py"]
+MADE = [".venv/a.md", "build/a.md", "dist/a.whl", "plugins/a/a.egg-info/PKG-INFO", "tests/__pycache__/a.pyc"]
+
+
+@pytest.mark.needs_git
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "true",
+        "git init",
+        "git init; git add .; touch untracked",
+        "git init ..; git add .gitignore",
+        "echo 'gitdir: gone' >.git",
+        "mkdir env; touch env/pyvenv.cfg",
+    ],
+)
+def test_the_files_of_the_project_are_the_same_with_and_without_a_repository(commands, tmp_path):
+    root = tmp_path / "project"
+    for path in map(root.joinpath, OURS + MADE):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    shutil.copy(ROOT / ".gitignore", root)
+    run("sh", "-ec", commands, cwd=root)
+    assert project_files(root) == OURS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_git", [True, False])
+def test_a_download_checks_its_texts_and_says_what_it_leaves_out(has_git, tmp_path):
+    for name in project_files():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    tests = "tests/repo/test_texts.py", "tests/repo/test_version.py"
+    said = run(sys.executable, "-m", "pytest", *tests, cwd=tmp_path, PATH=os.environ["PATH"] if has_git else "")
+    assert "1 tests left out: git's history" in said
