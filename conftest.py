@@ -19,6 +19,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from rdzv_core.kit import servers
 from tests import conda
 from tests.compat import releases
 
@@ -153,6 +154,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     for marker, (_, missing) in NEEDS.items():
         config.addinivalue_line("markers", f"{marker}: left out, and counted, if {missing}")
+    if worker := getattr(config, "workerinput", None):
+        # Each process has its own ports. Nothing reserves that of a killed launcher's store, or etcd's port for peers.
+        servers._PORTS = servers._PORTS[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -16,8 +16,10 @@ import subprocess
 import sys
 import tempfile
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from os import PathLike, getpid
 from pathlib import Path
 from random import SystemRandom
@@ -127,6 +129,7 @@ class ProgramServer(DevServer):
         self.port = port
         self._secrets = [secret for secret in secrets if secret]
         self._process: subprocess.Popen[bytes] | None = None
+        self._release_port: Callable[[], object] = lambda: None
         self.folder = None
 
     def program_arguments(self, folder: Path) -> list[str]:
@@ -197,6 +200,7 @@ class ProgramServer(DevServer):
             self.port = free_port(self.host)
         with (self.folder / "log").open("wb") as output:
             command: list[str | PathLike[str]] = [self.binary, *self._arguments_for(self.folder)]
+            self._release_port()
             self._process = spawn(command, directory=self.folder, output=output, environment=self._environment())
 
     def wait_until_ready(self) -> None:
@@ -235,16 +239,26 @@ class ProgramServer(DevServer):
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+        self._release_port()
         folder, self.folder = self.folder, None
         if folder is not None:
             shutil.rmtree(folder, ignore_errors=True)
 
     def kill(self) -> None:
-        """Kill the server, as a power failure would."""
+        """Kill the server, as a power failure would. :func:`free_port` skips its port until it starts or stops."""
         process, self._process = self._process, None
         if process is not None:
             process.kill()
             process.wait()
+            self._reserve_port()
+
+    def _reserve_port(self) -> None:
+        """Bind without listening. Clients keep trying this port, and must not reach another server there."""
+        holder = _socket_for(self.host)
+        self._release_port = weakref.finalize(self, holder.close)
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the server's connections may linger
+        with suppress(OSError):  # taken already: start() reports that
+            holder.bind((self.host, self.port))
 
     def pause(self) -> None:
         """Pause the server (SIGSTOP). Connections stay open, but nothing answers."""
@@ -315,6 +329,10 @@ class _PortTakenError(Exception):
     """The port is in use."""
 
 
+def _socket_for(host: str) -> socket.socket:
+    return socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+
+
 def free_port(host: str = "127.0.0.1") -> int:
     """Return a port that is free now. Another program may take it before you do.
 
@@ -324,11 +342,9 @@ def free_port(host: str = "127.0.0.1") -> int:
     """
     if not host:
         raise ValueError("The host to listen on is empty; is a variable unset?")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for _ in range(_TRIES):
         port = SystemRandom().choice(_PORTS)
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with _socket_for(host) as probe:  # with SO_REUSEADDR, it could bind a reserved port
             try:
                 probe.bind((host, port))
             except OSError as error:

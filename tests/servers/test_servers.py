@@ -10,8 +10,11 @@ from pathlib import Path
 
 import psutil
 import pytest
+from rdzv_etcd import EtcdServer
+from rdzv_redis import RedisServer
 from rdzv_testing.conformance import eventually
 
+from rdzv_core.kit import servers
 from rdzv_core.kit.servers import DevServer, ProgramServer, free_port, spawn
 
 
@@ -230,3 +233,29 @@ def test_pydoc_shows_what_a_subclass_defines_and_a_missing_method_is_named():
     assert all(f"{name}(self" in shown for name in vars(Today) if not name.startswith("_"))
     with pytest.raises(NotImplementedError, match=r"^Shell must define program_arguments\(folder\)\.$"):
         Shell().start()
+
+
+@pytest.mark.parametrize("kind", [EtcdServer, RedisServer])
+def test_the_port_of_a_killed_server_is_not_free_and_refuses_connections(kind, monkeypatch):
+    with kind() as server:
+        port = server.port
+        server.kill()
+        with monkeypatch.context() as patch:
+            patch.setattr(servers, "_PORTS", range(port, port + 1))
+            with pytest.raises(OSError, match="found no free port"):
+                free_port()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((server.host, port))
+        server.start()
+        socket.create_connection((server.host, port)).close()
+
+
+@pytest.mark.parametrize("then", ["start", "stop"])
+def test_a_killed_server_keeps_its_port_until_it_is_started_or_stopped(then):
+    with Today() as server, socket.socket() as program:  # Today never listens
+        server.kill()
+        server.kill()
+        with pytest.raises(OSError, match="in use"):
+            program.bind((server.host, server.port))
+        getattr(server, then)()
+        program.bind((server.host, server.port))
