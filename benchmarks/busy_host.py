@@ -4,6 +4,7 @@
 
 Each launcher is a real torchrun of one node, with default options. Each worker is a shell with 8 children.
 A restart lasts from SIGKILL for one of 16 workers until all 16 new ones have their children. The launchers take turns.
+It is the first restart of a new launcher: rdzv-core pauses before later ones, if the rounds fail without progress.
 The idle launchers all run at the same time, and all their threads count. Each figure is the median of the runs.
 
 The exit status is 1 if a figure of this checkout is more than twice torch's.
@@ -92,13 +93,13 @@ class Launcher:
             sys.exit(f"{self.name} has restarted without a fault:\n{(self._folder / 'log').read_text()}")
         return [int(pid) for pid in pids[-self._workers :]]
 
-    def restart(self, number: int) -> float:
-        """Kill a worker of the round with this number. Return the seconds until all workers run again."""
-        victim = self.await_workers(number)[0]
+    def restart(self) -> float:
+        """Kill a worker of the first round. Return the seconds until all workers run again."""
+        victim = self.await_workers(1)[0]
         time.sleep(random.SystemRandom().uniform(0.5, 0.6))  # the fault comes at any time between two checks
         began = time.monotonic()
         os.kill(victim, signal.SIGKILL)
-        self.await_workers(number + 1)
+        self.await_workers(2)
         return time.monotonic() - began
 
     def cpu_seconds(self) -> float:
@@ -147,12 +148,14 @@ def idle_processes(count: int) -> Iterator[None]:
 
 
 def measure_restarts(kinds: Sequence[Kind], processes: int, runs: int) -> Figures:
-    """Return the seconds of each restart among so many idle processes."""
+    """Return the seconds of each first restart among so many idle processes."""
     figures: Figures = {kind.name: [] for kind in kinds}
-    with launch(kinds, WORKERS, f"--max-restarts={runs}") as launchers, idle_processes(processes):
-        for run in range(runs):
-            for launcher in launchers:
-                figures[launcher.name].append(launcher.restart(run + 1))
+    with idle_processes(processes):
+        for _ in range(runs):
+            with launch(kinds, WORKERS, "--max-restarts=1") as launchers:
+                for launcher in launchers:
+                    figures[launcher.name].append(launcher.restart())
+            reap_orphans()
     return figures
 
 
@@ -225,9 +228,8 @@ def main() -> int:
         for name, at in stores.items() if given.before else ():
             kinds.append(Kind(name=f"the other checkout, {name}", backend=name, endpoint=at, checkout=given.before))
         for count in given.processes if given.only != "idle" else ():
-            print(title := f"seconds for a restart among {count:,} idle processes", file=sys.stderr)
+            print(title := f"seconds for a first restart among {count:,} idle processes", file=sys.stderr)
             rows[title] = measure_restarts(kinds, count, given.runs)
-            reap_orphans()
         for count in given.workers if given.only != "restart" else ():
             print(title := f"ms of CPU time in an idle second, with --nproc-per-node={count}", file=sys.stderr)
             rows[title] = measure_idling(kinds, count, given.runs, given.seconds)
