@@ -122,7 +122,7 @@ programs: trainers ## Also install datasets, TRL, Hydra and more into build/, to
 		$(RUN) -m pip install -q --no-deps --target build/programs -r requirements/programs.txt && \
 		cp requirements/programs.txt build/programs/; }
 
-hang-libraries: programs ## Not in CI: also install wandb and torchdata into build/, for `benchmarks.verdicts --kinds`
+hang-libraries: programs ## Not in CI: also install wandb and torchdata into build/, for `benchmarks.hangs.verdicts --kinds`
 	@cmp -s requirements/hangs.txt build/hangs/hangs.txt || { rm -rf build/hangs && \
 		$(RUN) -m pip install -q --no-deps --target build/hangs -r requirements/hangs.txt && \
 		cp requirements/hangs.txt build/hangs/; }
@@ -151,29 +151,29 @@ chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGST
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
 verdicts: trainers ## Not in CI: whom real jobs blame, healthy or with a fault (30 minutes)
-	$(RUN) -m benchmarks.verdicts $(ARGS)
+	$(RUN) -m benchmarks.hangs.verdicts $(ARGS)
 
 bench: venv conda ## What a round costs and how soon it is released, beside the floor and torch; what imports cost
-	$(RUN) benchmarks/handlers.py
-	$(RUN) benchmarks/release.py
-	$(RUN) benchmarks/crowd.py --nodes 100 1000 10000
-	$(RUN) benchmarks/crowd.py --nodes 1000 --forks
-	$(RUN) benchmarks/server_cpu.py
-	$(RUN) benchmarks/beside_torch.py
-	$(RUN) benchmarks/imports.py
-	$(RUN) -m benchmarks.launch
-	$(RUN) -m benchmarks.busy_host
-	$(RUN) -m benchmarks.recovery
-	$(RUN) -m benchmarks.progress
-	$(RUN) -m benchmarks.counting
-	$(RUN) -m benchmarks.drill
-	$(RUN) -m benchmarks.endings
-	$(RUN) -m benchmarks.faults
-	$(RUN) -m benchmarks.bursts
-	$(RUN) -m benchmarks.failover
-	$(RUN) -m benchmarks.folder
-	$(RUN) -m benchmarks.k8s
-	$(RUN) -m benchmarks.polling
+	$(RUN) -m benchmarks.rounds.handlers
+	$(RUN) -m benchmarks.rounds.release
+	$(RUN) -m benchmarks.rounds.crowd --nodes 100 1000 10000
+	$(RUN) -m benchmarks.rounds.crowd --nodes 1000 --forks
+	$(RUN) -m benchmarks.rounds.server_cpu
+	$(RUN) -m benchmarks.rounds.beside_torch
+	$(RUN) -m benchmarks.overhead.imports
+	$(RUN) -m benchmarks.overhead.launch
+	$(RUN) -m benchmarks.overhead.busy_host
+	$(RUN) -m benchmarks.recovery.next_step
+	$(RUN) -m benchmarks.hangs.progress
+	$(RUN) -m benchmarks.hangs.counting
+	$(RUN) -m benchmarks.overhead.drill
+	$(RUN) -m benchmarks.recovery.endings
+	$(RUN) -m benchmarks.recovery.faults
+	$(RUN) -m benchmarks.recovery.bursts
+	$(RUN) -m benchmarks.stores.failover
+	$(RUN) -m benchmarks.stores.folder
+	$(RUN) -m benchmarks.rounds.k8s
+	$(RUN) -m benchmarks.stores.polling
 
 servers:
 	@sh scripts/servers.sh

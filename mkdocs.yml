@@ -123,4 +123,5 @@ nav:
       - docs/simulator.md
       - docs/decisions/README.md
       - CONTRIBUTING.md
+      - benchmarks/README.md
       - docs/releasing.md

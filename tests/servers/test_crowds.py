@@ -22,7 +22,8 @@ ROOT = Path(__file__).parents[2]
     ],
 )
 def test_a_round_costs_a_node_the_same_however_many_there_are(backend: str, nodes: int, commands: int, size: int):
-    program = [sys.executable, "benchmarks/handlers.py", "--backend", backend, "--nodes", "16", str(nodes), "--json"]
+    program = [sys.executable, "-m", "benchmarks.rounds.handlers", f"--backend={backend}", "--json"]
+    program += ["--nodes", "16", str(nodes)]
     ended = subprocess.run(program, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert ended.returncode == 0, ended.stderr
     rows = json.loads(ended.stdout)
@@ -39,7 +40,7 @@ def test_a_round_costs_a_node_the_same_however_many_there_are(backend: str, node
 @pytest.mark.needs_torch
 @pytest.mark.timeout(1000)
 def test_a_thousand_whole_handlers_meet_with_the_usual_limit_of_files():
-    program = [sys.executable, "benchmarks/crowd.py", "--nodes", "1000", "--handlers", "--processes", "4", "--json"]
+    program = [sys.executable, "-m", "benchmarks.rounds.crowd", "--nodes=1000", "--handlers", "--processes=4", "--json"]
     ended = subprocess.run(program, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert ended.returncode == 0, ended.stderr
     assert [(row["round"], row["connections"]) for row in json.loads(ended.stdout)] == [(1, 1), (2, 1)]

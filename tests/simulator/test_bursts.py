@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.bursts import restarts
+from benchmarks.recovery.bursts import restarts
 
 
 @pytest.mark.slow

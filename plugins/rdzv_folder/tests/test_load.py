@@ -17,7 +17,7 @@ from plugins.rdzv_folder.tests.nfs import ROOT
 )
 def test_a_member_that_trains_makes_at_most_five_file_operations_a_second(nodes):
     """A busy machine only makes them fewer."""
-    command = [sys.executable, "-m", "benchmarks.folder", f"--nodes={nodes}", "--seconds=10", "--json"]
+    command = [sys.executable, "-m", "benchmarks.stores.folder", f"--nodes={nodes}", "--seconds=10", "--json"]
     row = json.loads(subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout)
     assert 0 < row["member, each s"] <= 5
     assert row["inodes"] <= 6 * nodes + 40

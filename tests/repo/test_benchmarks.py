@@ -1,0 +1,112 @@
+"""Each benchmark runs to its end at its smallest size. Its figures are not checked."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from rdzv_core.kit.servers import spawn
+
+ROOT = Path(__file__).parents[2]
+IN_SECONDS = {
+    "hangs.counting": "--runs=1 --seconds=1",
+    "hangs.progress": "--runs=1",
+    "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
+    "overhead.drill": "--gigabytes=0.01",
+    "overhead.imports": "--runs=1",
+    "overhead.launch": "--runs=1",
+    "recovery.bursts": "--schedules=1",
+    "recovery.endings": "--runs=1 --backends=redis --cases first_start again one_killed",
+    "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
+    "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
+    "rounds.crowd": "--nodes=3 --rounds=1",
+    "rounds.handlers": "--nodes=2",
+    "rounds.release": "--nodes=3 --rounds=2",
+    "rounds.server_cpu": "--nodes=10 --runs=1",
+    "stores.etcd_v2_calls": "",
+    "stores.folder": "--nodes=3 --seconds=1",
+    "stores.polling": "--polls=0.5 --seconds=1 --restarts=1",
+    "stores.redis_client": "",
+    "stores.restart": "--nodes=2 --processes=1 --seconds=1",
+    "stores.slow_store": "--nodes=2 --stores=redis --delays=0.1 --chart={folder}/chart.svg",
+}
+LONGER = {
+    "hangs.verdicts": "--programs=ddp --scenarios 'bad sample'",
+    "recovery.faults": "--backends=redis",
+    "recovery.first_node": "--runs=1 --stores=redis",
+    "recovery.power": "--runs=1 --settings=default",
+    "rounds.k8s": "--nodes=2 --repeat=1",
+    "stores.failover": "--runs=1",
+}
+"""CI only asks these for their help. `make test-exhaustive` runs them."""
+SMALLEST = IN_SECONDS | LONGER
+NEEDS = {
+    "recovery.first_node": [pytest.mark.needs_namespaces],
+    "recovery.power": [pytest.mark.needs_namespaces],
+    "rounds.k8s": [pytest.mark.needs_conda("kubernetes")],
+}
+
+
+def run(name: str, arguments: str, folder: Path) -> tuple[int, str]:
+    command = [sys.executable, "-m", f"benchmarks.{name}", *(w.format(folder=folder) for w in shlex.split(arguments))]
+    with (folder / "log").open("wb") as output, spawn(command, directory=ROOT, output=output) as process:
+        try:
+            return process.wait(800), (folder / "log").read_text()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def test_each_benchmark_has_a_smallest_size_and_is_in_the_readme():
+    folder = ROOT / "benchmarks"
+    paths = [path.relative_to(folder) for path in folder.rglob("*.py") if folder / "support" not in path.parents]
+    assert {".".join(path.with_suffix("").parts) for path in paths} == set(SMALLEST)
+    assert set(map(str, paths)) <= set(re.findall(r"\]\((.*?)\)", (folder / "README.md").read_text()))
+
+
+def test_commands_name_benchmarks_that_exist():
+    texts = "".join(path.read_text() for path in (ROOT / "Makefile", *ROOT.glob("docs/**/*.md")))
+    assert set(re.findall(r"-m benchmarks\.([\w.]+)", texts)) <= set(SMALLEST)
+
+
+@pytest.mark.needs_torch
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.exhaustive if name in LONGER else pytest.mark.slow, *NEEDS.get(name, ())])
+        for name in SMALLEST
+    ],
+)
+def test_a_benchmark_runs_at_its_smallest_size(name, tmp_path):
+    status, said = run(name, SMALLEST[name], tmp_path)
+    if name == "overhead.busy_host":  # its status judges times, which a busy machine changes
+        assert said.count(" times torch's\n") == 6, said
+    else:
+        assert status == 0, said
+        assert re.search(r"\d", said)
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.parametrize("name", LONGER)
+def test_a_longer_benchmark_shows_its_options(name, tmp_path):
+    status, said = run(name, "--help", tmp_path)
+    assert status == 0, said
+    assert all(option in said for option in re.findall(r"--[\w-]+", LONGER[name]))
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_the_modules_that_benchmarks_share_can_be_imported():
+    """Some are loaded only for an option."""
+    names = ", ".join(path.stem for path in ROOT.glob("benchmarks/support/*.py"))
+    subprocess.run([sys.executable, "-c", f"from benchmarks.support import {names}"], cwd=ROOT, check=True, timeout=100)
