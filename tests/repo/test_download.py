@@ -46,3 +46,13 @@ def test_a_download_checks_its_texts_and_says_what_it_leaves_out(has_git, tmp_pa
     tests = "tests/repo/test_texts.py", "tests/repo/test_version.py"
     said = run(sys.executable, "-m", "pytest", *tests, cwd=tmp_path, PATH=os.environ["PATH"] if has_git else "")
     assert "1 tests left out: git's history" in said
+
+
+def test_ruff_reads_our_files_and_not_what_was_installed(tmp_path):
+    """Without .git, ruff does not read .gitignore."""
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    for folder in (".venv", "build/trainers", "plugins/a/build", "tests/dist"):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / "a.py").touch()
+    read = run(sys.executable, "-m", "ruff", "check", "--show-files", cwd=tmp_path).splitlines()
+    assert read == [str(tmp_path / name) for name in ("pyproject.toml", "tests/dist/a.py")]
