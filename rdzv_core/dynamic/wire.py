@@ -57,6 +57,9 @@ MAX_PAGE = 64 * 1024
 SIGNATURE_LENGTH = 10
 """Bytes before a value, if the run has a key: see :mod:`rdzv_core.dynamic.runtime.signed`."""
 
+WRONG_SIGNATURE = bytes(SIGNATURE_LENGTH)
+_START = b'{"v":'
+
 OWN_ATTRIBUTE = "rdzv"
 """Nodes of minor version 0 refuse a record with an unknown field. So later fields are stored in its ``attrs``: the
 minor version under this name, and each other field under this name, a full stop and its own."""
@@ -348,18 +351,35 @@ def _convert(read: _Form, kind: type[_T], what: str) -> _T:
 
 
 def _explain(data: bytes, error: Exception) -> str:
-    if not data:  # this is also how a value with a wrong signature is read
+    if not data or data.startswith(WRONG_SIGNATURE):
         return (
             "it is empty, or not signed with the run key of this process. Set the RDZV_RUN_KEY of the run's nodes, "
             "or remove it if they have none."
         )
-    start = b'{"v":'
-    if data[SIGNATURE_LENGTH:].startswith(start) and not data.startswith(start):
+    if _is_signed(data):
         return "it is signed with a run key, and this process has none. Set the RDZV_RUN_KEY of the run's nodes."
     return (
         f"{error}. It begins with {data[:40]!r}. Another version of rdzv-core wrote it, or another program. Use "
         "another run id, or delete the run's keys."
     )
+
+
+def _is_signed(data: bytes) -> bool:
+    return data.startswith(_START, SIGNATURE_LENGTH) and not data.startswith(_START)
+
+
+def mark_wrongly_signed(data: bytes) -> bytes:
+    """Return the value in a form that only :func:`peek_register` reads, whether it has a signature or none."""
+    value = data[SIGNATURE_LENGTH:] if _is_signed(data) else data
+    return WRONG_SIGNATURE + value if value.startswith(_START) else b""
+
+
+def peek_register(data: bytes) -> Register | None:
+    """Decode a register that has another run key than this process, without any check of it. None for other data."""
+    try:
+        return decode_register(data[SIGNATURE_LENGTH:]) if _is_signed(data) else None
+    except RendezvousStateError:
+        return None
 
 
 def encode_register(register: Register) -> bytes:

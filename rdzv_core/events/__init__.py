@@ -41,6 +41,7 @@ __all__ = [
     "NodesWaiting",
     "NoticeGiven",
     "NoticeReceived",
+    "OtherJobFound",
     "PlacementFailed",
     "ProgressResumed",
     "RankAssigned",

@@ -137,6 +137,21 @@ class CommandDiffers(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OtherJobFound(Event):
+    """The run has a job that this node cannot join. This node waits to learn whether that job still lives."""
+
+    level = logging.WARNING
+    template = (
+        "Run '{run_id}' has a job with {difference}. Waiting up to {patience:.0f} s to see whether its nodes live: "
+        "if they do, this node is refused"
+    )
+
+    difference: str
+    patience: float
+    """Seconds."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RankAssigned(Event):
     """This node is a member of a new round. It connects to the store of rank 0 next."""
 

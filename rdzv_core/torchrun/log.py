@@ -23,6 +23,7 @@ from rdzv_core.events import (
     RoundDecided,
     RoundDisturbed,
     RoundStalled,
+    RunBeginsAnew,
     RunClosed,
 )
 from rdzv_core.text import counted, show_duration
@@ -49,13 +50,15 @@ class Experience:
         now = self._clock()
         self._rounds = max(self._rounds, getattr(event, "round", 0))
         match event:
+            case RunBeginsAnew():  # the rounds so far were those of another job
+                self._rounds = 0
             case RoundDisturbed() if self._stopped is None:
                 self._stopped = now - event.standstill
             case NodeJoining() if self._stopped is None and self._first:
                 self._stopped = now
             case RoundCompleted():
                 if not self._first:
-                    self._first, self._began = event.round, now
+                    self._first, self._rounds, self._began = event.round, event.round, now
                 elif self._stopped is not None and event.round == self._entered + 1:  # else others may have worked
                     self._unconfirmed += now - self._stopped
                 self._entered, self._stopped = event.round, None

@@ -15,6 +15,7 @@ from rdzv_core.events import Event, fan_out, log_events
 
 ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "redis", "at": "2026-01-02 03:04:05.678 UTC"}
 VALUES: dict[str, Any] = {
+    "difference": "another run key",
     "addr": "192.0.2.1",
     "last_round": 2,
     "admitted_in": 15.0,

@@ -6,6 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -97,12 +98,13 @@ class Hall:
             if node.cut or node.deaf or node.over:
                 continue
             if Change.REGISTER in changes:
-                found = self.back_door.get_state()
+                found = node.backend.get_state()
                 node.session.inbox.append(Nudge() if found is None else StateSeen(*found))
             if Change.LEASE in changes:
                 node.session.inbox.append(Nudge())
             if Change.ROSTER in changes and node.watches:
-                node.session.inbox.append(RosterSeen(self.back_door.roster(), self.now))
+                with suppress(RendezvousError):  # most nodes have another run key
+                    node.session.inbox.append(RosterSeen(node.backend.roster(), self.now))
 
     def advance(self, seconds: float) -> None:
         """Let time pass, from one waking to the next."""
@@ -125,7 +127,7 @@ class Puppet:
         self.hall = hall
         self.backend = MemoryBackend(hall.store, RUN)
         self.events: list[Event] = []
-        rules = Rules(min_nodes=low, max_nodes=high, interval=5.0, ttl=15.0)
+        rules = Rules(min_nodes=low, max_nodes=high, interval=settings.pop("interval", 5.0), ttl=15.0)
         policy = settings.pop("policy", Policy(last_call=1.0, regroup=0.5))
         self.session = Session(
             Record(node_id=name, seq=0, addr=f"host-{name}", pid=1, local_id=0, min_nodes=low, max_nodes=high),

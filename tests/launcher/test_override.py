@@ -8,9 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv_core import rendezvous_handler_registry
+from rdzv_core.dynamic.machine.jobs import Job, compare
 from rdzv_core.options import OptionError
 from rdzv_core.torchrun.launch import master, schedulers
-from rdzv_core.torchrun.launch.job_identity import checksum_arguments
+from rdzv_core.torchrun.launch.job_identity import with_arguments
 from rdzv_core.torchrun.launch.master import Master
 from rdzv_core.torchrun.launch.override import read_override
 from rdzv_core.torchrun.rules.signs import Signs
@@ -263,8 +264,15 @@ def test_the_entry_point_of_the_core_is_no_backend():
         ("--data=2026-12-26", "--data=2026-12-27", False),
         ("--lr=0.1798296730", "--lr=0.1798340401", False),
         ("--tokens=1000000000", "--tokens=2000000000", False),
+        ("--tokens=1800000000", "--tokens=1900000000", False),
+        ("--tokens=1798300000", "--tokens=1900000000", False),
+        ("--seed=1712345678", "--seed=1712345679", False),
+        ("--tokens=1800000000 --name=1798296730", "--tokens=1800000000 --name=1803500001", True),
+        ("--name=1798296730", "--name=1798296730", True),
         ("--seed=1", "--seed=2", False),
     ],
 )
 def test_only_a_time_stamp_may_differ_between_two_starts_of_a_command(member, newcomer, are_alike):
-    assert (checksum_arguments(["train.py", member]) == checksum_arguments(["train.py", newcomer])) == are_alike
+    began, two_months_later = 1_798_296_735, 1_803_500_005
+    job = with_arguments(Job(port=1), member.split(), began)
+    assert compare(with_arguments(Job(port=1), newcomer.split(), two_months_later), job).may_join == are_alike

@@ -28,6 +28,7 @@ from tests.simulator.plan import (
     LoseLease,
     LosePages,
     LoseRegister,
+    NextJob,
     NodePlan,
     Partition,
     Pause,
@@ -408,6 +409,25 @@ def _run_twice(chance: Random, plan: Plan) -> Plan:
     return replace(plan, reruns=chance.randint(1, 2), work=min(plan.work, 30.0))
 
 
+def _next_job(end: str) -> Callable[[Random, Plan], Plan]:
+    """A second job under the same run id: at once, after the records of the first, or after its register."""
+
+    def add(chance: Random, plan: Plan) -> Plan:
+        job = NextJob(
+            at=round(max(node.start for node in plan.nodes) + chance.uniform(0.5, 15.0), 3),
+            end=end,
+            spread=chance.choice((0.0, 1.0, 5.0)),
+            after=chance.choice((0.1, 0.1, 5.0, 25.0, 100.0)),
+            has_same_command=chance.random() < 0.3,
+            is_overridden=chance.random() < 0.5,
+            frozen_for=chance.choice((0.0, 0.0, 25.0, 55.0)),
+        )
+        work, restarts = (5.0 if end == "success" else 70.0), 0 if end == "failure" else plan.max_restarts
+        return replace(plan, next_job=job, work=work, max_restarts=restarts)
+
+    return add
+
+
 def _cut_off_then_gone(chance: Random, plan: Plan) -> Plan:
     """A node loses only its store. Later it freezes, dies or fails, or another does."""
     at, node, then = round(chance.uniform(8.0, 20.0), 3), _place(chance, plan), chance.uniform(10.0, 30.0)
@@ -526,6 +546,7 @@ KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     "leaving": _leaving,
     "run again": _run_again,
     "run twice": _run_twice,
+    **{f"next job after {end}": _next_job(end) for end in ("success", "failure", "signal", "kill", "power", "close")},
     "few restarts": _few_restarts,
     "failover": _failover,
     "unplugged": _unplugged,

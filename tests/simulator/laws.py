@@ -1,8 +1,9 @@
 """The invariants of the protocol, checked on what the store was told, what sessions returned, and how long it took.
 
 The names are those of the design: I1 agreement, I2 validity, I3 monotone, I4 no overlap, I5 final, I6 no zombies,
-I7 progress, I8 economy, I9 truth, I10 resilience. Two more watch the simulator's own subject: ``calm`` (restarts come
-to an end when the faults do), and ``sound`` (a session neither breaks nor spins).
+I7 progress, I8 economy, I9 truth, I10 resilience, I11 clean start (in ``next_job.py``). Two more watch the
+simulator's own subject: ``calm`` (restarts come to an end when the faults do), and ``sound`` (a session neither breaks
+nor spins).
 """
 
 from __future__ import annotations
@@ -290,6 +291,8 @@ class Laws:
         if after.closed.outcome != "failed" or after.closed in self._ends or (after.ledger and after.ledger.gave_up):
             return
         members = [self.world.by_id[name] for name in self._seats.get(after.round_id, ())]
+        if after.is_abandoned and not any(m.alive and m.agent.is_in_round and self._had_time(m) for m in members):
+            return
         if any(member.agent.faults > self.plan.max_restarts for member in members):
             return
         gone = [m for m in members if m.node_id in self._withdrawn_at or m.unwell_at > 0 or not m.agent.is_in_round]
@@ -372,6 +375,7 @@ class Laws:
             if (record.min_nodes, record.max_nodes) != (rules.min_nodes, rules.max_nodes):
                 raise Broken("I2", f"{member} is in round {after.round} and plays by other rules")
         self._is_open(node, after, before)
+        self.world.second_job.decided(after, set(seats))
         for member in seats:
             life = self._life_of.get(member, after.life)
             is_aware = self._had_time(self.world.by_id[member]) and self.world.data_lost_at is None
@@ -525,7 +529,8 @@ class Laws:
 
     def _count_commands(self, node: Node) -> None:
         in_time = self.world.agenda.now - node.agent.since < self.plan.join_timeout
-        if self.plan.faults or any(place.flaps for place in self.plan.nodes) or node.leading is not None or not in_time:
+        has_faults = self.plan.faults or self.plan.next_job or any(place.flaps for place in self.plan.nodes)
+        if has_faults or node.leading is not None or not in_time:
             return
         since, before = self._commands[node.node_id]
         used = _commands(node) - before
@@ -534,6 +539,7 @@ class Laws:
 
     def join_failed(self, node: Node, error: BaseException) -> None:
         """A node's join raised."""
+        self.world.second_job.join_failed(node, error)
         if isinstance(error, RendezvousTimeoutError):
             self._timed_out(node)
 
@@ -765,6 +771,7 @@ class Laws:
         if now <= quiet + bound:
             return
         nodes = [n for n in self.world.nodes if n.served_since is not None and self.world.plays_by_the_rules(n)]
+        nodes = [n for n in nodes if not self.world.second_job.is_of_other_job(n)]
         joining = [n for n in nodes if n.agent.state == "joining"]
         there = [n for n in nodes if n.agent.state in ("joining", "running", "stopping")]
         active = [n for n in there if n.agent.deaf_until <= now - bound]

@@ -17,7 +17,7 @@ from rdzv_testing.memory import Change, MemoryBackend
 
 from rdzv_core.backend import KeepAliveAnswer, Token
 from rdzv_core.dynamic.engine import following as acting
-from rdzv_core.dynamic.engine import leading, lease
+from rdzv_core.dynamic.engine import leading, lease, newcomer
 from rdzv_core.dynamic.engine import workers as engine_workers
 from rdzv_core.dynamic.engine.contact import Contact
 from rdzv_core.dynamic.engine.following import Follower
@@ -124,6 +124,20 @@ def _never_rejoins() -> tuple[Edit, ...]:
 LOSSES = ("Wipe", "Rollback", "LoseRegister", "LosePages", "loss and death")
 
 MUTATIONS = {
+    "another command goes on with the rounds": Mutation(
+        rule="10",
+        says="when no node of a run lives, another command is a new job",
+        changes=lambda: (constant(newcomer, "has_other_command", lambda *_: False),),
+        kinds=("next job after signal",),
+        laws=frozenset({"I11"}),
+    ),
+    "a record keeps a job out": Mutation(
+        rule="10",
+        says="only a live node can keep a job out",
+        changes=lambda: (without(newcomer.Newcomer, "_look_for_life", ("isdisjoint(earlier)", "issubset(())")),),
+        kinds=("next job after power",),
+        laws=frozenset({"I11"}),
+    ),
     "adrift nodes are candidates": Mutation(
         rule="2",
         says="a node that claims another round is adrift: no candidate",

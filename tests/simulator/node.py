@@ -99,8 +99,9 @@ class Node:
             settings,
             clock=self.clock,
             chance=self.chance,
-            emit=self._emit,
+            emit=self._remember,
         )
+        self.session.reporter.also_tell(world.guarded(self._emit))
         self.calls: dict[str, int] = {}
         """Calls on the store, by name."""
         self._asked_at = 0.0
@@ -277,9 +278,11 @@ class Node:
                 return Placed()
         return None
 
-    def _emit(self, event: Event) -> None:
+    def _remember(self, event: Event) -> None:
         if isinstance(event, RunClosed) and event.by == self.node_id and self.world.network.reaches(self):
             self.world.remember(event)
+
+    def _emit(self, event: Event) -> None:
         self.world.journal.hear(event)
         self.world.verdicts.hear(event)
         if self.world.transcript is not None:

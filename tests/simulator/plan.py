@@ -30,6 +30,7 @@ __all__ = [
     "LoseLease",
     "LosePages",
     "LoseRegister",
+    "NextJob",
     "NodePlan",
     "Partition",
     "Pause",
@@ -392,6 +393,23 @@ class NodePlan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NextJob:
+    """The first job ends, and ``after`` seconds after its last node a second one starts under its run id."""
+
+    at: float
+    end: str
+    """``success``, ``failure``, ``signal``, ``kill``, ``power`` or ``close``."""
+    spread: float = 0.0
+    """Seconds within which that strikes all nodes."""
+    after: float = 0.0
+    has_same_command: bool = False
+    is_overridden: bool = False
+    """The launchers run under ``RDZV_OVERRIDE``, so a live job refuses other arguments."""
+    frozen_for: float = 0.0
+    """One member misses the end: it stands still for so long."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """One schedule. With the same plan the same things happen, in the same order. All times in seconds."""
 
@@ -434,6 +452,7 @@ class Plan:
     drain_bad_nodes: bool = False
     reruns: int = 0
     """How many times a launcher that ended well is started again: somebody repeats the command."""
+    next_job: NextJob | None = None
     faults: tuple[Fault, ...] = ()
 
     @property
@@ -447,6 +466,7 @@ class Plan:
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("nodes", "faults")}
         nodes = [_short(n) for n in self.nodes]
         faults = [{"kind": type(f).__name__, **_short(f)} for f in self.faults]
+        values["next_job"] = self.next_job and _short(self.next_job)
         return json.dumps({**values, "nodes": nodes, "faults": faults})
 
     @classmethod
@@ -455,6 +475,8 @@ class Plan:
         values = json.loads(text)
         nodes = tuple(NodePlan(**n) for n in values.pop("nodes"))
         faults = tuple(_fault(f) for f in values.pop("faults"))
+        if values.get("next_job"):
+            values["next_job"] = NextJob(**values["next_job"])
         return cls(nodes=nodes, faults=faults, **values)
 
 

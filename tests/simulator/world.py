@@ -24,6 +24,7 @@ from tests.simulator.job import Job
 from tests.simulator.journal import Journal
 from tests.simulator.laws import TICK, Broken, Laws
 from tests.simulator.network import Network
+from tests.simulator.next_job import SecondJob
 from tests.simulator.node import BootstrapWorld, Node
 from tests.simulator.plan import Plan, Rollback
 from tests.simulator.transcript import Transcript
@@ -121,11 +122,12 @@ class World:
         """Who held the lease just before the last call."""
         self._changes: set[Change] = set()
         self._sweep_at: float | None = None
-        self._to_start = 0
+        self.to_start = 0
         self._reruns_left = dict.fromkeys(range(len(plan.nodes)), plan.reruns)
         self._addresses = self.chance.sample(range(10, 10 + 10 * len(plan.nodes)), len(plan.nodes))
         self._rules = Rules(min_nodes=plan.min_nodes, max_nodes=plan.max_nodes, interval=plan.interval, ttl=plan.ttl)
         self._settings = self._make_settings(self._rules)
+        self.second_job = SecondJob(self)
         self.store.on_change(lambda _, change: self._changes.add(change))
 
     # --- playing -----------------------------------------------------------------------------------------
@@ -135,8 +137,8 @@ class World:
         law, sentence = None, "every invariant held"
         try:
             self._begin()
-            end = self.last_fault + LONGEST
-            while self.nodes or self._to_start:
+            while self.nodes or self.to_start or self.second_job.is_awaited:
+                end = self.last_fault + LONGEST
                 if self._caught:
                     raise self._caught[0]
                 if not self.agenda.step() or self.agenda.now > end or self.agenda.done > MOST_EVENTS:
@@ -159,7 +161,7 @@ class World:
 
     def _begin(self) -> None:
         for place, planned in enumerate(self.plan.nodes):
-            self._to_start += 1
+            self.to_start += 1
             self.agenda.at(planned.start, self._first, place, planned.flaps)
         for fault in self.plan.faults:
             schedule(self, fault)
@@ -170,16 +172,23 @@ class World:
         self.agenda.after(TICK, self._tick)
 
     def _first(self, place: int, flaps: int) -> None:
-        self._to_start -= 1
+        self.to_start -= 1
         node = self._start(place)
         if flaps > 0:
-            self._to_start += 1
+            self.to_start += 1
             self.agenda.after(self.chance.uniform(0.5, 9.0), self._flap, node, flaps)
 
     def _flap(self, node: Node, flaps: int) -> None:
         node.kill()
         node.agent.died(orphans=False)
         self.agenda.after(self.chance.uniform(0.1, 3.0), self._first, node.place, flaps - 1)
+
+    def start_again(self) -> None:
+        """Start a second job at all free places."""
+        self.job.work, self.last_fault = min(self.plan.work, 30.0), max(self.last_fault, self.agenda.now)
+        for place in range(len(self.plan.nodes)):
+            self.to_start += 1
+            self.agenda.after(self.chance.uniform(0.0, 2.0), self._first_if_vacant, place)
 
     def spawn(self, place: int) -> None:
         """Start a new node at a place, unless one runs there, or the job is over."""
@@ -192,6 +201,7 @@ class World:
         node = Node(self, place, number)
         self._at_place[place] = node
         node.agent = Agent(node)
+        self.second_job.describe(node)
         self.nodes.append(node)
         self.by_id[node.node_id] = node
         self.laws.disturb()
@@ -229,14 +239,14 @@ class World:
         else:
             return
         if delay is not None:
-            self._to_start += 1
+            self.to_start += 1
             self.agenda.after(delay, self._first_if_vacant, place)
 
     def _first_if_vacant(self, place: int) -> None:
         if self.at_place(place) is None:
             self._first(place, 0)
         else:
-            self._to_start -= 1
+            self.to_start -= 1
 
     # --- the store ---------------------------------------------------------------------------------------
 

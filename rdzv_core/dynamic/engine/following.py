@@ -11,10 +11,10 @@ from random import Random
 from msgspec import structs
 
 from rdzv_core.dynamic.engine.clock import Clock
-from rdzv_core.dynamic.engine.kinship import Kinship
 from rdzv_core.dynamic.engine.leading import word
 from rdzv_core.dynamic.engine.lease import Lease
 from rdzv_core.dynamic.engine.lists import publish, read_end, read_page, read_roster, readable_records
+from rdzv_core.dynamic.engine.newcomer import Newcomer
 from rdzv_core.dynamic.engine.orders import (
     Connect,
     Connected,
@@ -56,7 +56,6 @@ from rdzv_core.dynamic.machine.follow import (
     follow,
     may_have_missed_end,
 )
-from rdzv_core.dynamic.machine.jobs import is_in_use, job_of
 from rdzv_core.dynamic.machine.news import News, Trouble, closed_error
 from rdzv_core.dynamic.machine.reach import ip_versions, no_connection
 from rdzv_core.dynamic.machine.register import Bootstrap, Closed, DrainKind, Register, Restart, rewritten
@@ -116,7 +115,7 @@ class Follower:
         self.stage = Stage()
         self.news = News()
         self.last_trouble = Trouble()
-        self._kinship = Kinship(settings)
+        self.newcomer = Newcomer(settings, clock, reporter)
         self._entered = 0
         """The last round that this node has returned from."""
         self._has_seen_loss = False
@@ -128,7 +127,6 @@ class Follower:
         """Why this node can never connect to rank 0. The join fails when the others have been told."""
         self._drained_names: frozenset[str] = frozenset()
         self._versions: frozenset[int] = frozenset()
-        self._mismatch_check_at = 0.0
         self._paused_round = ""
         self.paused_until = 0.0
         """When the last pause between two rounds ends."""
@@ -236,8 +234,13 @@ class Follower:
         for _ in range(16):
             yield from self._look_for_end()
             self._note_new_round()
+            if self._replica.is_read and self.newcomer.see(self._presence.identity, self._replica.stored):
+                self._replica.remember(own=True)
             answer = self._ask()
-            if not isinstance(answer, Republish | Mismatch) and self._recorded_end is None:
+            if isinstance(answer, Seated | Completed):
+                self.newcomer.belongs(answer.seat.life)
+            is_outside = isinstance(answer, Republish | Mismatch) or self.newcomer.may_be_next_job
+            if not is_outside and self._recorded_end is None:
                 self._replica.remember()
             if not (yield from self._act(answer)):
                 return
@@ -297,6 +300,7 @@ class Follower:
             last_round_id=stage.last_round_id,
             seat=stage.member_of,
             joining=stage.join is not None,
+            may_be_next_job=self.newcomer.may_be_next_job,
             bootstrap_timeout=self._settings.bootstrap_timeout,
             recorded_end=self._recorded_end,
         )
@@ -315,7 +319,8 @@ class Follower:
             case Seated():
                 return (yield from self._sit_down(answer))
             case Wait():
-                self._wait(answer)
+                if not (yield from self._is_refused(is_spare=answer.spare)):
+                    self._wait(answer)
             case GiveUp():
                 self._give_up(answer.round, answer.why)
                 return True
@@ -334,7 +339,8 @@ class Follower:
             case Republish():
                 return (yield from self._republish(answer))
             case Mismatch():
-                yield from self._refuse_if_in_use(answer)
+                self._reporter.note(answer.why)
+                yield from self._is_refused()
         return False
 
     def wake_at(self) -> list[float | None]:
@@ -347,7 +353,9 @@ class Follower:
         if joining.spare_since is None and self.stage.is_join_timed:
             times.append(joining.deadline)
         stored = self._replica.stored
-        if stored is not None and stored.round > self.stage.last_round:
+        if (look_at := self.newcomer.wake_at) is not None and look_at > self._clock.monotonic():
+            times.append(look_at)
+        if stored is not None and stored.closed is None and stored.round > self.stage.last_round:
             if page.state is PageState.MISSING:
                 times.append(page.retry_at)
             elif seat is not None and self.stage.address is None:
@@ -356,24 +364,27 @@ class Follower:
 
     # --- at the barrier ----------------------------------------------------------------------------------
 
+    def _is_refused(self, *, is_spare: bool = False) -> Steps[bool]:
+        """End the join if a live job keeps this node out. A leader ends a dead one, and this node begins anew."""
+        register = self._replica.stored
+        is_refused = self.stage.join is not None and (yield from self.newcomer.is_refused(register, is_spare=is_spare))
+        if is_refused:
+            self.fail(self.newcomer.refusal())
+        return is_refused
+
     def _wait(self, answer: Wait) -> None:
-        now, joining, register, kinship = self._clock.monotonic(), self.stage.join, self._replica.stored, self._kinship
-        if joining is not None and not self.stage.last_round_id:
-            kinship.see(job_of(self._presence.identity), register, now, is_spare=answer.spare)
-            leads = self._lease.tenure is not None
-            if register is not None and kinship.is_refused(register, now, is_spare=answer.spare, leads=leads):
-                self.fail(kinship.refusal())
-                return
+        now, joining = self._clock.monotonic(), self.stage.join
         steady_at = self._steady_at()
-        if joining is not None:
+        if joining is not None and not self.newcomer.may_be_next_job:
             self._note_pause(joining, now)
         if answer.spare and joining is not None and joining.spare_since is None:
             self.stage = self.stage.becomes_spare(now)
             assert self._replica.stored is not None
             admitted_in = steady_at - now if steady_at is not None and not self._settings.policy.segment else None
-            self._reporter.tell(NodeSpare, round=self._replica.stored.round, admitted_in=admitted_in)
-            if kinship.has_run is False:
-                self._reporter.tell(CommandDiffers, round=self._replica.stored.round)
+            if not self.newcomer.is_stranger:
+                self._reporter.tell(NodeSpare, round=self._replica.stored.round, admitted_in=admitted_in)
+                if self.newcomer.has_run is False:
+                    self._reporter.tell(CommandDiffers, round=self._replica.stored.round)
         self._reporter.note(answer.why)
         self._tell_restart(is_news=False)
         if steady_at is not None and now >= steady_at:
@@ -382,7 +393,7 @@ class Follower:
     def _steady_at(self) -> float | None:
         """When this newcomer becomes steady (rule 7); None if that would change nothing."""
         register, stage, page = self._replica.stored, self.stage, self._page
-        if register is None or stage.join is None or stage.steady or self._kinship.is_stranger:
+        if register is None or register.closed or stage.join is None or stage.steady or self.newcomer.is_stranger:
             return None
         if register.round_id in ("", stage.last_round_id) or register.world >= self._settings.rules.max_nodes:
             return None  # no round to disturb, or a member of it, who counts at once, or no room
@@ -399,11 +410,15 @@ class Follower:
             self._reporter.tell(RoundPaused, round=register.round, seconds=register.pause)
 
     def _begin_anew(self, answer: BeginAnew) -> None:
-        self._kinship.see(job_of(self._presence.identity), None, self._clock.monotonic(), is_spare=False)
+        self.newcomer.begins_anew()
         self._reporter.note(answer.why)
         if self.stage.after != answer.life:
             self.stage = self.stage.comes_after(answer.life)
             self._reporter.tell(RunBeginsAnew, reason=answer.why)
+            stored = self._replica.stored
+            if stored is not None and stored.round and (end := stored.closed) and end.by == self._node_id:
+                which = {"life": stored.life, "round": stored.round}  # for a member that was only cut off
+                self._reporter.record(RunClosed, by=end.by, outcome=end.outcome, reason=end.reason, **which)
 
     def _read_page(self, answer: ReadPage) -> Steps[bool]:
         now, page, register = self._clock.monotonic(), self._page, self._replica.stored
@@ -431,23 +446,6 @@ class Follower:
         self._note_new_round()
         self._page = self._page.found(rank)
 
-    def _refuse_if_in_use(self, answer: Mismatch) -> Steps[None]:
-        """Fail if the run with the other settings has nodes. Otherwise a leader ends it, and this node begins anew."""
-        now, register = self._clock.monotonic(), self._replica.stored
-        assert register is not None
-        self._reporter.note(answer.why)
-        if now < self._mismatch_check_at:
-            return
-        self._mismatch_check_at = now + self._settings.rules.interval / 2
-        others = [record for record in readable_records((yield from read_roster())) if record.node_id != self._node_id]
-        if is_in_use(register, self._settings.rules, others):
-            self._mismatch_check_at = now
-            raise RendezvousStateError(
-                f"Run '{self._settings.run_id}' uses other settings ({answer.theirs}) than this node was "
-                f"given ({self._settings.rules}). Start every node with the same --nnodes and keep-alive options, "
-                f"or use another run id. If that job was just killed, its id is free in {answer.theirs.ttl:g} s."
-            )
-
     # --- on the way into a round -------------------------------------------------------------------------
 
     def _sit_down(self, answer: Seated) -> Steps[bool]:
@@ -474,7 +472,6 @@ class Follower:
 
     def _take_seat(self, answer: Seated | Completed, address: Bootstrap | None = None) -> None:
         seat = answer.seat
-        self._kinship.belongs()
         if seat != self.stage.seat:
             self._reporter.tell(RankAssigned, round=seat.round, rank=seat.rank, world=seat.world)
         self.stage = self.stage.sits_down(seat, address)
@@ -517,7 +514,7 @@ class Follower:
                 self._fatal = _as_rendezvous_error(message.error)
             return
         self.stage = self.stage.enters()
-        self._loss_untold, self._kinship.has_run = seat.round_id, True
+        self._loss_untold, self.newcomer.has_run = seat.round_id, True
         follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, seat.round, False
         waited = self._clock.monotonic() - joining.since
         place = {"round": seat.round, "round_id": seat.round_id, "rank": seat.rank, "world": seat.world}
@@ -627,7 +624,7 @@ class Follower:
         gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
         is_own = seat is None or known is None or known.life == seat.life
         outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
-        has_not_run = self._kinship.is_stranger or (self._kinship.has_run is False and outcome == "success")
+        has_not_run = self.newcomer.is_stranger or (self.newcomer.has_run is False and outcome == "success")
         self.news = News(
             waiting=int(must_stop),
             reason=answer.why,
@@ -637,7 +634,7 @@ class Follower:
             outcome=None if has_not_run else outcome,
         )
         if has_not_run:
-            self.fail(self._kinship.refusal())
+            self.fail(self.newcomer.refusal())
         elif answer.spare and not gave_up:
             text = (
                 f"This node was a spare of run '{run}', which has ended without it ({closed.outcome}): {closed.reason}."

@@ -101,6 +101,8 @@ class Tenure:
         """The last one."""
         self.wake_at: float | None = None
         """When to decide again even if nothing has changed."""
+        self.may_be_next_job = False
+        """See :class:`View`."""
         self._bulletin = Bulletin(settings, reporter)
 
     @property
@@ -284,6 +286,7 @@ class Tenure:
             hosts=self.hosts,
             seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
             fit=fit,
+            may_be_next_job=self.may_be_next_job,
         )
 
     # --- deciding and writing ----------------------------------------------------------------------------

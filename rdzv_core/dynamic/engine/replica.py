@@ -8,7 +8,7 @@ from rdzv_core.backend import Audience, CoordinationBackend
 from rdzv_core.dynamic.engine.clock import Clock
 from rdzv_core.dynamic.engine.orders import StateSeen, Steps, ask
 from rdzv_core.dynamic.machine.register import Register
-from rdzv_core.dynamic.wire import decode_register, encode_register
+from rdzv_core.dynamic.wire import decode_register, encode_register, peek_register
 
 GRACE = 0.2
 """Seconds that a pushed register may lag behind the token that a keep-alive reported before it is read."""
@@ -28,6 +28,8 @@ class Replica:
         self.token: object = None
         self.is_read = False
         """``stored`` and ``token`` come from the store; False until the first look, and after :meth:`believe_peers`."""
+        self.has_other_key = False
+        """The last register could not be read, because it has another run key than this node."""
         self.read_at: float | None = None
         """When to read it; None if a push will do."""
         self.changes = 0
@@ -78,7 +80,11 @@ class Replica:
             return
         if self.is_read and token == self.token:
             return  # nothing new; a read that is due for a newer one stays due
-        self._take(decode_register(data), token)
+        self._take(self._decode(data), token)
+
+    def _decode(self, data: bytes) -> Register:
+        self.has_other_key = peek_register(data) is not None
+        return decode_register(data)
 
     def _take(self, register: Register, token: object) -> None:
         if _replaced(self.stored, register) or (self.known is not self.stored and _replaced(self.known, register)):
@@ -102,7 +108,7 @@ class Replica:
         """A watcher saw the register."""
         if self.is_read and seen.token == self.token:
             return
-        register, stored = decode_register(seen.data), self.stored
+        register, stored = self._decode(seen.data), self.stored
         if stored is not None and register.precedes(stored):
             self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
         else:

@@ -17,7 +17,7 @@ class Reporter:
 
     def __init__(self, clock: Clock, emit: EventSink, *, run_id: str, node_id: str, backend: str) -> None:
         self._clock = clock
-        self._emit = emit
+        self._emit = self._history = emit
         self.run_id = run_id
         self.node_id = node_id
         self.backend = backend
@@ -41,6 +41,11 @@ class Reporter:
         """Emit an event of this node."""
         at = self._clock.wall()
         self._emit(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
+
+    def record(self, kind: type[Event], /, **facts: object) -> None:
+        """Add an event of an earlier job to the history. Listeners would take it for one of their own job."""
+        at = self._clock.wall()
+        self._history(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
 
     def sign(self, error: RendezvousError) -> RendezvousError:
         """Add to an error where it comes from, and what led to it."""

@@ -62,6 +62,7 @@ from rdzv_core.dynamic.engine.orders import (
     reject,
     resolve,
 )
+from rdzv_core.dynamic.engine.other_key import OtherKey
 from rdzv_core.dynamic.engine.presence import Presence
 from rdzv_core.dynamic.engine.replica import GRACE, Replica
 from rdzv_core.dynamic.engine.reporter import Reporter
@@ -144,6 +145,8 @@ class Session:
             clock=clock,
             reporter=self.reporter,
         )
+        self._other_key: OtherKey | None = None
+        """Set while this node waits for a job with another run key to end."""
         self._is_over = False
         self._faulty_since: float | None = None
         """Since when no turn has gone well, by a fault of our own."""
@@ -165,7 +168,8 @@ class Session:
             except RendezvousConnectionError as error:
                 self._lost_store(error)
             except RendezvousStateError as error:
-                self._refuse(error)
+                if not self._waits_for_other_key():
+                    self._refuse(error)
             self._check_deadlines()
             if not self._is_over and not self.inbox:
                 yield from self._sleep()
@@ -233,6 +237,8 @@ class Session:
         if self.leaving is not None:
             yield from self._leave(self.leaving)
             return
+        if self._other_key is not None and not (yield from self._outwait(self._other_key)):
+            return
         if self.follower.stage.steady and self._is_closed:
             # End the join before the record says "steady", or the next life would restart to admit this node.
             yield from self.follower.react()
@@ -261,6 +267,8 @@ class Session:
         now = self._clock.monotonic()
         if now < self.contact.retry_at:
             return self.contact.retry_at
+        if self._other_key is not None and self.leaving is None:
+            return self._other_key.look_at
         if self.presence.is_outdated(self.follower.stage) or self._must_give_up_lease:
             return now  # found out in this turn; the next one begins with it
         times = [
@@ -469,6 +477,8 @@ class Session:
         before, tenure = self.replica.stored, self.lease.tenure
         if tenure is not None and tenure.roster_age > self._settings.rules.interval + tenure.delay:
             yield from tenure.refresh()  # a push may have been lost
+        if tenure is not None:
+            tenure.may_be_next_job = self.follower.newcomer.may_be_next_job
         seats = yield from self.lease.decide(self.replica, fit=self._is_fit())
         if self.reporter.node_id in seats:
             self.follower.has_rank(seats.index(self.reporter.node_id))
@@ -519,6 +529,32 @@ class Session:
             register = self.replica.known or first
         return closing(register, word(self._chance), closed)
 
+    # --- a register with another run key -------------------------------------------------------------------
+
+    def _waits_for_other_key(self) -> bool:
+        """After a failed read: whether the first register that this node finds may be that of a dead job."""
+        if self.follower.stage.join is None or self.replica.is_read or self.replica.known is not None:
+            return False
+        if self._other_key is None and self.replica.has_other_key:
+            self._other_key = OtherKey(self._settings, clock=self._clock, chance=self._chance, reporter=self.reporter)
+        return self.replica.has_other_key
+
+    def _outwait(self, other_key: OtherKey) -> Steps[bool]:
+        """Returns whether the turn goes on."""
+        if self.presence.is_there:
+            yield from self._withdraw()
+        joining = self.follower.stage.join
+        if joining is not None and self._clock.monotonic() < other_key.look_at:
+            return False
+        try:
+            if joining is not None and not (yield from other_key.is_free(joining.deadline)):
+                return False
+        except RendezvousStateError as error:
+            self._fail_all(error)
+        self._other_key = None
+        self.replica.read_soon()
+        return True
+
     # --- a join that runs out of time ----------------------------------------------------------------------
 
     def _run_out_of_time(self) -> Steps[None]:
@@ -527,6 +563,8 @@ class Session:
         The first look spares the others a member that seems to leave; only the second one can be relied on.
         On a slow store the record must outlast these calls, because the node may have a seat.
         """
+        if self.follower.newcomer.is_kept_out:
+            raise self.follower.newcomer.refusal()
         register = self.replica.stored
         calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
         can_name = calls * self.contact.delay < self.presence.interval

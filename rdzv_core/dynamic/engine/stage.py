@@ -106,8 +106,8 @@ class Stage(Struct, frozen=True, kw_only=True):
         return replace(self, steady=True)
 
     def comes_after(self, life: str) -> Stage:
-        """This node found that life of the run ended, and waits for the next one."""
-        return replace(self, after=life)
+        """This node found that life of the run ended, and waits for the next one. Rounds that it only saw are void."""
+        return replace(self, after=life, last_round=self.last_round if self.last_round_id else 0)
 
     def sits_down(self, seat: Seat, address: Bootstrap | None = None) -> Stage:
         """A round lists this node, and the address of its store is known or not yet."""

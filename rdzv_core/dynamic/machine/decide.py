@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from rdzv_core.dynamic.machine.causes import failure_cause
 from rdzv_core.dynamic.machine.fitness import futility
-from rdzv_core.dynamic.machine.jobs import common_origin, is_in_use, of_one_job
+from rdzv_core.dynamic.machine.jobs import common_origin, may_join, nodes_of_job, of_one_job
 from rdzv_core.dynamic.machine.outcome import End, describe_loss, end_of_job, losses_to_tell, outlook_of
 from rdzv_core.dynamic.machine.placement import choose, place
 from rdzv_core.dynamic.machine.reach import retry_pause, unreachable
@@ -25,6 +25,7 @@ from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, ONCE_ATTRIBUTE, 
 from rdzv_core.dynamic.machine.register import (
     AFTER_LOSS,
     LISTED_RANKS,
+    MIXED_COMMANDS,
     ONLY_ONCE,
     WITH_COMMAND,
     WITH_TLS,
@@ -145,8 +146,11 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
         timers = replace(timers, overstayed=timers.overstayed | {(r.node_id, r.seq) for r in leaving})
     register = view.register
     if register is not None:
+        if _is_abandoned(register, view, rules):
+            why = "all its nodes had gone, and another job has come"
+            return _close(replace(register, lost=register.world), "failed", why, timers, fresh)
         if register.rules != rules:
-            return _end_if_abandoned(register, view, rules, timers, fresh)
+            return Decision(timers=timers, why="the run uses other settings")
     elif _outvoted(view.records, rules):
         return Decision(outvoted=True, timers=timers, why="most nodes use other settings")
     downgraded = _downgrade(view, fresh)
@@ -187,12 +191,16 @@ def _time_to_leave(register: Register | None, rules: Rules, policy: Policy) -> f
     return max(policy.leave_timeout, 2 * rules.ttl) if is_failing else policy.leave_timeout
 
 
-def _end_if_abandoned(register: Register, view: View, rules: Rules, timers: Timers, fresh: Fresh) -> Decision:
-    """The run has other rules than this leader. They bind nobody once all its nodes are lost (rule 10)."""
-    standing, others = stand(view, overstayed=False), [record for record in view.records if record.node_id != fresh.by]
-    if is_in_use(register, rules, others) or standing.inside or standing.returned or not standing.settled:
-        return Decision(timers=timers, why="the run uses other settings")
-    return _close(register, "ended", "all its nodes had gone, and a node with other settings has come", timers, fresh)
+def _is_abandoned(register: Register, view: View, rules: Rules) -> bool:
+    """Whether the register's job has no node left, and this leader's job is another one (rule 10)."""
+    if register.rules == rules:
+        # Members may only be cut off: a stray node does not end their job. Older nodes would take the end for theirs.
+        if not view.may_be_next_job or common_minor(view.records) < 7:
+            return False
+        here = [record for record in view.records if record.plays_by(rules)]
+        if len(of_one_job(here, rules.min_nodes, None, ())) < rules.min_nodes:
+            return False
+    return not nodes_of_job(view, rules) and stand(view, overstayed=False).settled
 
 
 def _downgrade(view: View, fresh: Fresh) -> Register | None:
@@ -288,10 +296,19 @@ def _complete(
     if not full and now < due:
         why = f"{count} of at most {rules.max_nodes} nodes are at the barrier; last call ends in {due - now:.1f} s"
         return Decision(wake_at=due, last_call_until=due, timers=timers, why=why)
+    if _may_be_dead(view, standing, rules) and now < (expired_at := timers.min_since + rules.ttl + rules.interval):
+        return Decision(wake_at=expired_at, timers=timers, why="the nodes with another command may be dead")
     retry_at = timers.min_since + retry_pause(standing.returned)
     if now < retry_at and not standing.lost:
         return Decision(wake_at=retry_at, timers=timers, why=unreachable(standing.returned))
     return _form(view, standing, candidates, rules, policy, timers, now, fresh)
+
+
+def _may_be_dead(view: View, standing: Standing, rules: Rules) -> bool:
+    """Whether the next job would share a round with records that a killed job may have left at the barrier."""
+    if not view.may_be_next_job or view.register is None:
+        return False
+    return bool(nodes_of_job(view, rules) if view.register.command else standing.returned)
 
 
 def _has_survivors(view: View) -> bool:
@@ -379,6 +396,7 @@ def _marks(chosen: Sequence[Record], standing: Standing, last: Register) -> str:
     has_one_command = bool(command) and all(r.attrs.get(COMMAND_ATTRIBUTE) == command for r in chosen)
     marks = {
         WITH_COMMAND + command: has_one_command,
+        MIXED_COMMANDS + command: bool(command) and not has_one_command,
         AFTER_LOSS: standing.lost > 0 or last.notice is not None,
         ONLY_ONCE: all(ONCE_ATTRIBUTE in r.attrs for r in chosen),
         WITH_TLS: all(r.tls for r in chosen),
@@ -437,6 +455,7 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
     waiting, lost = _waiting(register, standing, rules, policy), losses_to_tell(view, standing, rules, policy)
     outlook = outlook_of(view, standing, policy) if waiting or lost or register.restart else Outlook.READY
     same = bool(waiting) == bool(register.waiting) and bool(lost) == bool(register.lost)
+    same = same and (lost == register.world) == (register.lost == register.world)  # it tells newcomers (rule 10)
     if standing.inside:
         holds_the_done = register.planned and bool(standing.done) and standing.broken  # they stay while it is planned
         same = same and outlook is register.outlook and not holds_the_done
@@ -463,7 +482,7 @@ def _waiting(register: Register, standing: Standing, rules: Rules, policy: Polic
     if newcomers and not standing.broken:
         # The round ends soon after a notice, or once a member is done; and one that is cut off cannot join the next.
         must_go_on = register.notice is not None or standing.done or standing.cut_off
-        newcomers = [] if must_go_on else [r for r in newcomers if r.steady]
+        newcomers = [] if must_go_on else [r for r in newcomers if r.steady and may_join(r, register)]
     if standing.failed:  # they are on their way to the barrier
         return len(standing.failed) + len(standing.returned) + len(newcomers)
     if policy.segment and not standing.returned:

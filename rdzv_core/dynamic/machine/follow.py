@@ -49,6 +49,8 @@ class Me(Struct, frozen=True, kw_only=True):
     """Set from when the node returns from a round until it is back at the barrier."""
     joining: bool = False
     """The node is at the barrier."""
+    may_be_next_job: bool = False
+    """The register may be that of a dead job, whose drains do not bind this node."""
     bootstrap_timeout: float = 60.0
     recorded_end: Closed | None = None
     """How this node's life has ended, if the history says so: see :func:`may_have_missed_end`."""
@@ -222,7 +224,7 @@ def _at_barrier(me: Me, register: Register, page: PageLookup, waited: float) -> 
             theirs=register.rules,
             why=f"the run uses other settings ({register.rules}) than this node ({me.rules})",
         )
-    if register.drained and (drained := register.drain_reason(me.node_id, me.addr)):
+    if register.drained and not me.may_be_next_job and (drained := register.drain_reason(me.node_id, me.addr)):
         return Drained(why=drained.reason, kind=drained.kind)
     if register.round <= me.last_round:
         return Wait(spare=_not_needed(me, register, page), why=f"waiting for a round after {me.last_round}")

@@ -17,6 +17,7 @@ from msgspec import Meta, Struct, structs
 from rdzv_core.dynamic.machine.record import Record
 from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.dynamic.machine.rules import Rules
+from rdzv_core.dynamic.machine.standing import View
 
 LONGEST_NAME, MOST_ADDRESSES = 100, 4
 
@@ -43,6 +44,8 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     program: _Name = ""
     arguments: _Name = ""
     """These are checksums, except for the program: arguments may hold a secret."""
+    numbers: _Name = ""
+    """Checksums of the numbers that ``arguments`` leaves out, with commas. That of a recent time is empty."""
     named: bool = False
     """The user has given the run id to this job, so its nodes may have typed different masters."""
 
@@ -79,13 +82,18 @@ def compare(own: Job, job: Job, *, has_begun: bool = True) -> Kin:
         if is_elsewhere and not (own.named or job.named):
             return Kin.OTHER_LAUNCH
         # Nodes that were sent to one master may begin with different programs, as they may with torch.
-        if (is_elsewhere or has_begun) and (_differ(own.program, job.program) or _differ(own.arguments, job.arguments)):
+        if (is_elsewhere or has_begun) and _run_differently(own, job):
             return Kin.OTHER_COMMAND
         if is_elsewhere or _may_be_elsewhere(own, job):
             return Kin.DOUBTFUL
     elif own.tag and job.tag and not _share_a_part(own.tag, job.tag):
         return Kin.LOOSE if own.tag.endswith("/") and job.tag.endswith("/") else Kin.OTHER_LAUNCH
     return Kin.DOUBTFUL if has_begun and _differ(own.command, job.command) else Kin.SAME
+
+
+def _run_differently(one: Job, other: Job) -> bool:
+    ours, theirs = ([job.program, job.arguments, *job.numbers.split(",")] for job in (one, other))
+    return any(map(_differ, ours, theirs))
 
 
 def _is_elsewhere(one: Job, other: Job) -> bool:
@@ -135,8 +143,9 @@ def common_origin(members: Sequence[Record]) -> str:
     if not typed:
         return ""
     first = next((job for job in typed if not job.local), typed[0])
-    varying = {name for name in ("scheduler", "program", "arguments") if len({getattr(job, name) for job in jobs}) > 1}
-    unknown = varying | ({"program", "arguments"} if len(members) == 1 else set())
+    of_command = {"program", "arguments", "numbers"}
+    varying = {name for name in ("scheduler", *of_command) if len({getattr(job, name) for job in jobs}) > 1}
+    unknown = varying | (of_command if len(members) == 1 else set())
     return structs.replace(first, **dict.fromkeys(unknown, "")).origin
 
 
@@ -148,8 +157,7 @@ def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, mem
     if not any(record.job or record.origin for record in nodes):
         return list(nodes)
     if last is not None and any(record.node_id in members for record in nodes):
-        job = job_of(last)
-        return [record for record in nodes if record.node_id in members or compare(job_of(record), job).may_join]
+        return [record for record in nodes if record.node_id in members or may_join(record, last)]
     groups: list[tuple[Job, list[Record]]] = []
     for record in nodes:
         own = job_of(record)
@@ -163,12 +171,27 @@ def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, mem
     return next((group for _, group in groups if len(group) >= minimum), groups[0][1])
 
 
-def is_in_use(register: Register, own: Rules, others: Sequence[Record]) -> bool:
-    """Whether one of these live nodes may belong to the register's job, whose rules are not a node's ``own``.
+def may_join(record: Record, register: Register) -> bool:
+    """Whether this node may be in a round with the members of the register's."""
+    return compare(job_of(record), job_of(register)).may_join
 
-    A record shows its ``--nnodes``, but not its keep-alive options.
-    """
-    has_same_size = (own.min_nodes, own.max_nodes) == (register.rules.min_nodes, register.rules.max_nodes)
-    if has_same_size and register.lost == register.world:
-        return False
-    return any(record.plays_by(register.rules) for record in others)
+
+def has_other_command(record: Record, register: Register) -> bool:
+    """Whether this node would begin a new job if no node of the register's job were left."""
+    return _differ(record.command, register.first_command)
+
+
+def nodes_of_job(view: View, own: Rules) -> list[Record]:
+    """Return the records of the register's job, as a node with the rules ``own`` sees them: members and spares."""
+    register, members = view.register, view.members or {}
+    assert register is not None
+    theirs = register.rules
+    # A record shows its --nnodes, but not its keep-alive options. If only these differ, only members are known.
+    has_same_size = (own.min_nodes, own.max_nodes) == (theirs.min_nodes, theirs.max_nodes)
+    only_members = has_same_size and own != theirs and (bool(members) or register.lost == register.world)
+
+    def is_alike(record: Record) -> bool:
+        has_same_work = not has_other_command(record, register) and may_join(record, register)
+        return not only_members and record.plays_by(theirs) and has_same_work
+
+    return [r for r in view.records if r.node_id in members or r.claim or r.report.round or is_alike(r)]

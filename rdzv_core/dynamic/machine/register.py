@@ -15,7 +15,7 @@ PAGE_SIZE = 8
 """Members per page, on average. A node reads one page to learn its rank, so small pages make a round cheap. A new
 leader reads all pages: 1,250 for 10,000 members."""
 
-WITH_COMMAND, AFTER_LOSS, ONLY_ONCE, WITH_TLS = "job", "loss", "once", "tls"
+WITH_COMMAND, MIXED_COMMANDS, AFTER_LOSS, ONLY_ONCE, WITH_TLS = "job", "mix", "loss", "once", "tls"
 """Marks in the id of a round, in this order, for facts that are fixed when it forms. Older nodes would refuse fields of
 the register, or drop them when they write it."""
 
@@ -228,6 +228,16 @@ class Register:
     def command(self) -> str:
         """The checksum of the command that all members run; empty if they differ, or one does not say."""
         return self.round_id.partition(WITH_COMMAND)[2][:8]
+
+    @property
+    def first_command(self) -> str:
+        """The checksum of the command of the member that came first; empty if that is unknown."""
+        return self.command or self.round_id.partition(MIXED_COMMANDS)[2][:8]
+
+    @property
+    def is_abandoned(self) -> bool:
+        """The next job has closed the run, because no member was left."""
+        return self.closed is not None and self.closed.outcome == "failed" and self.lost >= self.world
 
     @property
     def follows_loss(self) -> bool:

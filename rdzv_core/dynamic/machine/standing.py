@@ -27,6 +27,8 @@ class View:
     """The members whose report that they have finished this leader has seen. The register may not list them yet."""
     fit: bool = False
     """The leader was in contact with the store for a whole TTL, so silent members count as lost (rule 3)."""
+    may_be_next_job: bool = False
+    """The leader has another command than the register's job, and has not seen that job live (rule 10)."""
 
     @property
     def live_members(self) -> tuple[Record, ...]:

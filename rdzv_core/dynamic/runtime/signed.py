@@ -17,7 +17,7 @@ from rdzv_core.backend import (
     Token,
     Unpicklable,
 )
-from rdzv_core.dynamic.wire import SIGNATURE_LENGTH
+from rdzv_core.dynamic.wire import SIGNATURE_LENGTH, mark_wrongly_signed
 from rdzv_core.errors import RendezvousStateError, visible
 from rdzv_core.text import count_nodes
 
@@ -80,8 +80,8 @@ class SignedBackend(Unpicklable, CoordinationBackend):
     # --- the register
 
     def _read_register(self, held: tuple[bytes, Token]) -> tuple[bytes, Token]:
-        """One that is wrongly signed is empty: not a register, but its token is known, so nobody reads it in a loop."""
-        return self._read("the register", held[0]) or b"", held[1]
+        """One that is wrongly signed cannot be decoded. But its token is known, so nobody reads it in a loop."""
+        return self._read("the register", held[0]) or mark_wrongly_signed(held[0]), held[1]
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""

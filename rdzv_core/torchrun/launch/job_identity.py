@@ -37,6 +37,8 @@ STORE_PATIENCE, STORE_PAUSE = 300.0, 1.0
 _TIME_STAMP = re.compile(r"(?<![\d.])(20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?|1[7-9]\d{8})(?!\d)")
 """A date with its time of day, or seconds since 1970: a replacement has a later one for the same work."""
 
+DAY, MOST_NUMBERS = 86_400, 8
+
 
 def typed_job(master: Master, scheduler: str, *, is_named: bool) -> Job:
     """Return what is known of a job under ``RDZV_OVERRIDE`` before torch has made its agent."""
@@ -69,12 +71,23 @@ def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, maste
     if name.startswith("python") or name == "run_script_path":
         name = next((os.path.basename(word) for word in arguments if not word.startswith("-")), name)
     name = name.encode("ascii", "replace").decode()[:LONGEST_NAME]
-    return structs.replace(typed, command=command, tag=tag, program=name, arguments=checksum_arguments(arguments))
+    return structs.replace(with_arguments(typed, arguments, time.time()), command=command, tag=tag, program=name)
 
 
-def checksum_arguments(arguments: Sequence[str]) -> str:
-    """Return what two starts of one command have in common."""
-    return _checksum([_TIME_STAMP.sub("", word) for word in arguments])
+def with_arguments(job: Job, arguments: Sequence[str], now: float) -> Job:
+    """Add what two starts of one command have in common. ``now`` is in seconds since 1970."""
+    stamps = [found[0] for word in arguments for found in _TIME_STAMP.finditer(word)]
+    numbers = [int(stamp) for stamp in stamps if stamp.startswith("1")][:MOST_NUMBERS]
+    return structs.replace(
+        job,
+        arguments=_checksum([_TIME_STAMP.sub("", word) for word in arguments]),
+        numbers=",".join("" if _is_recent_time(number, now) else _checksum(number) for number in numbers),
+    )
+
+
+def _is_recent_time(number: int, now: float) -> bool:
+    """A job may have waited in a queue for weeks. A round number is a count, also on the day when it is the time."""
+    return now - 30 * DAY < number < now + DAY and number % 100_000 != 0
 
 
 def find_run(backend: str, endpoint: str, run_ids: Sequence[str], own: Job) -> str:

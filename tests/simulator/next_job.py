@@ -1,0 +1,112 @@
+"""Ends the first job, starts a second one under its run id, and checks that this one begins cleanly (I11)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rdzv_core.dynamic.machine.jobs import Job
+from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
+from rdzv_core.dynamic.machine.register import Register
+from rdzv_core.errors import RendezvousStateError
+from tests.simulator.faults import schedule
+from tests.simulator.journal import Broken
+from tests.simulator.plan import Crash, FailWorkers, Leave, Pause, PowerOff, Rival
+
+if TYPE_CHECKING:
+    from tests.simulator.node import Node
+    from tests.simulator.world import World
+
+__all__ = ["SecondJob"]
+
+FIRST, SECOND = "aaaaaaaa", "bbbbbbbb"
+
+
+class SecondJob:
+    """Plays the ``next_job`` of a plan, if it has one."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._plan = world, world.plan.next_job
+        self.is_awaited = self._plan is not None
+        self._nodes: set[str] = set()
+        self._frozen: Node | None = None
+        self._has_met = False
+        self._found: Register | None = None
+        if self._plan is not None:
+            world.agenda.at(self._plan.at, self._end_first)
+
+    def describe(self, node: Node) -> None:
+        """Give a node that starts the command of its job."""
+        if self._plan is None:
+            return
+        if not self.is_awaited:
+            self._nodes.add(node.node_id)
+        command = FIRST if self.is_awaited or self._plan.has_same_command else SECOND
+        origin = Job(port=1, arguments=command).origin if self._plan.is_overridden else ""
+        node.session.presence.describe({COMMAND_ATTRIBUTE: command, ORIGIN_ATTRIBUTE: origin})
+
+    def _end_first(self) -> None:
+        world, plan, now = self._world, self._plan, self._world.agenda.now
+        assert plan is not None
+        if plan.frozen_for and (members := [node for node in world.nodes if node.seat is not None]):
+            self._frozen = members[-1]
+            schedule(world, Pause(at=now, node=self._frozen.place, seconds=plan.frozen_for))
+        kinds = {"failure": FailWorkers, "signal": Leave, "kill": Crash, "power": PowerOff}
+        for node in world.nodes:
+            if plan.end in kinds and node is not self._frozen:
+                schedule(world, kinds[plan.end](at=now + world.chance.uniform(0.0, plan.spread), node=node.place))
+        if plan.end == "close":
+            schedule(world, Rival(at=now, close=True))
+        self._await_end()
+
+    @property
+    def _is_first_over(self) -> bool:
+        world = self._world
+        return not world.to_start and all(node is self._frozen and node.paused for node in world.nodes)
+
+    def _await_end(self) -> None:
+        assert self._plan is not None
+        seconds, then = (self._plan.after, self._begin) if self._is_first_over else (0.5, self._await_end)
+        self._world.agenda.after(seconds, then)
+
+    def _begin(self) -> None:
+        if not self._is_first_over:
+            self._await_end()
+            return
+        self.is_awaited, self._found = False, self._world.register
+        self._world.start_again()
+
+    @property
+    def _must_begin_cleanly(self) -> bool:
+        """The second job has had no round yet, and no node of the first has shown that it lives."""
+        is_alone = self._frozen is None or self._frozen.paused
+        return not self._has_met and is_alone and self._world.data_lost_at is None
+
+    def is_of_other_job(self, node: Node) -> bool:
+        """Nodes of both jobs live, they may not share a round, and the run is not this node's."""
+        plan, frozen = self._plan, self._frozen
+        if plan is None or not plan.is_overridden or plan.has_same_command or frozen is None or not frozen.alive:
+            return False
+        return node is frozen if self._has_met else node is not frozen and not frozen.paused
+
+    def decided(self, register: Register, members: set[str]) -> None:
+        """A round has formed."""
+        if self._plan is None or self._nodes.isdisjoint(members):
+            return
+        found = self._found
+        if self._must_begin_cleanly and found is not None and found.closed is None and found.round:
+            if not self._plan.has_same_command and (register.round != 1 or not members <= self._nodes):
+                raise Broken("I11", f"a job with another command begins in round {register.round}, with {members}")
+            end = self._world.laws.closed.get(found.life)
+            if self._plan.has_same_command and end is not None and end.is_abandoned and self._has_one_set_of_rules:
+                raise Broken("I11", "a job with the same command has not gone on")
+        self._has_met = True
+
+    @property
+    def _has_one_set_of_rules(self) -> bool:
+        return all(place.min_nodes is None for place in self._world.plan.nodes)
+
+    def join_failed(self, node: Node, error: BaseException) -> None:
+        """A node's join has raised."""
+        is_refused = isinstance(error, RendezvousStateError) and self._has_one_set_of_rules
+        if is_refused and node.node_id in self._nodes and self._must_begin_cleanly:
+            raise Broken("I11", f"{node} is kept out, and no node of the first job lives: {error}")
