@@ -83,11 +83,12 @@ def test_each_project_is_one_sdist_and_one_wheel(dist, wheels):
 @pytest.mark.parametrize("project", PROJECTS)
 def test_a_wheel_holds_its_package_and_nothing_else(wheels, project):
     names = wheels[project].names
-    assert {name.partition("/")[0] for name in names if ".dist-info/" not in name} == {project}
     assert f"{project}/py.typed" in names
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
     source = f"{project}/" if project == "rdzv_core" else f"plugins/{project}/src/{project}/"
     inside = {f"{project}/{name.removeprefix(source)}" for name in TRACKED if name.startswith(source)}
+    if project == "rdzv_core":
+        inside.add("rdzv_core_torchrun.py")
     assert {name for name in names if ".dist-info/" not in name} == inside
 
 
@@ -210,7 +211,7 @@ def test_every_entry_point_leads_to_something(python, tmp_path):
         "points = [point for group in groups for point in entry_points(group=group)];"
         "print(*(point.name for point in points if callable(point.load())))"
     )
-    assert run(python, "-c", program, cwd=tmp_path).split() == ["redis"] * 3
+    assert sorted(run(python, "-c", program, cwd=tmp_path).split()) == ["rdzv-override", *["redis"] * 3]
 
 
 def test_the_extras_of_c10d_bring_the_plugin_and_the_plugin_brings_torch(wheels):
