@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,7 +15,7 @@ import psutil
 import pytest
 from rdzv_redis import RedisServer
 
-from tests.jobs.launcher import CONF, Job, MakeJob, Node
+from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
 
@@ -70,6 +72,25 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
         assert logs == {(r, f"std{s}.log", f"std{s} of {r}\n") for r, s in [("0", "out"), ("0", "err"), ("1", "out")]}
         shown = ("[default0]:stdout of 0", "[default0]:stderr of 0", "stderr of 1", "stdout of 1")
         assert [node.log().count(line) for line in shown] == [2, 2, 2, 0]
+
+
+@pytest.mark.parametrize("variables", [{}, WARM], ids=["cold", "warm"])
+def test_under_nohup_the_launcher_and_its_workers_outlive_sighup_in_each_round(make: MakeJob, variables):
+    job = make("1")
+    options = ["--max-restarts=1", "--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
+    command = ["nohup", sys.executable, "-m", "torch.distributed.run", *options, str(WORKERS / "warm.py")]
+    node = job.run("node", command, **variables)
+    for lives in (1, 2):
+        job.wait(lambda lives=lives: len(node.progress("given")) == lives, "the worker")
+        if variables:
+            await_standbys(job, node, lives=lives)
+        for pid in (node.process.pid, *node.worker_pids()):
+            os.kill(pid, signal.SIGHUP)
+        (node.folder / "fail-0").touch()
+    assert job.statuses() == {"node": 1}
+    assert "status 42" in node.log()
+    assert "SIGHUP" not in node.log()
+    assert ("starts warm" in node.log()) == bool(variables)
 
 
 def test_a_spare_starts_warm_and_the_history_says_what_the_restart_cost(make: MakeJob):

@@ -7,7 +7,7 @@ import os
 import signal
 import threading
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from rdzv_testing.suite import Waiting, eventually, together
@@ -179,6 +179,20 @@ def test_after_the_start_torchs_handlers_are_back_and_wrapped(told: Told, monkey
     with pytest.raises(SignalException):
         kill(signal.SIGHUP)
     assert told.said == ["its launcher got SIGHUP"]
+
+
+@pytest.mark.parametrize("ignored", SIGNALS)
+def test_of_the_ignored_signals_only_sighup_stays_so_when_torch_starts_workers(told: Told, ignored: int):
+    def note() -> None:
+        seen.append({number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN})
+
+    seen: list[set[int]] = []
+    signal.signal(ignored, signal.SIG_IGN)
+    with LeaveSignals(told).held_back():
+        torch_processes.PContext.start(MagicMock(_start=note))
+    note()
+    assert seen == [{ignored} & {signal.SIGHUP}] * 2
+    assert torch_processes.signal is signal
 
 
 def test_a_worker_that_was_forked_during_the_start_holds_no_signal_back(told: Told, monkeypatch):

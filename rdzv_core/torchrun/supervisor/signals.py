@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from time import monotonic
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
 
 from rdzv_core.events import LeaveKind
@@ -80,7 +80,8 @@ class LeaveSignals:
 
         setattr(*place, hold)
         try:
-            yield
+            with _keeping_nohup(place[0]):
+                yield
         finally:
             setattr(*place, torchs)
             for number in _signals():
@@ -138,6 +139,26 @@ class LeaveSignals:
 
     def _may_install(self) -> bool:
         return threading.current_thread() is threading.main_thread() and os.getpid() == self._pid
+
+
+@contextmanager
+def _keeping_nohup(module: Any) -> Iterator[None]:
+    """Keep this module of torch from handling an ignored SIGHUP. Workers inherit only what is ignored at their start.
+
+    That does not apply to SIGINT and SIGQUIT: a shell ignores those for each job in the background, unasked.
+    """
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN or getattr(module, "signal", None) is not signal:
+        yield
+        return
+
+    def install(number: int, handler: Any) -> Any:
+        return signal.signal(number, signal.SIG_IGN if number == signal.SIGHUP else handler)
+
+    module.signal = SimpleNamespace(**{**vars(signal), "signal": install})
+    try:
+        yield
+    finally:
+        module.signal = signal
 
 
 def _signals() -> list[int]:

@@ -156,10 +156,10 @@ class Standby:
 
 
 def _stop_ignoring_signals() -> None:
-    """torch handles these signals just before it starts workers. So these do not inherit that ``nohup`` ignores one."""
+    """torch handles these signals just before it starts workers. So only SIGHUP stays ignored in a cold worker."""
     for name in os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT").split(","):
         number = signal.Signals.__members__.get(name.strip())
-        if number and signal.getsignal(number) == signal.SIG_IGN:
+        if number and number != signal.SIGHUP and signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 
