@@ -20,6 +20,7 @@ from rdzv_core.dynamic.machine.report import Evidence, Place, Position, Stall, S
 from rdzv_core.dynamic.runtime import slurm
 from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.dynamic.runtime.occupants import read_jobs
+from rdzv_core.dynamic.runtime.relay import Relay
 
 __all__ = [
     "ABORT_STATUSES",
@@ -39,6 +40,7 @@ __all__ = [
     "Place",
     "Position",
     "Raised",
+    "Relay",
     "Restart",
     "Stall",
     "Standstill",

@@ -14,7 +14,7 @@ from torch.distributed.elastic.agent.server import SimpleElasticAgent
 from torch.distributed.elastic.rendezvous import api as torch_api
 
 from rdzv_core.api import Observers
-from rdzv_core.dynamic.door import DynamicRendezvousHandler
+from rdzv_core.dynamic.door import DynamicRendezvousHandler, Relay
 from rdzv_core.events import EventSink
 from rdzv_core.torchrun.barriers.arrival import Shared
 from rdzv_core.torchrun.barriers.joining import Joining
@@ -55,6 +55,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._handler, self._name, self._override = handler, name, override
         self._undo = ExitStack()
         self._prepare = partial(prepare_launch, stack=self._undo, override=override, has_default_id=has_default_id)
+        self._relay: Relay | None = None
         self._watchers = create_watchers(handler)
         if override and (instead := override.describe_alternative(handler.options, agent.max_restarts())):
             self._watchers.append(FirstLine(handler.options, instead))
@@ -98,6 +99,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         os.environ["RDZV_ROUND"] = str(self._handler.round)  # for the workers
         bootstrap = info.bootstrap_store_info
         assert bootstrap is not None  # our handler always sets it
+        if self._relay is not None:
+            self._relay.target = bootstrap.master_addr, bootstrap.master_port
         return torch_api.RendezvousInfo(
             self._rounds.begin(info),
             info.rank,
@@ -162,7 +165,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._rounds.close()
         self._rounds = self._rounds_of(caller)
         if caller is not None:
-            self._prepare(self._handler, caller)
+            self._relay = self._prepare(self._handler, caller)
             if self._override is not None:
                 self._preemption.watch_parent()
 

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from rdzv_core.kit.store_tls import _COUNT_KEYS
 from tests.jobs.lan import Host, Lan, ip
-from tests.jobs.launcher import CONF, Job, MakeJob
+from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob
 from tests.jobs.looking import rounds, wait_for_world
 
 pytestmark = [
@@ -233,3 +234,17 @@ def test_two_doctors_find_the_port_that_a_firewall_closes(lan):
             "10.77.0.2 reaches 10.77.0.1 on ports 29500, 29501.",
             "10.77.0.2 cannot reach 10.77.0.1 on port 29502: Network is unreachable.",
         }
+
+
+@pytest.mark.parametrize(("typed", "given"), [("gpu-a", "gpu-a"), ("gpu-b", "127.0.0.1")])
+def test_the_typed_port_of_one_node_leads_to_its_store_only_on_its_own_host(make_job: MakeJob, lan: Lan, typed, given):
+    own, other, _ = gpus(lan)
+    job = make_job("1", backend="", endpoint="", environment={"RDZV_OVERRIDE": "c10d", "RDZV_MAX_RESTARTS": "0"})
+    options = [f"--master-addr={typed}", "--master-port=29500", str(WORKERS / "snippet.py")]
+    node = job.run("node", ["torchrun", *options, "import signal; signal.pause()"], **own.environment)
+    job.wait(node.lives, "the worker")
+    assert node.progress()[0]["master"] == f"{given}:29500"
+    program = f"import socket; store = socket.create_connection(({own.address!r}, 29500)); print('open', flush=True)\n"
+    program += f"store.sendall({_COUNT_KEYS!r}); store.recv(1) and print('answers')"
+    said = [host.start(sys.executable, "-c", program).communicate()[0].split() for host in (own, other)]
+    assert said == [["open", "answers"], ["open"]]

@@ -233,6 +233,59 @@ def test_two_jobs_of_one_node_end_their_hangs_side_by_side(job):
         assert "has stalled (a hang): rank 1 on 127.0.0.1 is in <module> (hang.py:5)" in node.log()
 
 
+MEETS_AT_ITS_ARGUMENT = """
+import os, sys, torch.distributed as dist
+from progress import Progress
+life = Progress().life
+dist.init_process_group("gloo", sys.argv[1], rank=int(os.environ["RANK"]), world_size=2)
+assert dist.TCPStore("127.0.0.1", int(sys.argv[1].split(":")[2])).add(os.environ["RANK"], 1) == 1, "an old store"
+dist.barrier()
+dist.destroy_process_group()
+assert life, "the first round fails"
+"""
+RARELY = pytest.mark.exhaustive
+
+
+@pytest.mark.parametrize(
+    ("launcher", "host"),
+    [
+        ("torchrun --master-port={port}", "127.0.0.1"),
+        pytest.param("torchrun --master_addr=localhost --master_port {port}", "localhost", marks=RARELY),
+        pytest.param("env PET_MASTER_PORT={port} PET_MASTER_ADDR=127.0.0.2 torchrun", "127.0.0.2", marks=RARELY),
+        pytest.param("torchrun --master-port={port} --run-path --start-method=fork", "127.0.0.1", marks=RARELY),
+        pytest.param("torchrun --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:{port}", None, marks=RARELY),
+        pytest.param("env TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --master-port={port}", None, marks=RARELY),
+        pytest.param(
+            "python -m accelerate.commands.launch --multi_gpu --num_processes=2 --main_process_port={port}",
+            "127.0.0.1",
+            marks=[*WITH_TRAINERS, RARELY],
+        ),
+    ],
+)
+def test_one_node_has_a_new_store_at_its_typed_port_in_each_round(job, launcher, host):
+    """``host`` is the workers' MASTER_ADDR; None if their variables do not come from the command."""
+    port, program = job.endpoint.split(":")[1], job.folder / "train.py"
+    program.write_text(f"import sys; sys.path.append({str(WORKERS)!r})" + MEETS_AT_ITS_ARGUMENT)
+    job.environment |= {"RDZV_MAX_RESTARTS": "1", "PET_NPROC_PER_NODE": "2", "GLOO_SOCKET_IFNAME": "lo"}
+    if "accelerate" in launcher:
+        job.environment |= {"PYTHONPATH": str(TRAINERS)}
+    node = job.run("node", [*launcher.format(port=port).split(), str(program), f"tcp://{host or 'localhost'}:{port}"])
+    job.expect_to_end_well()
+    assert [line["master"] == f"{host}:{port}" for line in node.progress("begun")] == [bool(host)] * 4
+
+
+def test_a_second_job_of_one_node_with_the_same_port_gets_a_free_one(job):
+    job.environment |= {"RDZV_MAX_RESTARTS": "0"}
+    launcher = ["torchrun", f"--master-port={job.endpoint.split(':')[1]}", str(WORKERS / "snippet.py")]
+    first = job.run("first", [*launcher, "import signal; signal.pause()"])
+    job.wait(first.lives, "the first job")
+    second, told = job.run("second", [*launcher, ""]), job.run("told", [*launcher, "", f"tcp://{job.endpoint}"])
+    assert job.statuses("second", "told") == {"second": 0, "told": 1}
+    assert first.progress()[0]["master"] == job.endpoint != second.progress()[0]["master"]
+    assert ["cannot have port" in node.log() for node in (first, second, told)] == [False, True, True]
+    assert "Pass env://" in told.log()
+
+
 def test_a_launcher_that_has_registered_its_own_c10d_keeps_it(job):
     program = """if True:
         from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry

@@ -16,15 +16,15 @@ from typing import Any
 from rdzv_core.api import RendezvousStoreInfo
 from rdzv_core.dynamic.machine.follow import Seat
 from rdzv_core.dynamic.machine.register import Bootstrap
-from rdzv_core.dynamic.runtime.localhost import check_own_address, own_address
+from rdzv_core.dynamic.runtime.localhost import LOOPBACK, check_own_address, own_address
 from rdzv_core.dynamic.runtime.reach import Probe
-from rdzv_core.dynamic.runtime.relay import LoopbackRelay
+from rdzv_core.dynamic.runtime.relay import Relay
 from rdzv_core.endpoint import Address, Endpoint
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.interfaces import address_of_other_version
 from rdzv_core.kit.limits import MORE_FILES, count_open_files, raise_file_limit
 from rdzv_core.kit.store_tls import StoreTLS, check_store, describe_refusal
-from rdzv_core.kit.tcp_store import PORT_TAKEN, listen_at, serve_tcp_store, torch_distributed
+from rdzv_core.kit.tcp_store import PORT_TAKEN, listen, listen_at, serve_tcp_store, torch_distributed
 
 STORE_FILES = 10
 """Open files of a TCPStore without clients."""
@@ -87,7 +87,7 @@ class TCPBootstrap:
         self._ports = ports
         self._tls = tls or StoreTLS()
         self._servers: dict[str, Any] = {}
-        self._relay: LoopbackRelay | None = None
+        self._relay: Relay | None = None
         self._hosted = ""  # the newest round that this node opened a store for
         self._connected, self._connected_round = "", 0  # the newest that it has reached the store of
 
@@ -133,8 +133,8 @@ class TCPBootstrap:
         self._hosted = seat.round_id  # set first: connect() drops servers that it does not know
         self._servers[seat.round_id] = server
         if seat.world == 1:
-            with suppress(OSError):
-                self._relay = LoopbackRelay(self._published_addr, server.port)
+            with suppress(OSError):  # the store itself may listen there
+                self._relay = Relay(listen(LOOPBACK, server.port), (self._published_addr, server.port))
         return Bootstrap(addr=self._published_addr, port=server.port)
 
     def _close_relay(self) -> None:

@@ -1,6 +1,7 @@
-"""Lets a program for one machine reach its store at ``localhost:MASTER_PORT``.
+"""Lets a program for one machine reach its store at a second address, such as ``localhost:MASTER_PORT``.
 
-A TCPStore listens on one socket. torch's is open on all interfaces; ours only at the node's own address.
+A TCPStore listens on one socket. torch's is open on all interfaces; ours only at the node's own address, and on a new
+port in each round.
 """
 
 from __future__ import annotations
@@ -9,20 +10,16 @@ import socket
 import threading
 from contextlib import suppress
 
-from rdzv_core.dynamic.runtime.localhost import LOOPBACK
-from rdzv_core.kit.tcp_store import listen
+from rdzv_core.endpoint import is_loopback
 
 
-class LoopbackRelay:
-    """Passes the connections to a port of loopback on to the same port of ``host``.
+class Relay:
+    """Takes over ``listener``, and passes connections from this machine on to ``target``. It closes all others."""
 
-    Raises:
-        OSError: The port is in use on loopback, for example by the store itself.
-    """
-
-    def __init__(self, host: str, port: int) -> None:
-        self._target = host, port
-        self._listener = listen(LOOPBACK, port)
+    def __init__(self, listener: socket.socket, target: tuple[str, int] | None = None) -> None:
+        self.target = target
+        """A change applies to new connections."""
+        self._listener = listener
         threading.Thread(target=self._accept, name="rdzv-relay", daemon=True).start()
 
     def close(self) -> None:
@@ -33,11 +30,15 @@ class LoopbackRelay:
     def _accept(self) -> None:
         with self._listener, suppress(OSError):
             while True:
-                client, _ = self._listener.accept()
-                threading.Thread(target=self._serve, args=(client,), name="rdzv-relay", daemon=True).start()
+                client, (peer, *_) = self._listener.accept()
+                is_local = peer == client.getsockname()[0] or is_loopback(peer)
+                if is_local and (target := self.target):
+                    threading.Thread(target=self._serve, args=(client, target), name="rdzv-relay", daemon=True).start()
+                else:
+                    client.close()
 
-    def _serve(self, client: socket.socket) -> None:
-        with client, suppress(OSError), socket.create_connection(self._target) as store:
+    def _serve(self, client: socket.socket, target: tuple[str, int]) -> None:
+        with client, suppress(OSError), socket.create_connection(target) as store:
             answers = threading.Thread(target=_copy, args=(store, client), name="rdzv-relay", daemon=True)
             answers.start()
             _copy(client, store)

@@ -66,6 +66,14 @@ class Master:
             return socket.gethostbyaddr(self.typed)[0].lower().partition(".")[0]
         return self.typed
 
+    @property
+    def is_this_machine(self) -> bool:
+        """Whether a connection to the typed host stays on this machine."""
+        if means_this_machine(self.typed):
+            return True
+        addresses = _resolve(self.typed)
+        return bool(addresses) and all(map(_is_own, addresses))
+
 
 def means_this_machine(host: str) -> bool:
     """Whether a master with this host listens on the machine that has typed it."""
@@ -82,6 +90,13 @@ def _resolve(host: str) -> tuple[str, ...]:
     with suppress(OSError, UnicodeError):
         return tuple(sorted({str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}))
     return ()
+
+
+def _is_own(address: str) -> bool:
+    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+        probe.bind((address, 0))
+        return True
+    return False
 
 
 def _own_addresses() -> tuple[str, ...]:

@@ -88,23 +88,29 @@ class Override:
             return ""
         return f"To end the job instead, set {MAX_RESTARTS}=0{'' if is_fixed else f', and {NNODES} to one number'}."
 
-    def apply_to(self, torchs_agent: Any) -> None:
+    def apply_to(self, torchs_agent: Any, *, keeps_port: bool = False) -> None:
         """Change what the agent has taken from the typed command.
+
+        With ``keeps_port``, the typed port of this machine leads to the store of each round.
 
         Raises:
             OptionError: The workers would still look for the typed master.
         """
         spec = torchs_agent.get_worker_group().spec
+        if self.max_restarts is not None:
+            spec.max_restarts = torchs_agent._remaining_restarts = self.max_restarts
+        if keeps_port and self.master.is_this_machine:
+            return
         address = f"tcp://{self.typed_endpoint}"
         if any(str(word).endswith(address) for word in spec.args):
             text = (
-                f"{OVERRIDE} cannot work: the program is told to meet at {address}, but each round has a new master. "
+                f"{OVERRIDE} cannot work: the program is told to meet at {address}, but the job's store is not there. "
                 "Pass env:// in the place of that address."
             )
             raise OptionError([text])
-        spec.master_addr = spec.master_port = None  # else they win over the master of each round
-        if self.max_restarts is not None:
-            spec.max_restarts = torchs_agent._remaining_restarts = self.max_restarts
+        spec.master_addr = None  # else it wins over the master of each round
+        if not keeps_port:
+            spec.master_port = None
 
 
 def read_override(params: Any, environ: Mapping[str, str], *, is_torchs: bool = True) -> Override | None:

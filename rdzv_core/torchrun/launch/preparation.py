@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from contextlib import ExitStack
 from typing import Any
 
@@ -14,8 +15,10 @@ from rdzv_core.dynamic.door import (
     ORIGIN_ATTRIBUTE,
     DynamicRendezvousHandler,
     Job,
+    Relay,
 )
 from rdzv_core.events import Event, EventSink, RoundAwaited
+from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_core.torchrun.launch.arguments import warn_of_idle_spare
 from rdzv_core.torchrun.launch.environment import entering_workers
 from rdzv_core.torchrun.launch.job_identity import complete_job
@@ -29,14 +32,18 @@ logger = logging.getLogger(__name__)
 
 def prepare_launch(
     handler: DynamicRendezvousHandler, agent: Any, stack: ExitStack, override: Override | None, *, has_default_id: bool
-) -> None:
-    """``stack`` gets what must be undone at the end."""
+) -> Relay | None:
+    """``stack`` gets what must be undone at the end. Return the relay at the typed port, if the job keeps that."""
     spec, settings = agent.get_worker_group().spec, handler.settings
+    relay = None
     if override is not None:
-        override.apply_to(agent)
         handler.observe(Observers(events=_hint_when_alone()))
         if override.watches_master and override.master.port not in (handler.options["bootstrap_ports"] or ()):
-            stack.enter_context(watching_for_callers(override.master))
+            if settings.max_nodes > 1:
+                stack.enter_context(watching_for_callers(override.master))
+            elif handler.use_agent_store:  # else a worker opens the store, and may want that port
+                relay = _keep_port(override.master.port, stack)
+        override.apply_to(agent, keeps_port=relay is not None)
     if handler.options["hang_timeout"]:  # first: standbys get the same variables
         stack.enter_context(entering_workers(spec))
     enter_plugins(stack, spec, handler.options)
@@ -53,6 +60,23 @@ def prepare_launch(
     handler.observe(Observers(attributes={name: value for name, value in attributes.items() if value}))
     if has_default_id and (override is None or override.master.is_local):
         handler.observe(Observers(events=warn_of_idle_spare))
+    return relay
+
+
+def _keep_port(port: int, stack: ExitStack) -> Relay | None:
+    """Each round needs an empty store. A relay holds the port between them, so that no other job takes it."""
+    try:
+        relay = Relay(listen_everywhere(port))
+    except OSError as error:
+        logger.warning(
+            "This job cannot have port %d of its command (%s), so its workers get a free one in MASTER_PORT. If the "
+            "script sets that port itself, it may mix with another job: stop it, and choose another port.",
+            port,
+            os.strerror(error.errno or 0),
+        )
+        return None
+    stack.callback(relay.close)
+    return relay
 
 
 def _hint_when_alone() -> EventSink:
