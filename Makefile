@@ -17,7 +17,7 @@ RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
 QUICK := -m "not slow and not alone and not exhaustive and not chaos"
-PURE := tests/repo tests/machine tests/engine tests/wire tests/launcher
+PURE := tests/repo tests/engine/machine tests/engine/node tests/engine/wire tests/launcher
 VERSION ?= 2.6.0
 RUNS ?= 10
 EXAMPLES ?= 1000000
@@ -104,11 +104,11 @@ test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a
 	@sh scripts/cluster.sh $(RUN) $(ARGS)
 
 test-gpu: venv ## Not in CI: faults on two real GPUs, as a table for a bug report; needs no server
-	@$(RUN) -m tests.gpu $(ARGS)
+	@$(RUN) -m tests.jobs.gpu $(ARGS)
 
 test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (several GB)
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
-	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/*)) # also after TORCH=no
+	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/rdzv_*)) # also after TORCH=no
 	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" tests/launcher \
 		$(patsubst %,tests/jobs/test_%.py,any_store endings stopping bad_nodes hangs launchers store_tls) $(ARGS)
 
@@ -130,7 +130,7 @@ hang-libraries: programs ## Not in CI: also install wandb and torchdata into bui
 test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
-	$(PYTEST) $(SPREAD) tests/worker/test_resumes.py plugins/rdzv_drill/tests/test_recipes.py \
+	$(PYTEST) $(SPREAD) tests/launcher/worker/test_resumes.py plugins/rdzv_drill/tests/test_recipes.py \
 		$(patsubst %,tests/jobs/test_%.py,trainers launchers resuming recipes) $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed

@@ -19,7 +19,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [., plugins/*/src]
+          paths: [., plugins/builtin, plugins/*/src]
           options:
             allow_inspection: false # reads the sources, so it needs neither torch nor a trainer
             docstring_section_style: list
@@ -28,6 +28,7 @@ plugins:
             heading_level: 3
             members_order: source
             merge_init_into_class: true
+            preload_modules: [rdzv_command, rdzv_engine, rdzv_launcher]
             separate_signature: true
             show_if_no_docstring: true
             show_root_heading: true

@@ -21,7 +21,8 @@ def get_handler() -> Any:
 def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
     if params.backend not in ("c10d", "static") and not os.environ.get("RDZV_OVERRIDE"):
         return create_theirs(params)
-    from rdzv_core.torchrun.entry import create_handler_with_override
+    import rdzv_core  # noqa: F401 - in an older editable install, it finds the launcher
+    from rdzv_launcher.entry import create_handler_with_override
 
     creator = getattr(registry, "_registry", {}).get(params.backend)
     module = getattr(getattr(creator, "func", creator), "__module__", None) or "torch."

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
         RosterEntry,
         Token,
     )
-    from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
     from rdzv_core.errors import (
         RendezvousClosedError,
         RendezvousConnectionError,
@@ -52,6 +51,7 @@ if TYPE_CHECKING:
         get_rendezvous_handler,
         rendezvous_handler_registry,
     )
+    from rdzv_engine.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
 
 __version__ = "0.1.12"
 
@@ -93,14 +93,16 @@ __all__ = [
     "rendezvous_handler_registry",
 ]
 
-_CONTRACT = ("errors", "backend", "api", "registry")
+_CONTRACT = (".errors", ".backend", ".api", ".registry")
 _ELSEWHERE = {
-    **dict.fromkeys(("RendezvousHandlerRegistry", "get_rendezvous_handler", "rendezvous_handler_registry"), "registry"),
-    "DynamicRendezvousHandler": "dynamic.runtime.handler",
-    "create_handler": "dynamic.runtime.handler",
-    "open_handler": "dynamic.runtime.handler",
-    "KeyValueBackend": "kit.key_value",
-    "RegisterCoordination": "kit.register_coordination",
+    "RendezvousHandlerRegistry": ".registry",
+    "get_rendezvous_handler": ".registry",
+    "rendezvous_handler_registry": ".registry",
+    "KeyValueBackend": ".kit.key_value",
+    "RegisterCoordination": ".kit.register_coordination",
+    "DynamicRendezvousHandler": "rdzv_engine.runtime.handler",
+    "create_handler": "rdzv_engine.runtime.handler",
+    "open_handler": "rdzv_engine.runtime.handler",
 }
 
 
@@ -108,7 +110,7 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     places = (_ELSEWHERE[name],) if name in _ELSEWHERE else _CONTRACT
-    homes = (import_module(f"{__name__}.{place}") for place in places)
+    homes = (import_module(place, __name__) for place in places)
     return globals().setdefault(name, next(getattr(home, name) for home in homes if name in home.__all__))
 
 

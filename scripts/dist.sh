@@ -15,7 +15,7 @@ tar -x -f "$tree/.tar" -C "$tree"
 commit=$(git --git-dir=.git rev-parse --verify HEAD 2>/dev/null) || commit=HEAD
 "$python" scripts/index_pages.py "$tree" "${REPOSITORY:-}" "$commit"
 rm -rf "$out"
-for project in "$tree" "$tree"/plugins/*; do
+for project in "$tree" "$tree"/plugins/rdzv_*; do
     [ -f "$project/pyproject.toml" ] || continue
     echo "dist: building $(sed -n 's/^name = "\(.*\)"/\1/p' "$project/pyproject.toml")"
     "$python" -m build --no-isolation --outdir "$out" "$project" >"$tree/.log" 2>&1 || { cat "$tree/.log" >&2; exit 1; }

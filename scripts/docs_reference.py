@@ -43,11 +43,13 @@ def on_page_content(html: str, page: Page, **_: Any) -> str:
 def on_post_build(config: MkDocsConfig) -> None:
     """Compare the entries of the built pages with each ``__all__``. What two modules export needs one entry."""
     plugins = [path.parent for path in ROOT.glob("plugins/*/src/*/__init__.py")]
-    loader = griffe.GriffeLoader(search_paths=[ROOT, *(path.parent for path in plugins)], allow_inspection=False)
-    for package in ("rdzv_core", *(path.name for path in plugins)):
-        loader.load(package)
+    core = runpy.run_path(str(ROOT / "tests/repo/public.py"))
+    packages = [*core["PACKAGES"], *plugins]
+    loader = griffe.GriffeLoader(search_paths=[path.parent for path in packages], allow_inspection=False)
+    for package in packages:
+        loader.load(package.name)
     known = loader.modules_collection
-    modules = (*runpy.run_path(str(ROOT / "tests/repo/public.py"))["MODULES"], *(path.name for path in plugins))
+    modules = (*core["MODULES"], *(path.name for path in plugins))
     public = [f"{module}.{name}" for module in modules for name in known[module].exports or ()]
     pages = "".join(path.read_text("utf-8") for path in Path(config.site_dir, FOLDER).glob("*.html"))
     shown = {known[name].canonical_path for name in ENTRY.findall(pages)}

@@ -49,7 +49,7 @@ jobs:
         id: list
         run: |
           projects=
-          for folder in rdzv_core plugins/*; do
+          for folder in rdzv_core plugins/rdzv_*; do
             ls "dist/${folder##*/}-${GITHUB_REF_NAME#v}.tar.gz"
             projects="$projects,\"${folder##*/}\""
           done

@@ -14,7 +14,7 @@ import sys
 from random import Random
 from unittest.mock import patch
 
-from rdzv_core.dynamic.runtime.peers import ALONE_SECONDS, RECONNECT_SECONDS
+from rdzv_engine.runtime.peers import ALONE_SECONDS, RECONNECT_SECONDS
 from tests.simulator.plan import Crash, NodePlan, Plan
 from tests.simulator.world import World
 

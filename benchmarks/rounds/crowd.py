@@ -37,9 +37,9 @@ from rdzv_redis import RedisRendezvousBackend, RedisServer
 from benchmarks.rounds.beside_torch import leave_the_network
 from benchmarks.rounds.handlers import NoStores
 from rdzv_core import DynamicRendezvousHandler
-from rdzv_core.dynamic.engine.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
 from rdzv_core.errors import RendezvousError
 from rdzv_core.kit.limits import available_memory
+from rdzv_engine.node.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
 
 DEADLINE = 300.0
 USUAL_FILES = 1024

@@ -25,9 +25,9 @@ from rdzv_etcd import EtcdServer, EtcdV3RendezvousBackend
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.dynamic.machine.follow import Seat
-from rdzv_core.dynamic.machine.register import Bootstrap
-from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
 DEADLINE = 120.0
 INTERVAL = 60.0

@@ -27,7 +27,7 @@ from typing import Any
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
 from benchmarks.rounds.handlers import NoStores
-from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
 DEADLINE = 120.0
 

@@ -16,7 +16,7 @@ from functools import partial
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
 from rdzv_core import DynamicRendezvousHandler
-from tests.runtime.test_level_one_round import NoStores
+from tests.engine.runtime.test_level_one_round import NoStores
 
 NODES = 3
 SETTINGS = {0.5: 5.0, 2.0: 5.0, 5.0: 5.0, 10.0: 10.0}

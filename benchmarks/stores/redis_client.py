@@ -25,7 +25,7 @@ from rdzv_redis.link import Link
 
 REPEATS = 5
 LOAD = """
-import os, time, torch.distributed.run, rdzv_core.dynamic.runtime.handler  # what each launcher has
+import os, time, torch.distributed.run, rdzv_engine.runtime.handler  # what each launcher has
 for _ in range({}):
     if not os.fork():
         began = time.process_time()

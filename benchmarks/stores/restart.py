@@ -46,8 +46,8 @@ from rdzv_redis import RedisRendezvousBackend, RedisServer, login
 from benchmarks.rounds.beside_torch import leave_the_network
 from rdzv_core import DynamicRendezvousHandler, RendezvousError
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.dynamic.wire import decode_register
 from rdzv_core.kit.servers import ProgramServer
+from rdzv_engine.wire import decode_register
 
 RUN = "restart"
 DEADLINE = 600.0

@@ -2,43 +2,85 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
 MOVED = {
-    "compat": "_old.names",
-    "dialling": "kit.dialling",
-    "doctor": "command.doctor",
-    "engine": "dynamic.engine",
-    "interfaces": "kit.interfaces",
-    "lazy": "kit.lazy",
-    "limits": "kit.limits",
-    "machine": "dynamic.machine",
-    "runtime": "dynamic.runtime",
-    "runtime.key_value": "kit.key_value",
-    "runtime.register_coordination": "kit.register_coordination",
-    "server_store": "kit.server_store",
-    "servers": "kit.servers",
-    "store_tls": "kit.store_tls",
-    "store_values": "kit.server_store",
-    "tcp_store": "kit.tcp_store",
-    "testing": "_old.testing",
-    "tls": "kit.tls",
-    "torchrun.store_call": "kit.store_call",
-    "wire": "dynamic.wire",
+    "command": "rdzv_command",
+    "compat": "rdzv_core._old.names",
+    "dialling": "rdzv_core.kit.dialling",
+    "doctor": "rdzv_command.doctor",
+    "dynamic": "rdzv_engine",
+    "dynamic.engine": "rdzv_engine.node",
+    "engine": "rdzv_engine.node",
+    "interfaces": "rdzv_core.kit.interfaces",
+    "lazy": "rdzv_core.kit.lazy",
+    "limits": "rdzv_core.kit.limits",
+    "machine": "rdzv_engine.machine",
+    "runs": "rdzv_engine.runs",
+    "runtime": "rdzv_engine.runtime",
+    "runtime.key_value": "rdzv_core.kit.key_value",
+    "runtime.register_coordination": "rdzv_core.kit.register_coordination",
+    "server_store": "rdzv_core.kit.server_store",
+    "servers": "rdzv_core.kit.servers",
+    "store_tls": "rdzv_core.kit.store_tls",
+    "store_values": "rdzv_core.kit.server_store",
+    "tcp_store": "rdzv_core.kit.tcp_store",
+    "testing": "rdzv_core._old.testing",
+    "tls": "rdzv_core.kit.tls",
+    "torchrun": "rdzv_launcher",
+    "torchrun.store_call": "rdzv_core.kit.store_call",
+    "wire": "rdzv_engine.wire",
+    "worker": "rdzv_launcher.worker",
 }
-"""The earlier and the present name of each module or package, below ``rdzv_core``."""
+"""The earlier name of each module or package below ``rdzv_core``, and its present one."""
 
-_PRESENT = {f"rdzv_core.{old}": f"rdzv_core.{new}" for old, new in MOVED.items()}
+RENAMED = {
+    "rdzv_command.changing": "rdzv_command.change_commands",
+    "rdzv_command.looking": "rdzv_command.read_commands",
+    "rdzv_engine.door": "rdzv_engine.for_launcher",
+    "rdzv_engine.history.books": "rdzv_engine.history.job_totals",
+    "rdzv_engine.history.totals": "rdzv_engine.history.stored_totals",
+    "rdzv_engine.machine.attendance": "rdzv_engine.machine.missing_nodes",
+    "rdzv_engine.machine.fitness": "rdzv_engine.machine.bad_nodes",
+    "rdzv_engine.machine.kinds": "rdzv_engine.machine.error_kinds",
+    "rdzv_engine.node.bulletin": "rdzv_engine.node.leader_events",
+    "rdzv_engine.node.chronicle": "rdzv_engine.node.round_faults",
+    "rdzv_engine.node.lists": "rdzv_engine.node.node_lists",
+    "rdzv_engine.node.vouching": "rdzv_engine.node.cut_off_members",
+    "rdzv_engine.runtime.courier": "rdzv_engine.runtime.register_sharing",
+    "rdzv_engine.runtime.occupants": "rdzv_engine.runs.live_jobs",
+    "rdzv_launcher.moving": "rdzv_launcher.run_switching",
+    "rdzv_launcher.watchers.first_line": "rdzv_launcher.watchers.restart_warning",
+}
+"""Modules that got another name when their package moved."""
+
+FORWARDS = (
+    "command",
+    "command.doctor",
+    "runs",
+    "torchrun",
+    "torchrun.entry",
+    "worker",
+    "worker.huggingface",
+    "worker.lightning",
+)
+"""These are still files of ``rdzv_core``. They export the public names of the built-in plugins."""
+
+BUILT_IN = ("rdzv_command", "rdzv_engine", "rdzv_launcher")
+_IN_A_CHECKOUT = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__))), "plugins", "builtin")
 
 
 def _present_name(name: str) -> str | None:
-    package, _, module = name.rpartition(".")
-    if package in _PRESENT and package != "rdzv_core.testing":  # `python -m` must find the files of this one
-        return _PRESENT.get(name, f"{_PRESENT[package]}.{module}")
-    return _PRESENT.get(name)
+    top, _, old = name.partition(".")
+    if top != "rdzv_core" or old in FORWARDS or old.startswith("testing."):  # `python -m` must find the files of these
+        return None
+    moved = max((moved for moved in MOVED if f"{old}.".startswith(f"{moved}.")), key=len, default=None)
+    present = moved and MOVED[moved] + old.removeprefix(moved)
+    return present and RENAMED.get(present, present)
 
 
 class MovedModules:
@@ -46,8 +88,15 @@ class MovedModules:
 
     def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
         """Take the earlier names, and leave all others to Python."""
+        if name in BUILT_IN:  # an editable install of an earlier release knows only rdzv_core
+            return PathFinder.find_spec(name, [_IN_A_CHECKOUT])
+        if (present := _present_name(name)) is None:
+            return None
+        package = sys.modules.get(present.rpartition(".")[0])
+        if package is not None and PathFinder.find_spec(present, package.__path__) is None:
+            return None
         # importlib.abc.Loader would take longer to import than this package.
-        return ModuleSpec(name, self) if _present_name(name) else None  # type: ignore[arg-type]
+        return ModuleSpec(name, self)  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:
         """Let Python create an empty module."""

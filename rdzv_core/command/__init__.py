@@ -4,57 +4,6 @@ A plugin adds a command with an entry point in the group ``rdzv_core.commands``:
 on an ``ArgumentParser``, and returns an :data:`Action`. Its docstring is the help.
 """
 
-from __future__ import annotations
-
-import io
-import logging
-import os
-import sys
-from collections.abc import Sequence
-
-from rdzv_core.command.parser import Action, add_store_arguments, command_first, make_parser
-from rdzv_core.errors import RendezvousError
+from rdzv_command import Action, add_store_arguments, main
 
 __all__ = ["Action", "add_store_arguments", "main"]
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command.
-
-    Returns:
-        The exit status: 0 if all went well, 1 if it failed, 2 for a wrong command line.
-    """
-    words = command_first(sys.argv[1:] if arguments is None else arguments)
-    _mend_streams()
-    log = logging.getLogger("rdzv_core")
-    level = log.level
-    try:
-        if "_ARGCOMPLETE" in os.environ:  # the shell asks how the line may go on
-            import argcomplete
-
-            argcomplete.autocomplete(make_parser("".join(os.environ.get("COMP_LINE", "").split()[1:2])))
-        given = make_parser(words[0] if words else "").parse_args(words)
-        log.setLevel(logging.CRITICAL)  # what is wrong is in the error
-        return int(given.do(given) or 0)
-    except KeyboardInterrupt:
-        if sys.stdout.isatty():
-            sys.stdout.write("\n")  # after the ^C of the terminal
-        return 130
-    except BrokenPipeError:  # the reader of our output, such as `head`, has seen enough
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 0
-    except (RendezvousError, ValueError, OSError) as error:
-        sys.stderr.write(f"rdzv: {error}\n")
-        return 1
-    finally:
-        log.setLevel(level)
-
-
-def _mend_streams() -> None:
-    """Replace streams that the shell has closed, and let any text be written to a terminal that lacks its letters."""
-    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        stream = getattr(sys, name)
-        if stream is None:
-            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 - for as long as we run
-        elif mode == "w" and isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")

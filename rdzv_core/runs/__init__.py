@@ -1,11 +1,19 @@
 """Look at runs from outside: what they do, and what has happened to them."""
 
-from rdzv_core.dynamic.machine.overview import NodeOverview, Overview
-from rdzv_core.errors import visible
-from rdzv_core.runs.account import Account, Cost, read_account
-from rdzv_core.runs.opening import open_run
-from rdzv_core.runs.past import read_events, read_history, sentences
-from rdzv_core.runs.present import look, rewrite
+from rdzv_engine.runs import (
+    Account,
+    Cost,
+    NodeOverview,
+    Overview,
+    look,
+    open_run,
+    read_account,
+    read_events,
+    read_history,
+    rewrite,
+    sentences,
+    visible,
+)
 
 __all__ = [
     "Account",

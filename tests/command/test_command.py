@@ -14,15 +14,15 @@ from unittest.mock import Mock
 import pytest
 from rdzv_testing.suite import Waiting, eventually
 
+from rdzv_command.parser import make_parser
+from rdzv_command.screen import screen
 from rdzv_core import DynamicRendezvousHandler, __version__
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
-from rdzv_core.command.parser import make_parser
-from rdzv_core.command.screen import screen
-from rdzv_core.dynamic.machine.overview import NodeOverview, Overview
 from rdzv_core.errors import RendezvousGracefulExitError
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import look, open_run
+from rdzv_engine.machine.overview import NodeOverview, Overview
 
 RUN = "night/7"
 
@@ -64,7 +64,7 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
             until=lambda events: len(events) >= entries,
         )
 
-    monkeypatch.setattr("rdzv_core.dynamic.runtime.history.CLOSE_SECONDS", 60.0)
+    monkeypatch.setattr("rdzv_engine.runtime.history.CLOSE_SECONDS", 60.0)
 
     assert rdzv("show", RUN) == (1, f"Run '{RUN}': No node has joined a run of this name.\n")
     first = join()

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from rdzv_redis import RedisServer
 
+from rdzv_command.doctor import capacity, network
 from rdzv_core.backend import Finding
 from rdzv_core.command import main
-from rdzv_core.command.doctor import capacity, network
 from rdzv_core.endpoint import Endpoint
 
 ONLY_HERE = ("warning", "address", "Only nodes on this machine can reach 127.0.0.1.")
@@ -28,7 +28,7 @@ ONLY_HERE = ("warning", "address", "Only nodes on this machine can reach 127.0.0
 def examine(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable:
     """Returns the exit status and the findings, without times: this machine may be busy."""
     monkeypatch.setattr(network, "SLOW_DNS", math.inf)
-    monkeypatch.setattr("rdzv_core.command.doctor.store.SLOW_CALL", math.inf)
+    monkeypatch.setattr("rdzv_command.doctor.store.SLOW_CALL", math.inf)
 
     def examine(endpoint: str, *options: str) -> tuple[int, list[tuple[str, str, str]]]:
         status = main(["doctor", "--json", "--endpoint", endpoint, *options])

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from rdzv_command.doctor import torchrun
 from rdzv_core.command import main
-from rdzv_core.command.doctor import torchrun
 from tests.dist.conftest import torch_alone as torch_alone
 from tests.dist.outside import lend_torch
 

@@ -14,6 +14,7 @@ import pytest
 from rdzv_core.command import main
 from rdzv_core.discovery import Discovery
 from rdzv_core.discovery.extras import Installation
+from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
 PLUGIN = '''
@@ -104,7 +105,7 @@ def test_no_name_of_a_plugin_is_in_the_core():
     name = re.compile(
         "|".join([*plugins, r"redis|valkey|etcd(?!_prefix)|k8s|dashboard|\botel|c10d://|[\"']c10d"]), re.I
     )
-    files = [path.relative_to(ROOT) for path in (ROOT / "rdzv_core").rglob("*.py")]
+    files = [path.relative_to(ROOT) for path in FILES.values()]
     assert plugins
     assert files
     found = [

@@ -10,10 +10,6 @@ from dataclasses import replace
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
-from rdzv_core.dynamic.engine.lists import publish
-from rdzv_core.dynamic.machine.register import Page, Register
-from rdzv_core.dynamic.machine.rules import Rules
-from rdzv_core.dynamic.wire import encode_register
 from rdzv_core.events import (
     Event,
     HostDrained,
@@ -25,6 +21,10 @@ from rdzv_core.events import (
     RunClosed,
 )
 from rdzv_core.runs import look, read_history, sentences
+from rdzv_engine.machine.register import Page, Register
+from rdzv_engine.machine.rules import Rules
+from rdzv_engine.node.node_lists import publish
+from rdzv_engine.wire import encode_register
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
 

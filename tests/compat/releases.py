@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from scripts.project_files import ask_git
+from tests.repo.public import PACKAGES
 
 ROOT = Path(__file__).parents[2]
 SITE = Path(sysconfig.get_path("purelib"))
@@ -53,15 +54,16 @@ def install(commit: str, folder: Path) -> Release:
     run("tar", "-xf", "sources.tar", cwd=folder)
     python = _make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
-    run(python, "-m", "pip", "install", *offline, sources, *sources.glob("plugins/*"), cwd=folder)
+    run(python, "-m", "pip", "install", *offline, sources, *sources.glob("plugins/rdzv_*"), cwd=folder)
     assert str(folder) in run(python, "-c", "import rdzv_core; print(rdzv_core.__file__)", cwd=folder)
     return Release(sources=sources, python=python)
 
 
 def upgrade_core(release: Release, folder: Path) -> Release:
     """The plugins of a release with the core of today."""
-    kept = [path for path in release.python.parents[1].glob("lib/*/site-packages/*") if "rdzv_core" not in path.name]
-    core = ROOT / "rdzv_core", *SITE.glob("rdzv_core-*.dist-info")
+    ours = tuple(package.name for package in PACKAGES)
+    kept = [path for path in release.python.parents[1].glob("lib/*/site-packages/*") if not path.name.startswith(ours)]
+    core = *PACKAGES, ROOT / "rdzv_core_torchrun.py", *SITE.glob("rdzv_core-*.dist-info")
     return Release(sources=release.sources, python=_make_environment(folder, [*kept, *core]))
 
 

@@ -11,7 +11,7 @@ import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
 from rdzv_core import CoordinationBackend, KeepAliveAnswer, Pulse
-from rdzv_core._old import MOVED
+from rdzv_core._old import FORWARDS, MOVED
 from rdzv_core._old.names import upgrade_register
 
 
@@ -58,7 +58,7 @@ def test_the_old_testing_package_says_what_to_install():
 @pytest.mark.needs_torch
 def test_an_earlier_import_path_gives_the_present_module():
     for old, new in MOVED.items():
-        assert import_module(f"rdzv_core.{old}") is import_module(f"rdzv_core.{new}")
+        assert (import_module(f"rdzv_core.{old}") is import_module(new)) == (old not in FORWARDS)
 
 
 IN_THREADS = """

@@ -24,6 +24,7 @@ from rdzv_redis import RedisServer
 from scripts.index_pages import rewrite_links
 from scripts.project_files import project_files
 from tests.dist.outside import REPOSITORY, ROOT, lend_torch, run
+from tests.repo.public import PACKAGES
 
 TRACKED = project_files()
 PLUGINS = sorted({name.split("/")[1] for name in fnmatch.filter(TRACKED, "plugins/*/pyproject.toml")})
@@ -83,12 +84,12 @@ def test_each_project_is_one_sdist_and_one_wheel(dist, wheels):
 @pytest.mark.parametrize("project", PROJECTS)
 def test_a_wheel_holds_its_package_and_nothing_else(wheels, project):
     names = wheels[project].names
-    assert f"{project}/py.typed" in names
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
-    source = f"{project}/" if project == "rdzv_core" else f"plugins/{project}/src/{project}/"
-    inside = {f"{project}/{name.removeprefix(source)}" for name in TRACKED if name.startswith(source)}
-    if project == "rdzv_core":
-        inside.add("rdzv_core_torchrun.py")
+    inside = {"rdzv_core_torchrun.py"} if project == "rdzv_core" else set()
+    for package in PACKAGES if project == "rdzv_core" else [ROOT / "plugins" / project / "src" / project]:
+        assert f"{package.name}/py.typed" in names
+        source = f"{package.relative_to(ROOT)}/"
+        inside |= {f"{package.name}/{name.removeprefix(source)}" for name in TRACKED if name.startswith(source)}
     assert {name for name in names if ".dist-info/" not in name} == inside
 
 
@@ -99,7 +100,8 @@ def test_an_sdist_can_be_built_from_and_holds_no_other_project(dist, project):
         inside = {name.partition("/")[2] for name in archive.getnames()}
     assert {"pyproject.toml", "README.md", "LICENSE", "PKG-INFO"} <= inside
     tops = {name.partition("/")[0] for name in inside}
-    assert not tops & {"plugins", "examples", "benchmarks", "docs", ".ci", "requirements"}
+    assert not [name for name in inside if name.startswith("plugins/rdzv_")]
+    assert not tops & {"examples", "benchmarks", "docs", ".ci", "requirements"}
     assert "tests" not in tops or project in PLUGINS, "a plugin's sdist may hold its own tests; the core's are of all"
 
 

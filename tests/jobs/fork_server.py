@@ -31,8 +31,8 @@ HOST = "RDZV_TEST_HOST"
 
 PRELOADED = (
     "importlib_metadata",
-    "rdzv_core.torchrun.building",
-    "rdzv_core.torchrun.sampling.monitor",
+    "rdzv_launcher.building",
+    "rdzv_launcher.sampling.monitor",
     "rdzv_c10d.creators",
     "rdzv_etcd.backend",
     "rdzv_folder.handler",

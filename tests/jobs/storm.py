@@ -19,7 +19,7 @@ from random import Random
 import psutil
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.runs.present import read_view
+from rdzv_engine.runs.present import read_view
 from tests.jobs.launcher import Job, Node
 from tests.jobs.looking import rdzv
 

@@ -13,7 +13,7 @@ import pytest
 from rdzv_redis import RedisServer
 
 from rdzv_core.kit import store_tls
-from rdzv_core.torchrun.private_torch import assumptions
+from rdzv_launcher.private_torch import assumptions
 
 pytestmark = pytest.mark.needs_torch
 
@@ -92,7 +92,7 @@ def test_a_torchrun_that_has_moved_is_noticed(monkeypatch):
 def test_each_change_of_the_launcher_is_noticed():
     program = """if True:
         import os, sys, torch
-        from rdzv_core.torchrun.private_torch.assumptions import AT_START
+        from rdzv_launcher.private_torch.assumptions import AT_START
         for os.environ["TORCH_CHANGES"] in sys.argv[1:]:
             if not os.fork():
                 print(*(assumption.subject for assumption in AT_START if not assumption.holds), flush=True)

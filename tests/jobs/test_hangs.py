@@ -211,7 +211,7 @@ def test_a_recorder_that_is_off_is_an_error(tmp_path):
 def test_a_torch_without_counters_is_an_error(monkeypatch):
     import torch
 
-    from rdzv_core.torchrun.private_torch import assumptions
+    from rdzv_launcher.private_torch import assumptions
 
     for name in ("_dump_fr_trace_json", "_dump_nccl_trace_json"):
         monkeypatch.delattr(torch._C._distributed_c10d, name, raising=False)

@@ -133,7 +133,7 @@ def test_a_job_that_asks_for_no_restart_fails_at_a_loss(job):
 
 UNTIL_A_FILE = """
 import os, time
-from rdzv_core.worker.board import find_board
+from rdzv_launcher.worker.board import find_board
 assert find_board(), "the launcher hears of steps in whichever run the job is"
 print("trains as", os.environ["TORCHELASTIC_RUN_ID"], flush=True)
 while not os.path.exists(os.environ["END"]):

@@ -12,7 +12,7 @@ import pytest
 from rdzv_redis import RedisServer
 
 from rdzv_core.command import main
-from rdzv_core.torchrun.supervisor.logs import KEPT_ROUNDS
+from rdzv_launcher.supervisor.logs import KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 

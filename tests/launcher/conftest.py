@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_core.torchrun.proc import processes, stacks
-from rdzv_core.torchrun.proc.orphans import Orphans
-from rdzv_core.torchrun.sampling.memory import SharedMemory
+from rdzv_launcher.proc import processes, stacks
+from rdzv_launcher.proc.orphans import Orphans
+from rdzv_launcher.sampling.memory import SharedMemory
+from tests.engine.runtime.party import SOON, Party
 from tests.launcher.parts import SIGNALS, Told
 from tests.launcher.puppets import Puppet, await_state
 from tests.launcher.scenes import OPTIONS
-from tests.runtime.party import SOON, Party
 
 
 @pytest.fixture

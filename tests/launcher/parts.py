@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-from tests.runtime.party import Party, Stores
+from tests.engine.runtime.party import Party, Stores
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
 
-    from rdzv_core.torchrun.handler import TorchrunHandler
+    from rdzv_launcher.handler import TorchrunHandler
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from rdzv_testing.suite import eventually
 
-from rdzv_core.torchrun.proc import processes
+from rdzv_launcher.proc import processes
 
 OBEYS = """import os, signal, sys
 def wait():
@@ -83,7 +83,7 @@ class Puppet:
         self.pid = self.process.pid
         if wrapper:
             self.pid = self.own(self.get("os.getpid()"))
-        self.do("pass" if rank is None else "from rdzv_core import worker")
+        self.do("pass" if rank is None else "from rdzv_launcher import worker; worker.attach()")
 
     def tell(self, line: str) -> None:
         """Give it a line that does not return."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.interface import Action, Round, Say, Scene, Watcher
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
 
 OPTIONS = {"hang_timeout": None, "stall_timeout": None, "leave_notice": 0.0}
 

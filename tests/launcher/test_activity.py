@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from rdzv_core.torchrun.proc.activity import Activity, Situation, Thread, read_threads
-from rdzv_core.torchrun.proc.traffic import Bytes
+from rdzv_launcher.proc.activity import Activity, Situation, Thread, read_threads
+from rdzv_launcher.proc.traffic import Bytes
 
 TIMEOUT, INTERVAL, OLD = 300, 5, 1000
 MAIN, PYTHON, NATIVE, CHILD = 10, 11, 12, 20

@@ -18,12 +18,12 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
-from rdzv_core.dynamic.machine.jobs import Job, Kin, compare
-from rdzv_core.dynamic.machine.news import Trouble
-from rdzv_core.dynamic.machine.register import Restart
 from rdzv_core.events import NodeSpare
+from rdzv_engine.machine.jobs import Job, Kin, compare
+from rdzv_engine.machine.news import Trouble
+from rdzv_engine.machine.register import Restart
+from tests.engine.runtime.party import SOON, Party
 from tests.launcher.parts import Told, called_from, dressed, hash_stores, kill
-from tests.runtime.party import SOON, Party
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -31,13 +31,13 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.rendezvous import api as torch_api
     from torch.distributed.elastic.utils import store as torch_store
 
-    from rdzv_core.torchrun.barriers import arrival, joining
-    from rdzv_core.torchrun.barriers import exit_barrier as tallies
-    from rdzv_core.torchrun.barriers.arrival import all_arrive
-    from rdzv_core.torchrun.barriers.exit_barrier import Tally
-    from rdzv_core.torchrun.barriers.store import AgentStore
-    from rdzv_core.torchrun.handler import TorchrunHandler
-    from rdzv_core.torchrun.launch.job_identity import complete_job
+    from rdzv_launcher.barriers import arrival, joining
+    from rdzv_launcher.barriers import exit_barrier as tallies
+    from rdzv_launcher.barriers.arrival import all_arrive
+    from rdzv_launcher.barriers.exit_barrier import Tally
+    from rdzv_launcher.barriers.store import AgentStore
+    from rdzv_launcher.handler import TorchrunHandler
+    from rdzv_launcher.launch.job_identity import complete_job
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 

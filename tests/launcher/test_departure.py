@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from rdzv_testing.suite import Waiting, eventually
 
-from tests.runtime.party import SOON, Party, Stores
+from tests.engine.runtime.party import SOON, Party, Stores
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
 
-    from rdzv_core.torchrun.barriers import departure
-    from rdzv_core.torchrun.barriers.departure import COUNT, await_all_told
-    from rdzv_core.torchrun.handler import TorchrunHandler
+    from rdzv_launcher.barriers import departure
+    from rdzv_launcher.barriers.departure import COUNT, await_all_told
+    from rdzv_launcher.handler import TorchrunHandler
 
 pytestmark = pytest.mark.needs_torch
 

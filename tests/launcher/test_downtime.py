@@ -7,10 +7,10 @@ import json
 import pytest
 
 from rdzv_core.events import ProgressResumed, RankAssigned
-from rdzv_core.runs.past import read_events
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.downtime import Downtime
-from rdzv_core.torchrun.watchers.interface import Emit
+from rdzv_engine.runs.past import read_events
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.downtime import Downtime
+from rdzv_launcher.watchers.interface import Emit
 from tests.launcher.scenes import begun, look, scene
 
 

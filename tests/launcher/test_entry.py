@@ -19,11 +19,11 @@ from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core import errors
-from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
 from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.events import JoinGivenUp
 from rdzv_core.options import OptionError
-from tests.runtime.party import SOON, Stores
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
+from tests.engine.runtime.party import SOON, Stores
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic import events as torch_events
@@ -32,11 +32,11 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.rendezvous import RendezvousParameters as TorchParameters
     from torch.distributed.elastic.rendezvous import api as torch_api
 
-    from rdzv_core.torchrun import building, entry
-    from rdzv_core.torchrun.handler import TorchrunHandler
-    from rdzv_core.torchrun.launch.arguments import choose_endpoint
-    from rdzv_core.torchrun.private_torch import torch_errors as failures
-    from rdzv_core.torchrun.recorder import TorchRecorder
+    from rdzv_launcher import building, entry
+    from rdzv_launcher.handler import TorchrunHandler
+    from rdzv_launcher.launch.arguments import choose_endpoint
+    from rdzv_launcher.private_torch import torch_errors as failures
+    from rdzv_launcher.recorder import TorchRecorder
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 
@@ -79,7 +79,7 @@ def ask(
 def test_the_entry_pauses_the_collector_and_freezes_only_torchrun(monkeypatch: pytest.MonkeyPatch, is_torchrun: bool):
     seen = []
     monkeypatch.setattr(building, "build_handler", lambda *_: seen.append(gc.isenabled()))
-    monkeypatch.setattr("rdzv_core.torchrun.private_torch.agent.under_the_launcher", lambda: is_torchrun)
+    monkeypatch.setattr("rdzv_launcher.private_torch.agent.under_the_launcher", lambda: is_torchrun)
     monkeypatch.setattr(gc, "freeze", lambda: seen.append("frozen"))
     entry.create_handler_for_torchrun(None, "redis")
     assert seen == [False, *["frozen"] * is_torchrun]
@@ -273,7 +273,7 @@ def test_events_reach_torchs_recorder_if_somebody_listens(monkeypatch: pytest.Mo
 def log_of(program: str, **environ: str) -> str:
     """What a program writes to stderr in a process where nobody has set up logging."""
     ended = subprocess.run(
-        [sys.executable, "-c", f"import logging\nfrom rdzv_core.torchrun.building import _make_log_visible\n{program}"],
+        [sys.executable, "-c", f"import logging\nfrom rdzv_launcher.building import _make_log_visible\n{program}"],
         cwd=ROOT,
         env={k: v for k, v in os.environ.items() if k != "LOGLEVEL"} | environ,
         capture_output=True,
@@ -284,7 +284,7 @@ def log_of(program: str, **environ: str) -> str:
     return ended.stderr
 
 
-SPEAK = "_make_log_visible(); _make_log_visible(); logging.getLogger('rdzv_core.dynamic.runtime').info('hello')"
+SPEAK = "_make_log_visible(); _make_log_visible(); logging.getLogger('rdzv_core.dynamic').info('hello')"
 
 
 def test_our_lines_are_seen_if_nobody_has_configured_logging():

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.proc.family import Family
+from rdzv_launcher.proc import processes
+from rdzv_launcher.proc.family import Family
 from tests.launcher.puppets import SHELL, await_end, await_state, end
 
 pytestmark = pytest.mark.usefixtures("orphans")

@@ -8,8 +8,8 @@ import signal
 import pytest
 from rdzv_testing.suite import Waiting
 
+from tests.engine.runtime.party import SOON, Party
 from tests.launcher.parts import dressed, hash_stores
-from tests.runtime.party import SOON, Party
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -17,8 +17,8 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
     from torch.distributed.elastic.rendezvous import api as torch_api
 
-    from rdzv_core.torchrun.handler import TorchrunHandler
-    from rdzv_core.torchrun.supervisor import leaving
+    from rdzv_launcher.handler import TorchrunHandler
+    from rdzv_launcher.supervisor import leaving
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from rdzv_core.dynamic.door import Place, Position, Restart, Standstill
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.hangs import FIRST_GROUP, Hangs
-from rdzv_core.torchrun.watchers.interface import Round
-from rdzv_core.worker.samples import Awaited, Gap
+from rdzv_engine.for_launcher import Place, Position, Restart, Standstill
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.hangs import FIRST_GROUP, Hangs
+from rdzv_launcher.watchers.interface import Round
+from rdzv_launcher.worker.samples import Awaited, Gap
 from tests.launcher.scenes import begun, look, said, scene, unsaid
 
 TIMEOUT, LIMIT = 100.0, 300.0

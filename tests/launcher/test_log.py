@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rdzv_core import events
-from rdzv_core.torchrun.log import NodeLog
+from rdzv_launcher.log import NodeLog
 
 CRASH = "the workers on gpu-2 failed: rank 9 exited with status 1"
 HANG = "rank 9 on gpu-2 is in load (train.py:7)"

@@ -6,7 +6,7 @@ import tempfile
 
 import pytest
 
-from rdzv_core.torchrun.supervisor.logs import prune_temporary_logs
+from rdzv_launcher.supervisor.logs import prune_temporary_logs
 
 
 @pytest.mark.parametrize(

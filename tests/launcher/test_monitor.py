@@ -10,13 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv_core.dynamic.door import News, Restart, WorkersCounted, WorkersPaced, WorkersStalled
 from rdzv_core.events import StartedOver
-from rdzv_core.torchrun import watchers
-from rdzv_core.torchrun.sampling.monitor import Monitor, create_watchers
-from rdzv_core.torchrun.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
-from rdzv_core.worker import board
-from rdzv_core.worker.samples import VARIABLE, Awaited, Sample, find_samples
+from rdzv_engine.for_launcher import News, Restart, WorkersCounted, WorkersPaced, WorkersStalled
+from rdzv_launcher import watchers
+from rdzv_launcher.sampling.monitor import Monitor, create_watchers
+from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
+from rdzv_launcher.worker import board
+from rdzv_launcher.worker.samples import VARIABLE, Awaited, Sample, find_samples
 from tests.launcher.puppets import await_state, end
 from tests.launcher.scenes import OPTIONS
 

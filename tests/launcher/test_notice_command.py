@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from rdzv_core.torchrun.supervisor import notice_command
+from rdzv_launcher.supervisor import notice_command
 
 
 class ThreeRuns(threading.Event):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.dynamic.door import WorkersSaved
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.interface import Round
-from rdzv_core.torchrun.watchers.notices import Notices
-from rdzv_core.worker.board import Notice
+from rdzv_engine.for_launcher import WorkersSaved
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.interface import Round
+from rdzv_launcher.watchers.notices import Notices
+from rdzv_launcher.worker.board import Notice
 from tests.launcher.scenes import begun, look, said, unsaid
 
 NOTICE = Notice("gpu-07 leaves", 130.0)

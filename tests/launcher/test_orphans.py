@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.proc.family import Family
-from rdzv_core.torchrun.proc.orphans import UNCLAIMED_SECONDS, Orphans
+from rdzv_launcher.proc import processes
+from rdzv_launcher.proc.family import Family
+from rdzv_launcher.proc.orphans import UNCLAIMED_SECONDS, Orphans
 from tests.launcher.puppets import await_end, end
 
 

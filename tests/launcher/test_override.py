@@ -8,15 +8,15 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv_core import rendezvous_handler_registry
-from rdzv_core.dynamic.machine.jobs import Job, compare
 from rdzv_core.options import OptionError
-from rdzv_core.torchrun.launch import master, schedulers
-from rdzv_core.torchrun.launch.job_identity import with_arguments
-from rdzv_core.torchrun.launch.master import Master
-from rdzv_core.torchrun.launch.override import read_override
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.first_line import FirstLine
-from rdzv_core.torchrun.watchers.interface import Round
+from rdzv_engine.machine.jobs import Job, compare
+from rdzv_launcher.launch import master, schedulers
+from rdzv_launcher.launch.job_identity import with_arguments
+from rdzv_launcher.launch.master import Master
+from rdzv_launcher.launch.override import read_override
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.interface import Round
+from rdzv_launcher.watchers.restart_warning import RestartWarning
 from tests.launcher.scenes import scene
 
 pytestmark = pytest.mark.needs_torch
@@ -226,7 +226,7 @@ def test_how_to_end_the_job_in_place_of_a_restart(nodes, variables, said):
 
 @pytest.mark.parametrize(("signs", "levels"), [(Signs(), ["INFO", "WARNING"]), (Signs(calls=1), ["INFO"])])
 def test_only_the_first_restart_of_workers_without_steps_is_a_warning(signs, levels):
-    watcher, said = FirstLine({}, "Do this instead."), []
+    watcher, said = RestartWarning({}, "Do this instead."), []
     for number in range(1, 4):
         said += watcher.begin(Round(number=number))
         watcher.end(scene(1, signs))

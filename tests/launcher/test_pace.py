@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from rdzv_core.dynamic.door import WorkersPaced
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.pace import Pace
+from rdzv_engine.for_launcher import WorkersPaced
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.pace import Pace
 from tests.launcher.scenes import begun, look
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.torchrun.watchers.places import Frame, describe_fetch, describe_place, main_thread, may_wait
+from rdzv_launcher.watchers.places import Frame, describe_fetch, describe_place, main_thread, may_wait
 
 LOADER = "site-packages/torch/utils/data/dataloader.py __next__"
 LOOP = "site-packages/torch/utils/data/_utils/worker.py _worker_loop"

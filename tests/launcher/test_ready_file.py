@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv_core.options import OptionError
-from rdzv_core.torchrun.ready_file import keep_ready_file
+from rdzv_launcher.ready_file import keep_ready_file
 
 
 def test_the_file_of_a_killed_launcher_is_deleted(tmp_path):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.dynamic.door import WorkersEnded
 from rdzv_core.events import StartedOver, TrainingChanged
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.interface import Action, Emit, Round
-from rdzv_core.torchrun.watchers.resumes import KEY, Furthest, Resumes
-from rdzv_core.worker.notes import ResumeWarning
+from rdzv_engine.for_launcher import WorkersEnded
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.interface import Action, Emit, Round
+from rdzv_launcher.watchers.resumes import KEY, Furthest, Resumes
+from rdzv_launcher.worker.notes import ResumeWarning
 from tests.launcher.scenes import begun, look, said, scene
 
 

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.proc.activity import Thread
-from rdzv_core.torchrun.proc.traffic import Connections
-from rdzv_core.torchrun.rules.exits import BLOCKED_SECONDS, EXIT_SECONDS, FROZEN_SECONDS, hangs_at_exit
-from rdzv_core.torchrun.rules.signs import AGAINST_HANG, NEVER, Signs
-from rdzv_core.torchrun.sampling import sampler as sampling
-from rdzv_core.torchrun.sampling.sampler import WorkerSampler
-from rdzv_core.worker import board
-from rdzv_core.worker.samples import Awaited, Gap, Sample, Stage, find_samples
+from rdzv_launcher.proc import processes
+from rdzv_launcher.proc.activity import Thread
+from rdzv_launcher.proc.traffic import Connections
+from rdzv_launcher.rules.exits import BLOCKED_SECONDS, EXIT_SECONDS, FROZEN_SECONDS, hangs_at_exit
+from rdzv_launcher.rules.signs import AGAINST_HANG, NEVER, Signs
+from rdzv_launcher.sampling import sampler as sampling
+from rdzv_launcher.sampling.sampler import WorkerSampler
+from rdzv_launcher.worker import board
+from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage, find_samples
 from tests.launcher.puppets import SHELL, Puppet, await_state, end
 from tests.launcher.scenes import OPTIONS
 

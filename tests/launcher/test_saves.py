@@ -8,9 +8,9 @@ from collections.abc import Callable
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.proc.saves import WINDOW, Saves
-from rdzv_core.torchrun.proc.traffic import Bytes, Connections
+from rdzv_launcher.proc import processes
+from rdzv_launcher.proc.saves import WINDOW, Saves
+from rdzv_launcher.proc.traffic import Bytes, Connections
 
 
 def saves(action: Callable[[], object], pids: list[int], connections: Connections | None = None) -> bool:

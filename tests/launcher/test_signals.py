@@ -12,16 +12,16 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from rdzv_testing.suite import Waiting, eventually, together
 
+from tests.engine.runtime.party import SOON, Party
 from tests.launcher.parts import SIGNALS, Told, dressed, hash_stores, kill
-from tests.runtime.party import SOON, Party
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing import SignalException
     from torch.distributed.elastic.multiprocessing import api as torch_processes
 
-    from rdzv_core.torchrun.handler import TorchrunHandler
-    from rdzv_core.torchrun.supervisor import signals as launcher_signals
-    from rdzv_core.torchrun.supervisor.signals import ECHO_SECONDS, LeaveSignals
+    from rdzv_launcher.handler import TorchrunHandler
+    from rdzv_launcher.supervisor import signals as launcher_signals
+    from rdzv_launcher.supervisor.signals import ECHO_SECONDS, LeaveSignals
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 

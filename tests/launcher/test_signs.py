@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.torchrun.rules.signs import (
+from rdzv_launcher.rules.signs import (
     AGAINST_HANG,
     AGAINST_LIMIT,
     AGAINST_STALL,

@@ -9,10 +9,10 @@ import threading
 import pytest
 from rdzv_testing.suite import Waiting
 
-from rdzv_core.torchrun.proc import stacks
-from rdzv_core.torchrun.watchers.places import describe_place, main_thread
+from rdzv_launcher.proc import stacks
+from rdzv_launcher.watchers.places import describe_place, main_thread
+from tests.engine.runtime.party import SOON
 from tests.launcher.puppets import await_state
-from tests.runtime.party import SOON
 
 
 @pytest.fixture(autouse=True)

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from rdzv_core.dynamic.door import Place, Restart, Stall, WorkersStalled
-from rdzv_core.torchrun.rules.signs import Signs
-from rdzv_core.torchrun.watchers.interface import Round
-from rdzv_core.torchrun.watchers.stalls import Stalls
+from rdzv_engine.for_launcher import Place, Restart, Stall, WorkersStalled
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.interface import Round
+from rdzv_launcher.watchers.stalls import Stalls
 from tests.launcher.scenes import begun, look, said, scene, unsaid
 
 HEALTHY, SILENT, JUST_ENDED = (

@@ -22,13 +22,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from rdzv_core.dynamic.machine.news import News
-from rdzv_core.dynamic.machine.register import Outlook, Restart
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.torchrun.rules import supervise as orders
-from rdzv_core.torchrun.rules.supervise import Facts, Limits, State, Work, costs_restart, supervise
+from rdzv_engine.machine.news import News
+from rdzv_engine.machine.register import Outlook, Restart
+from rdzv_launcher.rules import supervise as orders
+from rdzv_launcher.rules.supervise import Facts, Limits, State, Work, costs_restart, supervise
+from tests.engine.machine.script import Stanza, stanzas
 from tests.generated import is_accepting
-from tests.machine.script import Stanza, stanzas
 
 TABLE = Path(__file__).parent / "tables" / "supervise.txt"
 LAST = (orders.GoOn, orders.Wait, orders.Rejoin, orders.Exit)

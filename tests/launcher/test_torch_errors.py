@@ -12,8 +12,8 @@ from tests.launcher.parts import called_from
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.rendezvous import api as torch_api
 
-    from rdzv_core.torchrun.private_torch.agent import under_the_launcher
-    from rdzv_core.torchrun.private_torch.torch_errors import as_torch_error, torch_errors
+    from rdzv_launcher.private_torch.agent import under_the_launcher
+    from rdzv_launcher.private_torch.torch_errors import as_torch_error, torch_errors
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 

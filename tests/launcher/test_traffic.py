@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rdzv_core.torchrun.proc.traffic import Bytes, Connections, Traffic
+from rdzv_launcher.proc.traffic import Bytes, Connections, Traffic
 
 
 @pytest.fixture

@@ -9,16 +9,16 @@ import sys
 
 import pytest
 
-from rdzv_core.dynamic.machine.report import Evidence
-from rdzv_core.torchrun.supervisor import stderr
-from rdzv_core.torchrun.supervisor import worker_failures as exits
-from rdzv_core.torchrun.supervisor.stderr import Stderr
+from rdzv_engine.machine.report import Evidence
+from rdzv_launcher.supervisor import stderr
+from rdzv_launcher.supervisor import worker_failures as exits
+from rdzv_launcher.supervisor.stderr import Stderr
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 ECC = "CUDA error: uncorrectable ECC error encountered"
 TIMEOUT = "[Rank 1] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=199)"
-OURS = "from rdzv_core.worker.evidence import record_uncaught_exceptions as r; r(print); main()"
+OURS = "from rdzv_launcher.worker.evidence import record_uncaught_exceptions as r; r(print); main()"
 TORCHS = "from torch.distributed.elastic.multiprocessing.errors import record; record(main)()"
 
 RESET = """

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_core.dynamic.door import News
-from rdzv_core.torchrun.proc import processes
-from rdzv_core.torchrun.rules.supervise import Limits, Rejoin, Terminate, Work
-from rdzv_core.torchrun.sampling.sampler import WorkerSampler
-from rdzv_core.worker.board import Sigterm, find_board
+from rdzv_engine.for_launcher import News
+from rdzv_launcher.proc import processes
+from rdzv_launcher.rules.supervise import Limits, Rejoin, Terminate, Work
+from rdzv_launcher.sampling.sampler import WorkerSampler
+from rdzv_launcher.worker.board import Sigterm, find_board
 from tests.launcher.puppets import SHELL, Puppet, await_end, await_state, end
 from tests.launcher.scenes import OPTIONS
 
@@ -24,9 +24,9 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing.api import SubprocessContext
     from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
-    from rdzv_core.torchrun.supervisor import worker_processes
-    from rdzv_core.torchrun.supervisor.supervision import Supervision
-    from rdzv_core.torchrun.supervisor.worker_processes import WorkerProcesses
+    from rdzv_launcher.supervisor import worker_processes
+    from rdzv_launcher.supervisor.supervision import Supervision
+    from rdzv_launcher.supervisor.worker_processes import WorkerProcesses
 
 pytestmark = pytest.mark.needs_torch
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-CORE = Path(__file__).parents[2] / "rdzv_core"
+ROOT = Path(__file__).parents[2]
+PACKAGES = (ROOT / "rdzv_core", *sorted(ROOT.glob("plugins/builtin/rdzv_*")))
+"""The folders of the core's wheel. Each check that walks the sources takes them from here."""
+
 FILES = {
-    ".".join(path.relative_to(CORE.parent).with_suffix("").parts).removesuffix(".__init__"): path
-    for path in sorted(CORE.rglob("*.py"))
+    ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__"): path
+    for package in PACKAGES
+    for path in sorted(package.rglob("*.py"))
 }
-"""Each module of the core, by its name."""
+"""Each of their modules, by its name."""
 
 CONTRACT = ("text", "errors", "endpoint", "options", "events", "backend", "api", "discovery", "hooks", "registry")
 _FOR_USERS = ("command", "command.doctor", "runs", "torchrun.entry", "worker", "worker.huggingface", "worker.lightning")

@@ -18,6 +18,7 @@ from rdzv_core import discovery
 from rdzv_core.options import HANDLER_OPTIONS, Option, option_table
 from rdzv_core.options.plugins import WARM_WORKERS
 from tests.generated import is_accepting
+from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "options.md"
@@ -93,7 +94,7 @@ def test_options_that_a_text_speaks_of_exist():
 
 def error_classes() -> set[str]:
     """The errors that reach users. Those of the HTTP client reach only plugins, and are in the reference."""
-    sources = [path.read_text() for path in (ROOT / "rdzv_core").rglob("*.py") if path.parent.name != "http"]
+    sources = [path.read_text() for path in FILES.values() if path.parent.name != "http"]
     return {name for source in sources for name in re.findall(r"^class ([A-Z]\w*Error)\b", source, flags=re.MULTILINE)}
 
 

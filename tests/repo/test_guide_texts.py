@@ -1,4 +1,4 @@
-"""What can be checked about the guides without running them. ``tests/guides`` runs them."""
+"""What can be checked about the guides without running them. ``tests/docs/guides`` runs them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import re
 import pytest
 
 from rdzv_core.errors import see
-from tests.guides.reader import ROOT, blocks, is_shown
+from tests.docs.guides.reader import ROOT, blocks, is_shown
+from tests.repo.public import FILES
 
 GUIDES = ("first-job", "preemption", "hangs", "bad-hosts", "faster-restarts", "troubleshooting")
-SOURCES = "".join(path.read_text() for path in ROOT.glob("rdzv_core/**/*.py"))
+SOURCES = "".join(path.read_text() for path in FILES.values())
 
 
 def test_each_entry_that_an_error_names_exists():

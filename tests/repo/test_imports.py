@@ -91,7 +91,7 @@ def test_all_names_of_the_core_come_without_torch_and_clients():
 
 
 def test_every_plugin_has_a_door_to_torchrun():
-    backends = {path.name for path in ROOT.glob("plugins/*")} - {
+    backends = {path.name for path in ROOT.glob("plugins/rdzv_*")} - {
         "rdzv_dashboard",
         "rdzv_drill",
         "rdzv_health",

@@ -9,58 +9,60 @@ from graphlib import TopologicalSorter
 
 import pytest
 
-from tests.repo.public import CONTRACT, CORE, FILES, NAMES
+from tests.repo.public import CONTRACT, FILES, NAMES, PACKAGES, ROOT
 
 PARTS = (
-    ("_old", "tokens"),
-    CONTRACT,
-    ("kit", "worker"),
-    ("dynamic.machine", "dynamic.wire", "dynamic.history"),
-    ("dynamic.engine",),
-    ("dynamic",),
-    ("runs",),
-    ("torchrun.rules", "torchrun.proc", "torchrun.log"),
-    ("torchrun.private_torch",),
-    ("torchrun.launch", "torchrun.barriers"),
-    ("torchrun.watchers",),
-    ("torchrun.sampling",),
-    ("torchrun.supervisor",),
-    ("torchrun",),
+    ("core._old", "core.tokens"),
+    tuple(f"core.{name}" for name in CONTRACT),
+    ("core.kit", "launcher.worker"),
+    ("engine.machine", "engine.wire", "engine.history"),
+    ("engine.node",),
+    ("engine.runtime",),
+    ("engine.runs",),
+    ("engine", "core.runs"),
+    ("launcher.rules", "launcher.proc", "launcher.log"),
+    ("launcher.private_torch",),
+    ("launcher.launch", "launcher.barriers"),
+    ("launcher.watchers",),
+    ("launcher.sampling",),
+    ("launcher.supervisor",),
+    ("launcher",),
     ("command",),
-    ("",),  # rdzv_core itself gathers names from the others
+    ("core.command", "core.torchrun", "core.worker"),
+    ("core",),  # rdzv_core itself gathers names from the others
 )
-"""A module imports from its own line and from earlier ones. A name includes all that is below it."""
+"""A module imports from its own line and from earlier ones. A name lacks its ``rdzv_``, and includes all that is below it."""
 
 WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal", "select", "queue"}
 PURE = {
-    ("text", "tokens", "errors", "dynamic.machine", "dynamic.wire", "torchrun.rules"): WORLD | {"random", "logging"},
-    ("endpoint", "options", "events", "backend", "dynamic.history"): WORLD | {"random"},
-    ("torchrun.watchers",): WORLD | {"random", "pathlib", "linecache", "datetime"},
-    ("dynamic.engine",): WORLD | {"logging", "datetime"},  # it is given a seeded Random
+    ("core.text", "core.tokens", "core.errors", "engine.machine", "engine.wire", "launcher.rules"): WORLD
+    | {"random", "logging"},
+    ("core.endpoint", "core.options", "core.events", "core.backend", "engine.history"): WORLD | {"random"},
+    ("launcher.watchers",): WORLD | {"random", "pathlib", "linecache", "datetime"},
+    ("engine.node",): WORLD | {"logging", "datetime"},  # it is given a seeded Random
 }
-IMPURE = ("kit", "torchrun.proc", "torchrun.private_torch")
+IMPURE = ("core.kit", "launcher.proc", "launcher.private_torch")
 """Modules without threads, clocks and sockets, and what they must not import."""
 
 LIBRARIES = {
     "argcomplete": ("command",),
-    "httptools": ("kit.http",),
-    "importlib_metadata": ("discovery", "_old.commands"),
-    "lightning": ("worker.lightning",),
+    "httptools": ("core.kit.http",),
+    "importlib_metadata": ("core.discovery", "command.compat"),
+    "lightning": ("launcher.worker.lightning",),
     "msgspec": (
-        "kit",
-        "dynamic",
-        "torchrun.rules",
-        "torchrun.launch",
-        "torchrun.watchers",
-        "torchrun.sampling",
-        "runs",
+        "core.kit",
+        "engine",
+        "launcher.rules",
+        "launcher.launch",
+        "launcher.watchers",
+        "launcher.sampling",
         "command",
     ),
-    "pluggy": ("hooks",),
-    "pytorch_lightning": ("worker.lightning",),
-    "rdzv_testing": ("_old.testing",),
-    "torch": ("kit.tcp_store", "kit.server_store", "kit.store_call", "torchrun", "worker.training"),
-    "transformers": ("worker.huggingface",),
+    "pluggy": ("core.hooks",),
+    "pytorch_lightning": ("launcher.worker.lightning",),
+    "rdzv_testing": ("core._old.testing",),
+    "torch": ("core.kit.tcp_store", "core.kit.server_store", "core.kit.store_call", "launcher"),
+    "transformers": ("launcher.worker.huggingface",),
 }
 """Where each library may be imported."""
 
@@ -82,11 +84,11 @@ def imports() -> list[tuple[str, str]]:
 
 
 def is_ours(name: str) -> bool:
-    return name.partition(".")[0] == "rdzv_core"
+    return name.partition(".")[0] in {package.name for package in PACKAGES}
 
 
 def is_in(name: str, places: Iterable[str]) -> bool:
-    return any(not place or f"{name}.".startswith(f"rdzv_core.{place}.") for place in places)
+    return any(f"{name}.".startswith(f"rdzv_{place}.") for place in places)
 
 
 def part_of(name: str) -> int:
@@ -97,8 +99,10 @@ def core_may_import(module: str, name: str) -> bool:
     package = name.partition(".")[0]
     if any(is_in(module, pure) and (package in banned or is_in(name, IMPURE)) for pure, banned in PURE.items()):
         return False
-    if is_in(module, ["torchrun"]) and is_in(name, ["dynamic"]):
-        return is_in(name, ["dynamic.door"])
+    if package == "torch" and is_in(module, ["launcher.worker"]):
+        return is_in(module, ["launcher.worker.training"])
+    if is_in(module, ["core"]) and is_in(name, ["engine", "launcher", "command"]):
+        return module in NAMES and is_in(module, ["core.command", "core.runs", "core.torchrun", "core.worker"])
     if is_ours(name):
         return part_of(name) <= part_of(module)
     return package in sys.stdlib_module_names or is_in(module, LIBRARIES.get(package, ()))
@@ -110,7 +114,7 @@ def is_public(name: str) -> bool:
 
 
 def test_the_core_has_few_entries_and_each_belongs_to_a_part():
-    assert len({name.split(".")[1] for name in FILES if "." in name} | {"__init__", "py.typed"}) <= 20
+    assert len({name.split(".")[1] for name in FILES if name.startswith("rdzv_core.")} | {"__init__", "py.typed"}) <= 20
     assert [name for name in FILES if part_of(name) == len(PARTS) - 1] == ["rdzv_core"]
 
 
@@ -127,7 +131,7 @@ def test_imports_form_no_circle(imports):
 
 
 def test_our_plugins_import_only_what_a_stranger_may():
-    paths = [*CORE.parent.glob("plugins/*/src/**/*.py"), *CORE.parent.glob("examples/rdzv_*/**/*.py")]
+    paths = [*ROOT.glob("plugins/*/src/**/*.py"), *ROOT.glob("examples/rdzv_*/**/*.py")]
     used = [(path, name) for path in paths for name in read_imports(ast.parse(path.read_text())) if is_ours(name)]
     assert used
     assert not [f"{path} imports {name}" for path, name in used if not is_public(name)]
@@ -136,26 +140,28 @@ def test_our_plugins_import_only_what_a_stranger_may():
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("api", "from rdzv_core.dynamic.machine import rules"),
-        ("api", "def f():\n    from rdzv_core import kit"),
-        ("api", "from .dynamic import wire"),
-        ("backend", "from rdzv_core import RendezvousError"),
-        ("kit.tls", "import rdzv_core.dynamic.wire"),
-        ("dynamic.machine.decide", "if TYPE_CHECKING: ...\nelse: import time"),
-        ("dynamic.engine.session", "from rdzv_core.kit.dialling import dial"),
-        ("dynamic.engine.session", "from rdzv_core.dynamic.runtime.clock import Clock"),
-        ("dynamic.engine.session", "from rdzv_core.torchrun.rules.supervise import Work"),
-        ("torchrun.handler", "from rdzv_core.dynamic.machine.register import Restart"),
-        ("torchrun.rules.supervise", "import time"),
-        ("torchrun.watchers.hangs", "import time"),
-        ("torchrun.watchers.hangs", "from rdzv_core.torchrun.proc import processes"),
-        ("registry", "import torch"),
-        ("registry", "import requests"),
+        ("core.api", "from rdzv_engine.machine import rules"),
+        ("core.api", "def f():\n    from rdzv_core import kit"),
+        ("core.api", "from .kit import tls"),
+        ("core.backend", "from rdzv_core import RendezvousError"),
+        ("core.kit.tls", "import rdzv_engine.wire"),
+        ("engine.machine.decide", "if TYPE_CHECKING: ...\nelse: import time"),
+        ("engine.node.session", "from rdzv_core.kit.dialling import dial"),
+        ("engine.node.session", "from rdzv_engine.runtime.clock import Clock"),
+        ("engine.node.session", "from rdzv_launcher.rules.supervise import Work"),
+        ("core.kit.tls", "from rdzv_launcher.worker import board"),
+        ("launcher.worker.watch", "import torch"),
+        ("command.serve", "import requests"),
+        ("launcher.rules.supervise", "import time"),
+        ("launcher.watchers.hangs", "import time"),
+        ("launcher.watchers.hangs", "from rdzv_launcher.proc import processes"),
+        ("core.registry", "import torch"),
+        ("core.registry", "import requests"),
     ],
 )
 def test_a_forbidden_import_is_noticed(module: str, source: str):
     (name,) = read_imports(ast.parse(source))
-    assert not core_may_import(f"rdzv_core.{module}", name)
+    assert not core_may_import(f"rdzv_{module}", name)
 
 
 @pytest.mark.parametrize("name", ["dynamic.wire", "api.read_run_id", "hooks.manager.Hooks", "tls.client_context"])

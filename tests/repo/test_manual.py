@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from rdzv_command.parser import OWN
 from rdzv_core import CoordinationBackend, discovery
-from rdzv_core.command.parser import OWN
+from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -63,14 +64,13 @@ def test_only_the_page_on_performance_reports_benchmarks():
 
 
 def test_the_readme_says_how_large_the_core_is():
-    rows = re.findall(r"^\| .* \| (`.*`) \| ([\d,]+) \|$", README, flags=re.MULTILINE)
-    said = {tuple(re.findall(r"`(.*?)`", folders)): int(lines.replace(",", "")) for folders, lines in rows}
+    rows = re.findall(r"^\| `(.*?)` \| .* \| ([\d,]+) \|$", README, flags=re.MULTILINE)
     counted: Counter[str] = Counter()
-    for path in (ROOT / "rdzv_core").rglob("*.py"):
-        top, *below = path.relative_to(ROOT / "rdzv_core").parts
-        counted[top if below else "."] += len(path.read_text().splitlines())
-    assert {folder for folders in said for folder in folders} == counted.keys() - {"_old"}
-    assert said == pytest.approx({folders: sum(counted[folder] for folder in folders) for folders in said}, rel=0.1)
+    for path in FILES.values():
+        counted["plugins/builtin" if "builtin" in path.relative_to(ROOT).parts else "rdzv_core"] += len(
+            path.read_text().splitlines()
+        )
+    assert {folder: int(lines.replace(",", "")) for folder, lines in rows} == pytest.approx(dict(counted), rel=0.05)
 
 
 def test_the_front_page_lists_every_guide():

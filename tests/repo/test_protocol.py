@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_core.dynamic.machine import follow
+from rdzv_engine.machine import follow
+from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
 PROTOCOL = (ROOT / "docs" / "protocol.md").read_text()
 TORCHRUN = (ROOT / "docs" / "inside-torch.md").read_text()
-FOLLOW_TABLE = (ROOT / "tests" / "machine" / "tables" / "follow.txt").read_text()
+FOLLOW_TABLE = (ROOT / "tests" / "engine" / "machine" / "tables" / "follow.txt").read_text()
 ANSWERS = {kind.__name__ for kind in follow.Answer.__subclasses__()}
 CALLS = {"next_rendezvous()", "shutdown()"}
 SEEN_BY_FOLLOW = {
@@ -64,7 +65,7 @@ def test_every_rule_that_the_code_cites_is_told():
     told = {int(number) for number in re.findall(r"^### Rule (\d+):", PROTOCOL, flags=re.MULTILINE)}
     cited = {
         int(number)
-        for path in (ROOT / "rdzv_core").rglob("*.py")
+        for path in FILES.values()
         for group in re.findall(r"\brules? ((?:\d+(?:, | and )?)+)", path.read_text())
         for number in re.findall(r"\d+", group)
     }
@@ -76,6 +77,6 @@ def test_every_rule_that_the_code_cites_is_told():
 def test_names_that_the_page_speaks_of_exist(text: str):
     """A snake_case word in backticks is an option, or a word of the code."""
     spoken = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)(?:\(\))?`", text))
-    code = "\n".join(path.read_text() for path in (ROOT / "rdzv_core").rglob("*.py"))
+    code = "\n".join(path.read_text() for path in FILES.values())
     assert spoken
     assert not {word for word in spoken if not re.search(rf"\b{word}\b", code)}

@@ -14,7 +14,7 @@ def test_the_whole_script_is_the_recipe():
 
 
 def test_each_fragment_is_a_part_of_the_recipe_that_was_named_before_it():
-    """Loops whose body is ``...`` are from no recipe. ``tests/guides`` runs them."""
+    """Loops whose body is ``...`` are from no recipe. ``tests/docs/guides`` runs them."""
     fragments = [found for found in re.finditer(r"```python\n(.*?)```", PAGE, re.DOTALL) if " ...\n" not in found[1]]
     assert fragments
     for fragment in fragments:

@@ -43,7 +43,7 @@ def members(kind: type) -> Iterator[str]:
     """Public members that our own classes add, with what they take."""
     seen: dict[str, str] = {}
     for base in kind.__mro__:
-        if not base.__module__.startswith("rdzv_core"):
+        if not base.__module__.startswith("rdzv_"):
             continue
         attributes = dict.fromkeys(inspect.get_annotations(base))  # also those that only instances have
         for name, member in {**attributes, **vars(base)}.items():

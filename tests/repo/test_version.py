@@ -13,7 +13,7 @@ from packaging.version import Version
 from scripts.raise_version import VERSION, raise_version
 
 ROOT = Path(__file__).parents[2]
-SHIPPED = ("rdzv_core*", "pyproject.toml", "plugins/*/src/*", "plugins/*/pyproject.toml")
+SHIPPED = ("rdzv_core*", "pyproject.toml", "plugins/builtin/*", "plugins/*/src/*", "plugins/*/pyproject.toml")
 PAUSE = 2 * 3600
 """A commit that was the newest for so many seconds counts as published. This needs no remote and no tag."""
 

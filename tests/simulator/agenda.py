@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Callable
 from typing import Any
 
-from rdzv_core.dynamic.runtime.clock import Clock
+from rdzv_engine.runtime.clock import Clock
 
 __all__ = ["Agenda", "NodeClock"]
 

@@ -6,7 +6,13 @@ import math
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from rdzv_core.dynamic.engine.orders import (
+from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
+from rdzv_core.events import LeaveKind
+from rdzv_engine.machine import news as machine_news
+from rdzv_engine.machine.record import ONCE_ATTRIBUTE
+from rdzv_engine.machine.register import Restart
+from rdzv_engine.machine.report import Evidence, Notice, Place, Stall, WorkerFailure
+from rdzv_engine.node.orders import (
     CheckFailed,
     Close,
     Finish,
@@ -16,15 +22,9 @@ from rdzv_core.dynamic.engine.orders import (
     WorkersSaved,
     WorkersStalled,
 )
-from rdzv_core.dynamic.engine.orders import Leave as LeaveOrder
-from rdzv_core.dynamic.machine import news as machine_news
-from rdzv_core.dynamic.machine.record import ONCE_ATTRIBUTE
-from rdzv_core.dynamic.machine.register import Restart
-from rdzv_core.dynamic.machine.report import Evidence, Notice, Place, Stall, WorkerFailure
-from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
-from rdzv_core.events import LeaveKind
-from rdzv_core.torchrun.rules import supervise as supervisor
-from rdzv_core.torchrun.rules.supervise import Ending, Exit, Facts, Limits, State, Work
+from rdzv_engine.node.orders import Leave as LeaveOrder
+from rdzv_launcher.rules import supervise as supervisor
+from rdzv_launcher.rules.supervise import Ending, Exit, Facts, Limits, State, Work
 from tests.simulator.job import Crew
 from tests.simulator.plan import STALL_TIMEOUT
 

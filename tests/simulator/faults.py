@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from rdzv_testing.memory import Snapshot
 
-from rdzv_core.dynamic.machine.register import Closed, Exclusion, closing
-from rdzv_core.dynamic.machine.report import Notice
-from rdzv_core.dynamic.wire import encode_register
 from rdzv_core.events import RunClosed
+from rdzv_engine.machine.register import Closed, Exclusion, closing
+from rdzv_engine.machine.report import Notice
+from rdzv_engine.wire import encode_register
 from tests.simulator.plan import (
     BadHost,
     Bug,

@@ -12,16 +12,16 @@ import traceback
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from rdzv_core.dynamic.engine.contact import LAG
-from rdzv_core.dynamic.engine.leading import STALE
-from rdzv_core.dynamic.engine.orders import Call, Close, Joined
-from rdzv_core.dynamic.engine.presence import stretch_for
-from rdzv_core.dynamic.machine.decide import HOLD_INTERVALS
-from rdzv_core.dynamic.machine.follow import Seat
-from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Closed, Register
-from rdzv_core.dynamic.wire import decode_page, decode_record, decode_register
 from rdzv_core.errors import RendezvousTimeoutError
+from rdzv_engine.machine.decide import HOLD_INTERVALS
+from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Closed, Register
+from rdzv_engine.node.contact import LAG
+from rdzv_engine.node.leading import STALE
+from rdzv_engine.node.orders import Call, Close, Joined
+from rdzv_engine.node.presence import stretch_for
+from rdzv_engine.wire import decode_page, decode_record, decode_register
 from tests.simulator.journal import Broken
 from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, SlowStore, Stall, Weather
 
@@ -630,7 +630,9 @@ class Laws:
         ):
             known = [peer.session.replica.known for peer in self.world.bootstrap.peers_of(node) if not peer.paused]
             if any(_ends_round(register, seat) for register in known):
-                limit = session.contact.at_risk_after + session.vouching.pause + CALL_SECONDS + SLACK + self._delay
+                limit = (
+                    session.contact.at_risk_after + session.cut_off_members.pause + CALL_SECONDS + SLACK + self._delay
+                )
                 if now - self._untold_since.setdefault(node.node_id, now) > limit:
                     raise Broken("I6", f"{node} runs round {seat.round}, and its peer knows that this is over")
                 return

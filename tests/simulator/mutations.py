@@ -16,25 +16,25 @@ import pytest
 from rdzv_testing.memory import Change, MemoryBackend
 
 from rdzv_core.backend import KeepAliveAnswer, Token
-from rdzv_core.dynamic.engine import following as acting
-from rdzv_core.dynamic.engine import leading, lease, newcomer
-from rdzv_core.dynamic.engine import workers as engine_workers
-from rdzv_core.dynamic.engine.contact import Contact
-from rdzv_core.dynamic.engine.following import Follower
-from rdzv_core.dynamic.engine.leading import Tenure
-from rdzv_core.dynamic.engine.lease import Lease
-from rdzv_core.dynamic.engine.losses import Losses
-from rdzv_core.dynamic.engine.presence import Presence
-from rdzv_core.dynamic.engine.replica import Replica
-from rdzv_core.dynamic.engine.session import Session
-from rdzv_core.dynamic.engine.settings import SessionSettings
-from rdzv_core.dynamic.engine.stage import Joining
-from rdzv_core.dynamic.engine.vouching import Vouching
-from rdzv_core.dynamic.machine import decide as deciding
-from rdzv_core.dynamic.machine import follow as following
-from rdzv_core.dynamic.machine import outcome, verdicts
-from rdzv_core.dynamic.machine.register import Register
-from rdzv_core.torchrun.rules import supervise
+from rdzv_engine.machine import decide as deciding
+from rdzv_engine.machine import follow as following
+from rdzv_engine.machine import outcome, verdicts
+from rdzv_engine.machine.register import Register
+from rdzv_engine.node import following as acting
+from rdzv_engine.node import leading, lease, newcomer
+from rdzv_engine.node import workers as engine_workers
+from rdzv_engine.node.contact import Contact
+from rdzv_engine.node.cut_off_members import CutOffMembers
+from rdzv_engine.node.following import Follower
+from rdzv_engine.node.leading import Tenure
+from rdzv_engine.node.lease import Lease
+from rdzv_engine.node.losses import Losses
+from rdzv_engine.node.presence import Presence
+from rdzv_engine.node.replica import Replica
+from rdzv_engine.node.session import Session
+from rdzv_engine.node.settings import SessionSettings
+from rdzv_engine.node.stage import Joining
+from rdzv_launcher.rules import supervise
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -466,14 +466,14 @@ MUTATIONS = {
     "a member lives only through the store": Mutation(
         rule="8",
         says="a member that says on its connection that it lives is not lost",
-        changes=lambda: (constant(Vouching, "own_plea", lambda *_: None),),
+        changes=lambda: (constant(CutOffMembers, "own_plea", lambda *_: None),),
         kinds=("Partition",),
         laws=frozenset({"fair"}),
     ),
     "an open connection is enough": Mutation(
         rule="8",
         says="a plea holds for one interval",
-        changes=lambda: (without(Vouching, "take", ("now + self._settings.rules.interval", "now + 1000")),),
+        changes=lambda: (without(CutOffMembers, "take", ("now + self._settings.rules.interval", "now + 1000")),),
         kinds=("cut off, then gone",),
         laws=frozenset({"I6"}),
     ),

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from rdzv_core.dynamic.engine.orders import Call
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_engine.node.orders import Call
 from tests.simulator.plan import CALL_SECONDS, Partition, SlowStore, Stall, Weather
 
 if TYPE_CHECKING:

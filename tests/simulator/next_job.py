@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv_core.dynamic.machine.jobs import Job
-from rdzv_core.dynamic.machine.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
-from rdzv_core.dynamic.machine.register import Register
 from rdzv_core.errors import RendezvousStateError
+from rdzv_engine.machine.jobs import Job
+from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
+from rdzv_engine.machine.register import Register
 from tests.simulator.faults import schedule
 from tests.simulator.journal import Broken
 from tests.simulator.plan import Crash, FailWorkers, Leave, Pause, PowerOff, Rival

@@ -10,8 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv_core.api import Placed
 from rdzv_core.backend import Roster
-from rdzv_core.dynamic.engine.leading import Tenure
-from rdzv_core.dynamic.engine.orders import (
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.events import Event, RunClosed
+from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Bootstrap, Register
+from rdzv_engine.node.leading import Tenure
+from rdzv_engine.node.orders import (
     Call,
     Connect,
     Connected,
@@ -30,14 +35,9 @@ from rdzv_core.dynamic.engine.orders import (
     Sleep,
     WatchRoster,
 )
-from rdzv_core.dynamic.engine.session import Session
-from rdzv_core.dynamic.engine.stage import Stage
-from rdzv_core.dynamic.machine.follow import Seat
-from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.machine.register import Bootstrap, Register
-from rdzv_core.dynamic.runtime.peers import RECONNECT_SECONDS, REPORTERS
-from rdzv_core.errors import RendezvousConnectionError, RendezvousError
-from rdzv_core.events import Event, RunClosed
+from rdzv_engine.node.session import Session
+from rdzv_engine.node.stage import Stage
+from rdzv_engine.runtime.peers import RECONNECT_SECONDS, REPORTERS
 from tests.simulator.agenda import NodeClock
 from tests.simulator.watchers import RosterWatcher, StateWatcher
 
@@ -136,9 +136,9 @@ class Node:
 
     def _plead(self) -> None:
         """As the thread of the connections does, whatever the session waits for."""
-        if (plea := self.session.vouching.own_plea(self.stage, self.clock.monotonic())) is not None:
+        if (plea := self.session.cut_off_members.own_plea(self.stage, self.clock.monotonic())) is not None:
             self.world.bootstrap.send(self, PeerCutOff(self.node_id, plea))
-        self.world.agenda.after(self.session.vouching.pause, self.happen, self._plead)
+        self.world.agenda.after(self.session.cut_off_members.pause, self.happen, self._plead)
 
     def happen(self, do: Callable[..., None], *args: Any) -> None:
         """Let something happen to this node, now, or when it goes on; never if it is dead."""

@@ -7,10 +7,10 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any
 
 from rdzv_core.backend import KeepAliveAnswer, Roster
-from rdzv_core.dynamic.engine.orders import Call
-from rdzv_core.dynamic.machine.register import Register
-from rdzv_core.dynamic.wire import decode_record, decode_register
 from rdzv_core.events import Event
+from rdzv_engine.machine.register import Register
+from rdzv_engine.node.orders import Call
+from rdzv_engine.wire import decode_record, decode_register
 from tests.simulator.agenda import Agenda
 from tests.simulator.plan import Fault
 

@@ -20,7 +20,7 @@ from rdzv_core.events import (
     RoundStalled,
     RunClosed,
 )
-from rdzv_core.torchrun.rules.supervise import LEADER_SECONDS
+from rdzv_launcher.rules.supervise import LEADER_SECONDS
 from tests.simulator.journal import Broken
 from tests.simulator.plan import (
     STALL_TIMEOUT,

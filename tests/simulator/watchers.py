@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from rdzv_core.backend import Roster, Token
-from rdzv_core.dynamic.engine.orders import Nudge, StateSeen
+from rdzv_engine.node.orders import Nudge, StateSeen
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node

@@ -11,12 +11,12 @@ from typing import Any, cast
 from rdzv_testing.memory import Change, MemoryBackend, MemoryStore, Snapshot
 
 from rdzv_core.backend import Audience
-from rdzv_core.dynamic.engine.orders import Call
-from rdzv_core.dynamic.engine.settings import SessionSettings
-from rdzv_core.dynamic.machine.register import Register
-from rdzv_core.dynamic.machine.rules import Policy, Rules
-from rdzv_core.dynamic.wire import decode_register
 from rdzv_core.events import RunClosed
+from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.rules import Policy, Rules
+from rdzv_engine.node.orders import Call
+from rdzv_engine.node.settings import SessionSettings
+from rdzv_engine.wire import decode_register
 from tests.simulator.agenda import Agenda
 from tests.simulator.agent import Agent
 from tests.simulator.faults import pause, schedule

@@ -28,7 +28,7 @@ def test_a_run_id_is_free_whatever_the_first_version_left():
 
 def test_the_doctor_of_the_plugin(capsys, monkeypatch):
     monkeypatch.setenv("RDZV_CALL_TIMEOUT", "60")
-    monkeypatch.setattr("rdzv_core.command.doctor.network.SLOW_DNS", math.inf)
+    monkeypatch.setattr("rdzv_command.doctor.network.SLOW_DNS", math.inf)
     store = open_server()
     assert doctor.main([f"127.0.0.1:{store.port}", "--json"]) == 0
     assert {*json.loads(capsys.readouterr().out)[0]} == {"what", "well", "seen", "advice"}

@@ -593,7 +593,7 @@ def test_the_server_refuses_a_malformed_endpoint(capsys):
 
 @pytest.mark.slow
 def test_ctrl_c_ends_the_server_quietly():
-    """tests/servers has the same for SIGTERM."""
+    """tests/core/kit has the same for SIGTERM."""
     program = subprocess.Popen(
         [sys.executable, "-m", "rdzv_c10d.server", "--host", "127.0.0.1"],
         stdout=subprocess.PIPE,

@@ -20,12 +20,12 @@ from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
-from rdzv_core.dynamic.machine.record import Record
-from rdzv_core.dynamic.wire import encode_record
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinVetoed, NodeFailed, RunClosed
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import open_run
+from rdzv_engine.machine.record import Record
+from rdzv_engine.wire import encode_record
 
 from .browser import Browser
 

@@ -14,7 +14,7 @@ from rdzv_testing.conformance import eventually
 
 from plugins.rdzv_k8s.tests.cluster import job_of, manifest
 from plugins.rdzv_k8s.tests.kubelet import PATIENT
-from tests.examples.scene import ENDINGS, PROGRAM, Scene
+from tests.docs.examples.scene import ENDINGS, PROGRAM, Scene
 
 pytestmark = pytest.mark.needs_torch
 

@@ -9,7 +9,7 @@ from rdzv_k8s import create_handler
 
 from plugins.rdzv_k8s.tests.cluster import EXAMPLES
 from rdzv_core import RendezvousParameters
-from rdzv_core.dynamic.wire import decode_record
+from rdzv_engine.wire import decode_record
 
 ZONE = "topology.kubernetes.io/zone"
 

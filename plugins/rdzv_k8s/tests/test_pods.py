@@ -15,8 +15,8 @@ from rdzv_testing.conformance import Waiting, eventually, together
 
 from plugins.rdzv_k8s.tests.cluster import EXAMPLES, Namespace, manifest
 from rdzv_core import RendezvousConnectionError, RendezvousParameters, RendezvousStateError
-from rdzv_core.dynamic.wire import decode_record
 from rdzv_core.errors import RendezvousVetoError
+from rdzv_engine.wire import decode_record
 
 LONG = 600.0
 

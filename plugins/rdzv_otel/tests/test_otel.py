@@ -15,7 +15,7 @@ from rdzv_otel import JoinTracer
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError
 from rdzv_core.events import Event, JoinGivenUp, JoinVetoed, LeaderChanged, MembersLost, NodeSpare
 from rdzv_core.hooks import Hooks
-from tests.runtime.party import RUN, SOON, Guest, Party
+from tests.engine.runtime.party import RUN, SOON, Guest, Party
 
 ABOUT = {"run_id": RUN, "node_id": "n1", "backend": "redis", "at": "2026-01-02 03:04:05.678 UTC"}
 AT = 1767323045_678_000_000

@@ -9,9 +9,9 @@ import pytest
 from rdzv_redis.keys import RunKeys
 from rdzv_testing.conformance import Waiting
 
-from rdzv_core.dynamic.runtime.handler import DynamicRendezvousHandler
-from rdzv_core.dynamic.wire import decode_register
-from tests.runtime.party import Stores
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
+from rdzv_engine.wire import decode_register
+from tests.engine.runtime.party import Stores
 
 from .deployments import PATIENCE, Cluster, Sentinels
 

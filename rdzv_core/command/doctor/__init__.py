@@ -4,6 +4,6 @@ They use the store as a job does, so they also find missing rights. What only a 
 :meth:`rdzv_core.backend.CoordinationBackend.examine`.
 """
 
-from rdzv_core.command.doctor.diagnosis import diagnose
+from rdzv_command.doctor import diagnose
 
 __all__ = ["diagnose"]

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 
-from rdzv_core.dynamic.runtime.bootstrap import TCPBootstrap
+from rdzv_engine.runtime.bootstrap import TCPBootstrap
 
 STEPS = {
     "host": (TCPBootstrap, "host", "open its store"),

@@ -4,7 +4,7 @@ import os
 import signal
 
 if "RANK" not in os.environ:
-    from rdzv_core.torchrun.rules import supervise
+    from rdzv_launcher.rules import supervise
 
     supervise.UNKILLABLE_SECONDS = 1.0
     kill = os.kill

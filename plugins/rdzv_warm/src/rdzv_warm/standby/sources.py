@@ -151,7 +151,7 @@ def is_own(module: str, file: str) -> bool:
     package = module.partition(".")[0]
     if package == "__main__" or (sys.orig_argv[2] == "-m" and package == sys.orig_argv[3].partition(".")[0]):
         return True
-    if package in sys.stdlib_module_names or package in ("rdzv_core", "rdzv_warm"):
+    if package in sys.stdlib_module_names or package in ("rdzv_core", "rdzv_engine", "rdzv_launcher", "rdzv_warm"):
         return False
     folder = max((folder for folder in map(str, sys.path) if file.startswith(folder + os.sep)), key=len, default="")
     return not _has_libraries(folder)

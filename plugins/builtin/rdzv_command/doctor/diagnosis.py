@@ -1,0 +1,45 @@
+"""Runs the checks of a store, each after those that it depends on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rdzv_command.doctor.launcher import check_torch
+from rdzv_command.doctor.network import check_address, check_names, check_ports
+from rdzv_command.doctor.store import check_access, check_latency, check_round_trip, check_run_key, check_server
+from rdzv_core.backend import Finding
+from rdzv_core.errors import RendezvousError
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
+
+
+def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None = None) -> Iterator[Finding]:
+    """Check the store of ``handler``, whose run must be a new one. The first check that fails is the last.
+
+    Args:
+        handler: Its node does not join.
+        nodes: How many nodes are to meet.
+        local_addr: The address of this node; None to find it as a job does.
+    """
+    backend, endpoint = handler.backend, handler.endpoint
+    has_key = bool(handler.options["run_key"] or handler.options["run_key_file"])
+    for check, findings in (
+        ("name", check_names(endpoint)),
+        ("port", check_ports(endpoint, backend)),
+        ("address", check_address(handler, nodes, local_addr)),  # first: slow DNS may fail torch's calls
+        ("access", check_access(backend)),
+        ("server", check_server(backend, nodes)),
+        ("torch", check_torch(handler.options)),
+        ("run key", check_run_key(endpoint, handler.local_addr, has_key)),
+        ("latency", check_latency(backend)),
+        ("round trip", check_round_trip(backend)),
+    ):
+        has_failed = False
+        try:
+            for finding in findings:
+                has_failed |= finding.level == "failure"
+                yield finding
+        except RendezvousError as error:
+            has_failed = True
+            yield Finding(level="failure", check=check, text=str(error))
+        if has_failed:
+            return

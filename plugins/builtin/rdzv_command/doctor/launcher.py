@@ -1,0 +1,29 @@
+"""Checks what a launcher assumes about the installed torch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from typing import Any
+
+from rdzv_core.backend import Finding
+from rdzv_launcher.private_torch import assumptions
+
+
+def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
+    """A change in torch is a warning, or a failure if one of these options of the handler cannot work with it."""
+    try:
+        version = import_module("torch").__version__
+    except (ImportError, OSError) as error:
+        advice = "Run this command on a node, in the environment of the job."
+        yield Finding(level="warning", check="torch", text=f"torch was not checked: {error}.", advice=advice)
+        return
+    changed = [assumption for assumption in assumptions.ALL if not assumption.holds]
+    for assumption in changed:
+        refusals = assumption.refusals(options)
+        for text in refusals or [assumption.complaint]:
+            yield Finding(
+                level="failure" if refusals else "warning", check="torch", text=text, advice=assumptions.ADVICE
+            )
+    if not changed:
+        yield Finding(level="ok", check="torch", text=f"torch {version} works as rdzv-core assumes.")

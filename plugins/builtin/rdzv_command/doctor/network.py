@@ -1,0 +1,118 @@
+"""Checks the path to the store, and the address of this node."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from time import monotonic
+from typing import TypeVar
+
+from rdzv_command.doctor.findings import duration, warn_if
+from rdzv_core.backend import CoordinationBackend, Finding
+from rdzv_core.endpoint import Address, Endpoint, is_loopback
+from rdzv_core.errors import RendezvousError
+from rdzv_core.kit.dialling import ask_dns, dial
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
+from rdzv_engine.runtime.localhost import check_own_address, own_address
+
+SLOW_DNS = 0.5
+"""Seconds from which a look-up is too slow."""
+DNS_TIMEOUT = 12.0
+"""Seconds: a little more than the two attempts of five seconds that a resolver makes."""
+TIMEOUT = 5.0
+"""Seconds to connect."""
+
+T = TypeVar("T")
+
+
+def check_names(endpoint: Endpoint | None) -> Iterator[Finding]:
+    """Check that DNS knows the hosts of the store, and answers fast."""
+    hosts = dict.fromkeys(address.host for address in endpoint.addresses) if endpoint else ()
+    yield from _one_is_enough(_check_name(host) for host in hosts)
+
+
+def _check_name(host: str) -> Finding:
+    took, answer = _look_up(lambda: socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
+    if not isinstance(answer, list):
+        return Finding(
+            level="failure",
+            check="name",
+            text=f"This node does not find the name '{host}': {answer.strerror or answer}.",
+            advice="Correct the name, or give an IP address.",
+        )
+    addresses = [*dict.fromkeys(str(entry[4][0]) for entry in answer)]
+    if addresses == [host]:
+        return Finding(level="ok", check="name", text=f"{host} is an address, and needs no DNS.")
+    text = f"The name '{host}' leads to {', '.join(addresses)}. DNS took {duration(took)}."
+    advice = f"Each connection waits for this. Repair DNS, or add '{addresses[0]} {host}' to /etc/hosts on every node."
+    return warn_if(took >= SLOW_DNS, "name", text, advice)
+
+
+def check_ports(endpoint: Endpoint | None, backend: CoordinationBackend) -> Iterator[Finding]:
+    """Check that this node can connect to the store."""
+    with suppress(RendezvousError):
+        backend.get_state()  # if this node is to host the store, it opens the port now
+    yield from _one_is_enough(_check_port(address) for address in (endpoint.addresses if endpoint else ()))
+
+
+def _check_port(address: Address) -> Finding:
+    try:
+        dial(address.host, address.port, TIMEOUT).close()
+    except OSError as error:
+        return Finding(
+            level="failure",
+            check="port",
+            text=f"This node cannot connect to {address}: {error.strerror or error}.",
+            advice="Start the server, or the node that hosts the store. Check the port, and the firewall.",
+        )
+    return Finding(level="ok", check="port", text=f"This node can connect to {address}.")
+
+
+def _one_is_enough(findings: Iterable[Finding]) -> list[Finding]:
+    """Of several addresses one must work. Then the failure of another is a warning."""
+    found = [*findings]
+    works = any(finding.level != "failure" for finding in found)
+    return [replace(one, level="warning") if works and one.level == "failure" else one for one in found]
+
+
+def address_of(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None) -> str:
+    """The address that this node would have in a job."""
+    return local_addr or handler.local_addr or own_address(handler.endpoint, shared=nodes > 1)
+
+
+def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None) -> Iterator[Finding]:
+    """Check the address that other nodes would use for this one."""
+    own = address_of(handler, nodes, local_addr)
+    check_own_address(own)
+    took, _ = _look_up(lambda: socket.getnameinfo((own, 0), socket.NI_NAMEREQD))
+    text = f"Other nodes reach this one at {own}. Reverse DNS for it took {duration(took)}."
+    if took < SLOW_DNS:
+        yield Finding(level="ok", check="address", text=text)
+    else:
+        yield Finding(
+            level="warning",
+            check="address",
+            text=f"{text} torch waits for that at each connection between nodes.",
+            advice=f"Add '{own} NAME' to /etc/hosts on every node (for IPv4 also '::ffff:{own} NAME'), or set "
+            'RES_OPTIONS="timeout:1 attempts:1" for torchrun.',
+        )
+    if nodes > 1 and is_loopback(own):
+        yield Finding(
+            level="warning",
+            check="address",
+            text=f"Only nodes on this machine can reach {own}.",
+            advice="If there are others, use an endpoint that all can reach. If a tunnel leads to the store, give "
+            "torchrun --local-addr.",
+        )
+
+
+def _look_up(question: Callable[[], T]) -> tuple[float, T | OSError]:
+    """Return the seconds that DNS took, and its answer or the error."""
+    began = monotonic()
+    try:
+        answer = ask_dns(question, DNS_TIMEOUT)
+    except OSError as error:
+        return monotonic() - began, error
+    return monotonic() - began, answer

@@ -1,0 +1,163 @@
+"""The commands that read runs."""
+
+from __future__ import annotations
+
+import select
+import sys
+import time
+from argparse import ArgumentParser, Namespace
+from contextlib import suppress
+from dataclasses import asdict, replace
+from textwrap import shorten
+from typing import Any
+
+from rdzv_command.parser import Action, add_store_arguments
+from rdzv_command.screen import account_lines, print_json, screen, table
+from rdzv_core.backend import CoordinationBackend
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
+from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, sentences
+from rdzv_core.text import some
+
+SECONDS = 1.0
+"""Between two looks of ``rdzv watch``."""
+
+LONGEST_SENTENCE = 160
+"""Characters about one run in ``rdzv list``."""
+
+
+def list_command(parser: ArgumentParser) -> Action:
+    """Declare ``rdzv list``."""
+    add_store_arguments(parser, json=True)
+    parser.add_argument("-a", "--all", action="store_true", help="also those of which only the history is left")
+    return _list
+
+
+def _list(given: Namespace) -> None:
+    with open_run(given.endpoint, "rdzv", given.backend) as handler:
+        runs = handler.backend.runs()
+        if runs is None:
+            raise ValueError(f"The backend '{handler.get_backend()}' cannot list its runs. `rdzv show RUN` shows one.")
+        ended = handler.backend.remembered_runs() if given.all else ()
+        if ended is None:
+            sys.stderr.write(f"rdzv: the backend '{handler.get_backend()}' cannot list the runs that have ended\n")
+        found = {run: _look_at_listed(given, run, handler.backend) for run in sorted({*runs, *(ended or ())})}
+    if given.json:
+        print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, seen in found.items()])
+    elif found:
+        rows = [
+            (visible(run), seen.label, str(seen.alive), shorten(seen.sentence, LONGEST_SENTENCE, placeholder=" ..."))
+            for run, seen in sorted(found.items(), key=lambda item: (not item[1].since, item[1].since))
+        ]
+        sys.stdout.write("\n".join(table(("RUN", "STATE", "NODES", ""), rows)) + "\n")
+    else:
+        sys.stderr.write(f"rdzv: there are no runs{'' if given.all else '; --all lists those that have ended'}\n")
+
+
+def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> Overview:
+    """One run that cannot be read does not end the list. A store that no longer answers does."""
+    try:
+        with open_run(given.endpoint, run, given.backend) as handler:
+            return look(handler.backend)
+    except (RendezvousError, ValueError) as error:
+        store.runs()
+        return Overview(state="unreadable", sentence=visible(str(error)), nodes=())
+
+
+def show_command(parser: ArgumentParser) -> Action:
+    """Declare ``rdzv show``."""
+    add_store_arguments(parser, run=True, json=True)
+    return _show
+
+
+def _show(given: Namespace) -> int:
+    with open_run(given.endpoint, given.run, given.backend) as handler:
+        seen = look(handler.backend)
+        if seen.state == "unknown":
+            seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
+        if namesakes := _name_namesakes(given.run, handler.backend):
+            seen = replace(seen, sentence=f"{seen.sentence} {namesakes}")
+    if given.json:
+        print_json({"run": given.run, **asdict(seen)})
+    else:
+        sys.stdout.write("\n".join(screen(given.run, seen)) + "\n")
+    return int(seen.state in ("unknown", "unreadable"))
+
+
+def _name_namesakes(run: str, store: CoordinationBackend) -> str:
+    """With ``RDZV_OVERRIDE``, a job whose id was taken has added something to it."""
+    with suppress(RendezvousError):
+        known = {*(store.runs() or ()), *(store.remembered_runs() or ())}
+        if others := sorted(other for other in known if other.startswith(f"{run}@")):
+            return f"Other jobs with this id are these runs: {visible(some(others, 8))}."
+    return ""
+
+
+def _doubt_on_store(store: CoordinationBackend) -> str:
+    """A mistyped endpoint may look like an empty store until its runs are listed."""
+    try:
+        store.runs()
+    except RendezvousError as error:
+        return f" The store's runs cannot be listed either: {visible(str(error))}"
+    return ""
+
+
+def watch_command(parser: ArgumentParser) -> Action:
+    """Declare ``rdzv watch``."""
+    add_store_arguments(parser, run=True)
+    return _watch
+
+
+def _watch(given: Namespace) -> None:
+    in_place, last = sys.stdout.isatty(), None
+    reader = select.poll()
+    reader.register(sys.stdout.fileno(), 0)  # tells when nobody reads any more, as after `| head`
+    with open_run(given.endpoint, given.run, given.backend) as handler:
+        while True:
+            try:
+                lines = screen(given.run, look(handler.backend))
+            except RendezvousConnectionError as error:
+                if error.permanent:
+                    raise
+                lines = [str(error)]
+            if in_place:
+                sys.stdout.write("\x1b[H" + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J")
+            elif lines != last:
+                sys.stdout.write("\n".join(lines) + "\n\n")
+            sys.stdout.flush()
+            last = lines
+            if reader.poll(1000 * SECONDS):
+                raise BrokenPipeError
+
+
+def history_command(parser: ArgumentParser) -> Action:
+    """Declare ``rdzv history``."""
+    add_store_arguments(parser, run=True, json=True)
+    return _history
+
+
+def _history(given: Namespace) -> int:
+    with open_run(given.endpoint, given.run, given.backend) as handler:
+        entries, has_nodes = handler.backend.history(), handler.backend.count() > 0
+        namesakes = _name_namesakes(given.run, handler.backend)
+    events, account = list(read_events(entries)), read_account(entries, time.time() if has_nodes else None)
+    told = zip(events, sentences(events), strict=True)
+    if given.json:
+        listed = [{**event.to_dict(), "sentence": sentence} for event, sentence in told]
+        print_json([*listed, _as_entry(account, listed[-1])] if account and listed else listed)
+    elif events:
+        sys.stdout.writelines(f"{visible(event.at)}  {sentence}\n" for event, sentence in told)
+        sys.stdout.writelines(f"{line}\n" for line in (account_lines(account) if account else ()))
+    else:
+        sys.stderr.write(
+            f"rdzv: there is no history of run '{given.run}', or the backend keeps none, or the run has another "
+            "RDZV_RUN_KEY\n"
+        )
+    if namesakes:
+        sys.stdout.flush()
+        sys.stderr.write(f"rdzv: {namesakes}\n")
+    return int(not events)
+
+
+def _as_entry(account: Account, last: dict[str, Any]) -> dict[str, Any]:
+    """Programs that read the list may take its last element for the last event, and expect its fields."""
+    return {**last, "event": "account", "level": "INFO", "node_id": "", **account.to_dict()}

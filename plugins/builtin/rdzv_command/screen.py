@@ -1,0 +1,66 @@
+"""Lays runs and their nodes out as text."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Sequence
+
+from rdzv_core.errors import visible
+from rdzv_core.runs import Account
+from rdzv_engine.machine.overview import NodeOverview, Overview
+
+MANY = 30
+"""The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""
+
+
+def screen(run: str, seen: Overview) -> list[str]:
+    """One screen, for any number of nodes."""
+    lines = _lines(run, seen, MANY)
+    if sys.stdout.isatty():
+        columns, rows = shutil.get_terminal_size()
+        many = MANY
+        # The terminal breaks long lines, and the cursor needs a line too.
+        while many > 1 and sum(1 + max(0, len(line) - 1) // columns for line in lines) >= rows:
+            many -= 1
+            lines = _lines(run, seen, many)
+    return lines
+
+
+def _lines(run: str, seen: Overview, many: int) -> list[str]:
+    lines = [f"Run '{visible(run)}': {seen.sentence}"]
+    nodes = (*seen.nodes, *seen.kept_out)
+    if not nodes:
+        return lines
+    urgent = sorted(nodes, key=lambda node: (not node.reason and node.state != "lost", node.state == "running"))
+    shown = sorted(urgent[:many], key=nodes.index)
+    head = ("RANK", "HOST", "STATE", "NODE", "PID", "REASON" if any(node.reason for node in shown) else "")
+    lines += ["", *table(head, [_row(node) for node in shown])]
+    if len(nodes) > len(shown):
+        lines.append(f"and {len(nodes) - len(shown)} more")
+    return lines
+
+
+def _row(node: NodeOverview) -> tuple[str, ...]:
+    rank, pid = ("" if number is None else str(number) for number in (node.rank, node.pid))
+    return rank, node.host, node.trouble or node.state, node.node_id, pid, node.reason
+
+
+def account_lines(account: Account) -> list[str]:
+    """The end of ``rdzv history``."""
+    lines = ["", account.sentence]
+    if account.causes:
+        lines += ["", *table(("CAUSE", "FAULTS", "RESTARTS", "TIME LOST"), account.table)]
+    return [*lines, "", *account.remarks] if account.remarks else lines
+
+
+def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> list[str]:
+    """The lines of a table with aligned columns."""
+    widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
+    return ["  ".join(f"{cell:<{w}}" for cell, w in zip(row, widths, strict=True)).rstrip() for row in (head, *rows)]
+
+
+def print_json(value: object) -> None:
+    """Print the answer of a command with ``--json``."""
+    sys.stdout.write(json.dumps(value, indent=2) + "\n")

@@ -1,0 +1,28 @@
+"""The command ``rdzv serve``."""
+
+from __future__ import annotations
+
+from argparse import REMAINDER, ArgumentParser, ArgumentTypeError, Namespace
+
+from rdzv_command.parser import Action
+from rdzv_core.discovery import SERVERS, Discovery
+from rdzv_core.discovery.extras import Installation
+from rdzv_core.kit.servers import serve
+
+
+def serve_command(parser: ArgumentParser) -> Action:
+    """Declare ``rdzv serve``."""
+    discovery = Discovery()
+    names = discovery.names(SERVERS)
+
+    def installed(name: str) -> str:
+        if name not in names and (hint := Installation.read().hint(name)):
+            raise ArgumentTypeError(f"'{name}' is not installed. {hint}")
+        return name
+
+    def start(given: Namespace) -> int:
+        return serve(discovery.load(SERVERS, given.server), given.options, program=f"rdzv serve {given.server}")
+
+    parser.add_argument("server", metavar="SERVER", type=installed, choices=names, help="one of: %(choices)s")
+    parser.add_argument("options", nargs=REMAINDER, metavar="...", help="its options; --help lists them")
+    return start

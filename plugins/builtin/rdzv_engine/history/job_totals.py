@@ -1,0 +1,211 @@
+"""Adds up the events of one job, in a size that does not grow with it.
+
+Several nodes write the history, so events come late, twice, or not at all. The last rounds are therefore kept as notes,
+to which an event adds the same however often it comes. Older rounds are only in the sums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from copy import deepcopy
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec import Meta, Struct, field
+
+from rdzv_core.events import (
+    Event,
+    MembersLost,
+    NodeFailed,
+    NoticeGiven,
+    ProgressResumed,
+    RoundCompleted,
+    RoundDecided,
+    RoundStalled,
+    RunClosed,
+)
+
+Cause: TypeAlias = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
+"""Why time was lost. ``waiting`` ends no round: it is the part of a restart in which too few nodes were there."""
+
+Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**53)]
+Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=2**53)]
+
+OPEN_ROUNDS = 4
+"""An event counts if it is about one of the last so many rounds."""
+
+MOST_NODES = 100_000
+
+MOST_HOSTS = 64
+"""So many hosts keep their counts. Those with the fewest faults are forgotten."""
+
+
+class Notes(Struct, kw_only=True, omit_defaults=True):
+    """What is known of one round: the restart that led to it, and the faults that ended it."""
+
+    is_decided: bool = False
+    idle: Seconds = 0.0
+    short: Seconds = 0.0
+    """These two are those of :class:`RoundDecided`."""
+    outage: Seconds | None = None
+    last_round: Count = 0
+    repeated: Count | None = None
+    """These three are those of :class:`ProgressResumed`."""
+    lost: dict[str, str] = {}
+    leavers: dict[str, str] = {}
+    """These two have hosts by node id. Older releases name no leaver; that is an empty id."""
+    most_lost: Annotated[int, Meta(ge=0, le=MOST_NODES)] = 0
+    """The highest number of lost members that a leader has counted. It may not have known their ids."""
+    failed: str | None = None
+    hung: str | None = None
+    """These two have the host; it is empty if none is to blame."""
+    standstill: Seconds = 0.0
+
+    @property
+    def faults(self) -> list[tuple[Cause, str]]:
+        """Each fault with its host, the cause of the restart first."""
+        lost = [host for node_id, host in self.lost.items() if node_id not in self.leavers]
+        lost += [""] * (self.most_lost - len(self.lost))
+        leavers = [host for node_id, host in self.leavers.items() if node_id] or self.leavers.values()
+        hosts: dict[Cause, Iterable[str | None]]
+        hosts = {"notice": leavers, "hang": [self.hung], "loss": lost, "failure": [self.failed]}
+        return [(cause, host) for cause in hosts for host in hosts[cause] if host is not None]
+
+
+class Spell(Struct, kw_only=True, omit_defaults=True):
+    """The restarts since the last progress that a node has seen."""
+
+    last_round: Count = 0
+    """The round that the first of them ended."""
+    restarts: dict[Cause, Count] = {}
+    seconds: dict[Cause, Seconds] = {}
+    """What leaders have measured. That leaves out how long the workers needed to start."""
+
+
+class Sums(Struct, kw_only=True, omit_defaults=True):
+    """The rounds up to ``last_round``."""
+
+    last_round: Count = 0
+    faults: dict[Cause, Count] = {}
+    restarts: dict[Cause, Count] = {}
+    seconds: dict[Cause, Seconds] = {}
+    measured: Count = 0
+    """The restarts whose whole time is known."""
+    repeated: Count = 0
+    repeats_known: Count = 0
+    """The restarts for which it is known how many steps were done twice."""
+    hosts: dict[str, dict[Cause, Count]] = {}
+    spell: Spell = field(default_factory=Spell)
+
+    def add_round(self, number: int, notes: Notes, following: Notes | None) -> None:
+        """Add the faults of a round. If there is a ``following`` one, also add the restart between them."""
+        self.last_round, faults = number, notes.faults
+        for cause, host in faults:
+            _add(self.faults, cause, 1)
+            if host:
+                _add(self.hosts.setdefault(host, {}), cause, 1)
+        self.hosts = dict(sorted(self.hosts.items(), key=lambda item: -sum(item[1].values()))[:MOST_HOSTS])
+        if following is not None:
+            cause = faults[0][0] if faults else "other" if notes.is_decided else "unknown"
+            self._add_restart(number, cause, notes.standstill, following)
+
+    def _add_restart(self, number: int, cause: Cause, standstill: float, following: Notes) -> None:
+        _add(self.restarts, cause, 1)
+        if following.last_round == number or not self.spell.restarts:
+            self.end_spell()
+            self.spell.last_round = number
+        short = min(following.short, following.idle)
+        _add(self.spell.restarts, cause, 1)
+        _add(self.spell.seconds, cause, standstill + following.idle - short)
+        _add(self.spell.seconds, "waiting", short)
+        if following.outage is None:
+            return
+        is_whole = following.last_round in (0, self.spell.last_round)  # else that node has missed some progress
+        if is_whole and following.repeated is not None:
+            self.repeated += following.repeated
+            self.repeats_known += sum(self.spell.restarts.values())
+        self.end_spell(following.outage if is_whole else None)
+
+    def end_spell(self, outage: float | None = None) -> None:
+        """Add the time of the spell. Its restarts share equally what the ``outage`` adds to the leaders' times."""
+        spell, self.spell = self.spell, Spell()
+        known, restarts = sum(spell.seconds.values()), sum(spell.restarts.values())
+        factor = outage / known if outage is not None and outage < known else 1.0  # workers may run on for a while
+        share = max(0.0, (outage or 0.0) - known) / max(1, restarts)
+        for cause in {**spell.restarts, **spell.seconds}:
+            _add(self.seconds, cause, spell.seconds.get(cause, 0.0) * factor + spell.restarts.get(cause, 0) * share)
+        self.measured += restarts if outage is not None else 0
+
+
+class JobTotals(Struct, kw_only=True, omit_defaults=True):
+    """All that is remembered of a job."""
+
+    first_id: str = ""
+    """The id of its first round; empty if that was dropped before anybody added it up."""
+    began: str = ""
+    ended: str = ""
+    outcome: str = ""
+    rounds: Count = 0
+    notes: dict[Count, Notes] = {}
+    sums: Sums = field(default_factory=Sums)
+
+    def after(self, event: Event) -> JobTotals:
+        """Take in an event. Return these books, or new ones if another job begins under the run id."""
+        if isinstance(event, RoundDecided | RoundCompleted) and event.round == 1 and event.round_id != self.first_id:
+            return JobTotals(first_id=event.round_id, began=event.at).after(event)
+        number = getattr(event, "round", 0)
+        if isinstance(event, RunClosed):
+            self.ended, self.outcome = event.at, event.outcome
+        elif self.sums.last_round < number <= 2**53:
+            _note(self.notes.setdefault(number, Notes()), event)
+            if number > self.rounds:
+                self.rounds, self.ended, self.outcome = number, "", ""
+                self._sum_up(number - OPEN_ROUNDS)
+        return self
+
+    def total(self) -> Sums:
+        """Return the sums of all rounds."""
+        books = deepcopy(self)
+        books._sum_up(self.rounds)
+        books.sums.end_spell()
+        _add(books.sums.restarts, "unknown", max(0, self.rounds - 1 - sum(books.sums.restarts.values())))
+        return books.sums
+
+    def _sum_up(self, last: int) -> None:
+        for number in sorted(number for number in self.notes if number <= last):
+            following = self.notes.get(number + 1, Notes() if number < self.rounds else None)
+            self.sums.add_round(number, self.notes.pop(number), following)
+
+
+def _note(notes: Notes, event: Event) -> None:
+    match event:
+        case RoundDecided():
+            notes.is_decided, notes.idle, notes.short = True, _seconds(event.idle), _seconds(event.short)
+        case RoundCompleted():
+            notes.is_decided = True
+        case ProgressResumed() if notes.outage is None or event.last_round > notes.last_round:
+            notes.outage, notes.last_round = _seconds(event.outage), _count(event.last_round)
+            notes.repeated = None if event.repeated is None else _count(event.repeated)
+        case MembersLost():
+            known = {node_id: host for node_id, host in notes.lost.items() if host != node_id}
+            notes.lost |= dict(zip(event.node_ids, event.hosts, strict=False)) | known
+            notes.most_lost = max(notes.most_lost, min(event.lost, MOST_NODES))
+        case NoticeGiven():
+            notes.leavers |= dict(zip(event.node_ids, event.hosts, strict=False)) or {"": ""}
+        case NodeFailed():
+            notes.failed = notes.failed or event.host
+        case RoundStalled():
+            notes.hung, notes.standstill = notes.hung or event.host, _seconds(event.seconds)
+
+
+def _add(sums: dict[Cause, int] | dict[Cause, float], cause: Cause, amount: float) -> None:
+    if amount := round(amount, 3):
+        sums[cause] = min(round(sums.get(cause, 0) + amount, 3), 2**53)  # type: ignore[assignment]
+
+
+def _seconds(seconds: float) -> float:
+    """The store may hold any number."""
+    return min(seconds, 1e10) if seconds > 0 else 0.0
+
+
+def _count(count: int) -> int:
+    return min(max(0, count), 2**40)

@@ -1,0 +1,65 @@
+"""Keeps the totals of a job, although a backend keeps only the last entries of its history.
+
+From time to time a node adds an entry with the totals so far. A reader takes the last one, and adds what has come since.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import msgspec
+from msgspec import Struct
+
+from rdzv_engine.history.entries import decode_event
+from rdzv_engine.history.job_totals import Count, JobTotals
+
+DUE_ENTRIES, DUE_BYTES = 40, 40_000
+"""New totals are due after so many entries or bytes: a fifth of what any backend keeps."""
+
+
+class _Totals(Struct, kw_only=True, tag_field="event", tag="totals"):
+    """The entry. Older releases know no such event, and skip it."""
+
+    last: int
+    """The checksum of the last event that the books include. Others may have come between that one and this entry."""
+    entries: Count
+    """How many events the history had had until then."""
+    books: JobTotals
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reading:
+    """What a history adds up to."""
+
+    books: JobTotals
+    """Those of the last job with this run id."""
+    kept: int
+    dropped: int
+    """How many events the backend still has, and how many it is known to have dropped."""
+    new_totals: bytes | None
+    """The entry to add, if one is due."""
+
+
+def add_up(entries: Sequence[bytes]) -> Reading:
+    """Read the entries of a history, oldest first."""
+    entries = list(dict.fromkeys(entries))  # a write whose answer was lost is repeated
+    events = [(entry, event) for entry in entries if (event := decode_event(entry))]
+    found = [totals for entry in entries if (totals := _decode_totals(entry))]
+    totals = max(found, key=lambda totals: totals.entries, default=_Totals(last=-1, entries=0, books=JobTotals()))
+    checksums = [zlib.crc32(entry) for entry, _ in events]
+    new = events[checksums.index(totals.last) + 1 :] if totals.last in checksums else events
+    books, count = totals.books, totals.entries + len(new)
+    for _, event in new:
+        books = books.after(event)
+    is_due = len(new) >= DUE_ENTRIES or sum(len(entry) for entry, _ in new) >= DUE_BYTES
+    entry = msgspec.json.encode(_Totals(last=checksums[-1], entries=count, books=books)) if is_due else None
+    return Reading(books=books, kept=len(events), dropped=max(0, count - len(events)), new_totals=entry)
+
+
+def _decode_totals(entry: bytes) -> _Totals | None:
+    with suppress(ValueError, RecursionError):
+        return msgspec.json.decode(entry, type=_Totals)
+    return None

@@ -1,0 +1,179 @@
+"""What kind of error has ended a worker (rule 18).
+
+Only phrases that libraries such as CUDA, NCCL or torch print belong in the table, each with a test. A common word
+does not: CUDA has errors about a "peer" too, and so has any program that reads its data from a server.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rdzv_engine.machine.report import Evidence
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Raised:
+    """An exception in a worker."""
+
+    name: str
+    """Of its type, without the module."""
+    lines: tuple[str, ...]
+    """As Python prints it. The first begins with the type."""
+    file: str = ""
+    """Where it was raised; empty if that is unknown."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sign:
+    """An error is of this kind if it has one of the ``phrases``; without phrases, if it has one of the ``types``."""
+
+    kind: Evidence
+    phrases: tuple[str, ...] = ()
+    types: tuple[str, ...] = ()
+    """The phrases count only in exceptions of these types; empty for any."""
+    folders: tuple[str, ...] = ()
+    """The phrases count only in exceptions that were raised below these; empty for anywhere."""
+
+    def line_of(self, error: Raised) -> str:
+        """Return the line of an exception that shows this sign; empty if none does."""
+        is_elsewhere = self.folders and not any(folder in error.file for folder in self.folders)
+        if is_elsewhere or (self.types and error.name not in self.types):
+            return ""
+        return next((line for line in error.lines if not self.phrases or self.is_in(line)), "")
+
+    def is_in(self, line: str) -> bool:
+        """Return whether a line has one of the phrases."""
+        return any(phrase in line for phrase in self.phrases)
+
+
+_BROKEN_CONNECTION = (
+    "Connection reset",
+    "Connection closed",
+    "Connection was likely closed",
+    "Broken pipe",
+    "Socket Timeout",
+)
+
+SIGNS = (
+    Sign(
+        kind=Evidence.CARD_FAULT,
+        phrases=("uncorrectable ECC error encountered", "uncorrectable NVLink error detected"),
+        types=("RuntimeError", "AcceleratorError", "DistBackendError"),  # others may quote the error of another rank
+    ),
+    Sign(kind=Evidence.OUT_OF_MEMORY, types=("OutOfMemoryError", "MemoryError", "_ArrayMemoryError")),
+    Sign(
+        kind=Evidence.OUT_OF_MEMORY,
+        phrases=(
+            "CUDA out of memory",
+            "CUDA error: out of memory",
+            "CUDA driver error: out of memory",
+            "[CUDA]: out of memory",
+            "Cuda failure 'out of memory'",
+            "Cuda failure 2 'out of memory'",
+            "Failed to CUDA calloc",
+            "Failed to CUDA malloc",
+            "CUBLAS_STATUS_ALLOC_FAILED",
+            "CUSOLVER_STATUS_ALLOC_FAILED",
+            "CUDNN_STATUS_ALLOC_FAILED",
+            "HIP error: out of memory",
+            "DefaultCPUAllocator: can't allocate memory",
+            "[Errno 12] ",  # ENOMEM; the words after it depend on the C library and the language
+            "Cannot allocate memory (12)",  # the same, from torch's mmap
+        ),
+    ),
+    Sign(
+        kind=Evidence.PROGRAM,
+        phrases=(
+            "device-side assert triggered",
+            "CUDA error: invalid configuration argument",
+            "CUDA error: too many resources requested for launch",
+        ),
+    ),
+    Sign(kind=Evidence.LOST_PEER, types=("DistNetworkError", "DistStoreError")),
+    Sign(
+        kind=Evidence.LOST_PEER,
+        phrases=(
+            "Watchdog caught collective operation timeout",
+            "collective operation timed out",
+            "watchdog detected operation timeout",
+            "NCCL operation timed out",
+            "NCCL timeout in:",
+            "NCCL communicator was aborted",
+            "remote process exited or there was a network error",
+            "ncclRemoteError",
+            "unhandled system error",  # the local adapter, or a peer that has gone: NCCL does not say which
+            "ncclSystemError",
+            "Connection closed by remote peer",
+            "Socket recv failed while polling",
+            "DeepEP error: CPU recv timeout",
+            "DeepEP error: timeout (dispatch CPU)",
+            "retrieving ncclUniqueId",
+            "gloo/transport",
+            "Gloo connectFullMesh failed",
+            "Application timeout caused pair closure",
+            "monitoredBarrier",
+        ),
+    ),
+    Sign(kind=Evidence.LOST_PEER, phrases=_BROKEN_CONNECTION, types=("DistError", "DistBackendError")),
+    Sign(
+        kind=Evidence.LOST_PEER,
+        phrases=_BROKEN_CONNECTION,
+        types=("RuntimeError",),
+        folders=("/torch/distributed/", "/torch/autograd/", "/torch/nn/parallel/"),
+    ),
+    # The card or the program, such as "Invalid access of peer GPU memory over nvlink or a hardware error".
+    Sign(kind=Evidence.OWN_ERROR, phrases=("CUDA error: ", "CUDA driver error: ")),
+)
+"""The first sign that an error shows decides."""
+
+ABORT_STATUSES = (-6, 134)
+"""SIGABRT, and what a shell turns it into."""
+
+_PIPE, _TERM = -13, -15
+_FATAL_IN_SHELL = range(135, 140)
+"""A shell turns SIGBUS to SIGSEGV into these statuses."""
+
+_PEER_IN_WORDS = re.compile(
+    r"\bpeer\b|connectFullMesh|Socket Timeout|Broken pipe|Connection (was likely )?(closed|reset)|remote process exit"
+    r"|ncclUniqueId|communicator was aborted|collective operation timeout",
+    re.IGNORECASE,
+)
+
+
+def judge_exception(chain: Sequence[Raised]) -> tuple[Evidence, str]:
+    """Return the kind of an exception, and the line that shows it. Those that have led to it follow it in ``chain``."""
+    for sign in SIGNS:
+        for error in chain:
+            if line := sign.line_of(error):
+                return sign.kind, line
+    return Evidence.OWN_ERROR, chain[0].lines[0]
+
+
+def judge_abort(line: str) -> Evidence:
+    """Judge an abort by the last error line of the worker. Culprit and victim have the same status."""
+    kind = next((sign.kind for sign in SIGNS if sign.is_in(line)), Evidence.ABORTED)
+    return Evidence.WAITED if kind is Evidence.LOST_PEER else kind
+
+
+def is_of_gloo(line: str) -> bool:
+    """Return whether gloo has lost a connection. It has no watchdog, so it aborts no worker that waits."""
+    return "gloo/transport" in line
+
+
+def judge_status(status: int) -> Evidence:
+    """Judge a worker that has left only its exit status, or minus the signal that ended it."""
+    if status in ABORT_STATUSES:
+        return Evidence.ABORTED
+    is_vague = status in (_PIPE, _TERM) or (status > 0 and status not in _FATAL_IN_SHELL)
+    return Evidence.UNEXPLAINED if is_vague else Evidence.OWN_ERROR
+
+
+def judge_words(text: str) -> Evidence:
+    """Judge one line from an older node or a program. Nothing says where it was raised, so a hint of a peer counts."""
+    error = Raised(name=text.partition(":")[0].rpartition(".")[2], lines=(text,))
+    known = next((sign.kind for sign in SIGNS if sign.line_of(error)), None)
+    if known is not None:
+        return known
+    return Evidence.LOST_PEER if _PEER_IN_WORDS.search(text) else Evidence.OWN_ERROR

@@ -1,0 +1,60 @@
+"""What a node knows about its round and its job, as one value. Other threads read it without a lock."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from rdzv_core.errors import RendezvousClosedError, RendezvousNoProgressError, see
+from rdzv_engine.machine.register import Closed, Outlook, Restart, Unfit
+
+
+class News(Struct, frozen=True, kw_only=True):
+    """The defaults are those of a round that goes on."""
+
+    waiting: int = 0
+    """What ``num_nodes_waiting()`` answers. Above 0, the workers of this node must stop."""
+    restart: Restart | None = None
+    """Why the round must restart; None if it need not."""
+    reason: str = ""
+    """The same, for people."""
+    is_planned: bool = False
+    """All members were at work when they were told to restart."""
+    outlook: Outlook = Outlook.READY
+    unfit: Unfit | None = None
+    is_over: bool = False
+    """The register names another round, or is closed."""
+    is_left_behind: bool = False
+    """The job has ended in a later round, so what this node's workers still save would replace its result."""
+    closed: Closed | None = None
+    outcome: str | None = None
+    """How this node's job has ended; None while that is open. See ``DynamicRendezvousHandler.outcome``."""
+
+
+class Trouble(NamedTuple):
+    """Why a round could not start, or had to restart."""
+
+    text: str = ""
+    kind: Restart | None = None
+
+
+def must_leave_unfit(news: News, unanswered: float, ttl: float) -> bool:
+    """Whether a member that has reported a failed check must leave (rule 21).
+
+    ``unanswered`` is the time in which the leader could have answered. One of an older release never does.
+    """
+    return news.is_over or news.unfit is Unfit.FEW or (news.unfit is None and unanswered > 2 * ttl)
+
+
+def closed_error(run_id: str, closed: Closed, outcome: str | None, closed_ttl: float) -> RendezvousClosedError:
+    """Return the error for a node that finds its run closed."""
+    end = (
+        f"Run '{run_id}' was closed at {closed.at}{'' if closed.by_hand else f' ({closed.outcome})'}: {closed.reason}."
+    )
+    if outcome == "no progress":
+        return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
+    remedy = "To run the job again, start torchrun again on all nodes."
+    if closed.by_hand:
+        remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."
+    return RendezvousClosedError(f"{end} {remedy}")

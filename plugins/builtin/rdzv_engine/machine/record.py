@@ -1,0 +1,135 @@
+"""What a node says about itself."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from rdzv_engine.machine.report import NO_REPORT, Report
+from rdzv_engine.machine.rules import Rules
+
+LONGEST_DOMAIN = 64
+"""Characters. Of a longer name that was found out, the end counts."""
+
+JOB_ATTRIBUTE = "rdzv-job"
+"""The attribute for the tag of a node's job: see :mod:`~rdzv_engine.machine.jobs`."""
+
+COMMAND_ATTRIBUTE = "rdzv-command"
+"""The attribute for the checksum of a launcher's command, as eight hexadecimal digits."""
+
+ORIGIN_ATTRIBUTE = "rdzv-origin"
+"""The attribute for what a launcher under ``RDZV_OVERRIDE`` has typed: the ``origin`` of its :class:`~.jobs.Job`."""
+
+ONCE_ATTRIBUTE = "rdzv-once"
+"""A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
+
+MINOR = 7
+"""The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """The round that a node is in, if it must announce again during a round."""
+
+    round: int
+    round_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """One node's record. ``node_id`` identifies the node; each handler has a new one."""
+
+    node_id: str
+    seq: int
+    """Grows with each write of this record."""
+    addr: str
+    pid: int
+    local_id: int
+    last_round: int = 0
+    """The highest round that this node has left or given up."""
+    claim: Claim | None = None
+    steady: bool = False
+    """This new node has been at the barrier for ``scale_up_delay``, on its own clock."""
+    after: str = ""
+    """The life that had already ended when this node came. The node waits for the next one."""
+    done: bool = False
+    """This node's workers have finished by themselves."""
+    rank_hint: int | None = None
+    domain: str = ""
+    attrs: dict[str, str] = field(default_factory=dict)
+    min_nodes: int
+    max_nodes: int
+    minor: int = 0
+    """The :data:`MINOR` of this node."""
+    tls: bool = False
+    """This node can use TLS for rank 0's store."""
+    lags: bool = False
+    """This node's keep-alives have been slow of late, so it may not stay informed as a leader (rule 11)."""
+    report: Report = NO_REPORT
+
+    def has_finished(self, number: int) -> bool:
+        """Whether its workers have finished in this round. It may be back at the barrier by now."""
+        return self.done or self.report_on(number).rejoins
+
+    def report_on(self, number: int) -> Report:
+        """What this node says about that round."""
+        return self.report if self.report.round == number else NO_REPORT
+
+    @property
+    def job(self) -> str:
+        """The tag of this node's job; empty if the user has chosen the run id."""
+        return self.attrs.get(JOB_ATTRIBUTE, "")[:64]
+
+    @property
+    def origin(self) -> str:
+        """What this node's launcher has typed; empty without ``RDZV_OVERRIDE``."""
+        return self.attrs.get(ORIGIN_ATTRIBUTE, "")
+
+    @property
+    def command(self) -> str:
+        """The checksum of this node's command; empty if it does not say."""
+        command = self.attrs.get(COMMAND_ATTRIBUTE, "")
+        return command if re.fullmatch(r"[0-9a-f]{8}", command) else ""
+
+    @property
+    def is_retired(self) -> bool:
+        """It is done, and joins no other round: a launcher of an older release, or a program without one."""
+        return self.done and not self.report.rejoins
+
+    @property
+    def highest_round(self) -> int:
+        """The highest round that this node says it was in."""
+        return max(self.last_round, self.claim.round if self.claim is not None else 0)
+
+    def plays_by(self, rules: Rules) -> bool:
+        """Whether this node has the same minimum and maximum of nodes."""
+        return self.min_nodes == rules.min_nodes and self.max_nodes == rules.max_nodes
+
+    @property
+    def who(self) -> str:
+        """The node's id, address and process, for people."""
+        return f"{self.node_id} ({self.addr}, pid {self.pid})"
+
+
+def common_minor(records: Sequence[Record]) -> int:
+    """The minor version that all these nodes know. The register may have no field of a later one."""
+    return min((record.minor for record in records), default=0)
+
+
+def able_to_lead(records: Sequence[Record], rules: Rules) -> frozenset[str]:
+    """The ids of the nodes that reach the store fast. Those before minor version 6 do not say, and do not count."""
+    return frozenset(r.node_id for r in records if r.minor >= 6 and not r.lags and r.plays_by(rules))
+
+
+def split_by_nnodes(records: Sequence[Record], rules: Rules) -> tuple[tuple[Record, ...], tuple[Record, ...]]:
+    """Split records into those with the ``--nnodes`` of ``rules``, which count for a round, and the others."""
+    same = tuple(record for record in records if record.plays_by(rules))
+    return same, tuple(record for record in records if not record.plays_by(rules))
+
+
+def most_common_nnodes(records: Sequence[Record]) -> tuple[int, int]:
+    """The minimum and maximum of nodes that most records have. In a tie the first one decides."""
+    votes = Counter((record.min_nodes, record.max_nodes) for record in records)
+    return max(votes, key=votes.__getitem__)

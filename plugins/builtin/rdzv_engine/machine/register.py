@@ -1,0 +1,349 @@
+"""The value that all nodes of a run agree on, and the pages with a round's members."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from typing import Any
+from zlib import crc32
+
+from rdzv_engine.machine.report import Notice
+from rdzv_engine.machine.rules import Rules
+
+PAGE_SIZE = 8
+"""Members per page, on average. A node reads one page to learn its rank, so small pages make a round cheap. A new
+leader reads all pages: 1,250 for 10,000 members."""
+
+WITH_COMMAND, MIXED_COMMANDS, AFTER_LOSS, ONLY_ONCE, WITH_TLS = "job", "mix", "loss", "once", "tls"
+"""Marks in the id of a round, in this order, for facts that are fixed when it forms. Older nodes would refuse fields of
+the register, or drop them when they write it."""
+
+MOST_NAMES = 32
+"""The most entries of each list in the register."""
+
+LISTED_RANKS = 16_000
+"""The register has room to say of so many ranks whether they have finished."""
+
+
+class Restart(Enum):
+    """Why a round must restart."""
+
+    ADMISSION = "a node is at the barrier"
+    REQUEST = "a person has asked for it, a notice is over, or a slow host is drained"
+    LOSS = "a member is lost"
+    FAILURE = "the workers of a member have failed"
+    STALL = "no worker progresses"
+    UNREACHABLE = "a member cannot connect to rank 0"
+
+
+class Outlook(Enum):
+    """What follows a round that must end."""
+
+    READY = "ready"
+    """The next round forms when the members have left this one."""
+    SHORT = "short"
+    """Too few nodes are here for the next round."""
+    FAILING = "failing"
+    """A member has failed with no restart left. The job fails, unless a member turns out to be lost."""
+
+
+class Unfit(Enum):
+    """How many members a hook keeps from joining the next round (rule 21)."""
+
+    FEW = "few"
+    """They leave."""
+    OPEN = "open"
+    """It depends on members that still stop their workers, or run their checks."""
+    MOST = "most"
+    """That is no fault of their hosts, so they wait."""
+
+
+class DrainKind(Enum):
+    """Why a host or a node must stay out."""
+
+    REQUEST = "a person has asked for it, or the node has given notice"
+    FAILURES = "it has ended too many rounds"
+    SLOWNESS = "it is slow"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Exclusion:
+    """Why a host or a node must stay out of the next rounds."""
+
+    reason: str
+    kind: DrainKind = DrainKind.REQUEST
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bootstrap:
+    """The address of rank 0's store."""
+
+    addr: str
+    port: int
+    peer_port: int = 0
+    """Where rank 0's launcher takes connections of the others; 0 if it takes none."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Closed:
+    """Which node closed the run, when and why."""
+
+    by: str
+    outcome: str
+    """``success``, ``failed``, ``ended`` (``shutdown()`` did not say how), or ``closed`` by hand (``set_closed()``)."""
+    reason: str
+    at: str
+    """Wall time as text, for people only."""
+
+    @property
+    def by_hand(self) -> bool:
+        """``set_closed()`` was called, so the run id stays closed for ``closed_ttl``."""
+        return self.outcome == "closed"
+
+    @property
+    def stops_workers(self) -> bool:
+        """Whether members must stop their workers."""
+        return self.outcome in ("failed", "closed")
+
+    def __str__(self) -> str:
+        how = "" if self.by_hand else f" ({self.outcome})"
+        return f"closed by {self.by} at {self.at}{how}: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """A round has ended because of one node."""
+
+    name: str
+    """Its host; its id if the host has other nodes too."""
+    reason: str
+    age: float = 0.0
+    """Seconds from the failure to the start of the current round."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Drain:
+    """The last drain for failures. If they come back without this host, the program is their cause."""
+
+    name: str
+    rank: int
+    symptom: str
+    """The error, or the place of the stall, without numbers."""
+    suspects: int = 1
+    """How many members had it."""
+    age: float = 0.0
+    progressed: bool = False
+    """The job has got further since."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ledger:
+    """What leaders remember of the rounds that have failed."""
+
+    failures: tuple[Failure, ...] = ()
+    step: int | None = None
+    """The furthest step of any round."""
+    futile: int = 0
+    """How many rounds have failed since the job last got further."""
+    gave_up: bool = False
+    """The run was closed for that."""
+    drain: Drain | None = None
+    slow_ranks: tuple[int, ...] = ()
+    """The ranks whose hosts were drained as slow."""
+    hang: str = ""
+    """If the last round hung: a checksum of its places and its counts of collectives."""
+    streak: int = 0
+    """How many times workers have failed: in the last round that got further, and since."""
+    suspect: str = ""
+    """The name that was blamed last, however long ago."""
+    tried: str = ""
+    """The last error that may be the program's, and for which a host was drained when no restart was left."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Register:
+    """The register: the current round, and news for its members.
+
+    ``revision`` grows with every write of a ``life``. ``write_id`` is new for every write: a writer whose answer was
+    lost can find out whether it succeeded.
+    """
+
+    life: str
+    revision: int
+    write_id: str
+    rules: Rules
+    after: str = ""
+    """The life that ended before this one."""
+    round: int = 0
+    round_id: str = ""
+    world: int = 0
+    bootstrap: Bootstrap | None = None
+    waiting: int = 0
+    """Nodes at the barrier for which the round must restart."""
+    lost: int = 0
+    """Lost members of the round."""
+    finished: int = 0
+    """Only leaders of older releases use it: members that were done when the others were told to restart."""
+    restart: bool = False
+    """Somebody has asked for a new round."""
+    planned: bool = False
+    """When the members were told to restart, all of them were at work. They stop their workers together."""
+    drained: Mapping[str, Exclusion] = field(default_factory=dict)
+    """Hosts and node ids that must stay out of the next rounds, and why."""
+    rollcall: bool = False
+    """The pages are lost: every member must announce again with its claim."""
+    reason: str = ""
+    """Why this was written, for people."""
+    trouble: Restart | None = None
+    """The kind of ``reason``, if that tells of a failure, a stall or an unreachable rank 0."""
+    closed: Closed | None = None
+    asked: tuple[str, ...] = ()
+    """The ids of members that must show at once that they are alive."""
+    notice: Notice | None = None
+    ledger: Ledger | None = None
+    done: str = ""
+    """The ranks that have finished, as the bits of a hexadecimal number. This outlasts their records."""
+    job: str = ""
+    """The tag of the members' job, if the run has a default id."""
+    origin: str = ""
+    """With ``RDZV_OVERRIDE``: what the members of the job's first round have typed alike."""
+    outlook: Outlook = Outlook.READY
+    excused: bool = False
+    """A member has left because a scheduler has told it to. See :attr:`fails_at_loss`."""
+    pause: int = 0
+    """Seconds that the next round waits, because rounds fail without progress."""
+    unfit: Unfit | None = None
+
+    def for_minor(self, minor: int) -> Register:
+        """Without the fields that nodes of this minor version do not know."""
+        if minor >= 1:
+            return self
+        plain = replace(
+            self, asked=(), notice=None, ledger=None, done="", job="", origin="", outlook=Outlook.READY, excused=False
+        )
+        return replace(plain, pause=0, unfit=None)
+
+    @property
+    def command(self) -> str:
+        """The checksum of the command that all members run; empty if they differ, or one does not say."""
+        return self.round_id.partition(WITH_COMMAND)[2][:8]
+
+    @property
+    def first_command(self) -> str:
+        """The checksum of the command of the member that came first; empty if that is unknown."""
+        return self.command or self.round_id.partition(MIXED_COMMANDS)[2][:8]
+
+    @property
+    def is_abandoned(self) -> bool:
+        """The next job has closed the run, because no member was left."""
+        return self.closed is not None and self.closed.outcome == "failed" and self.lost >= self.world
+
+    @property
+    def follows_loss(self) -> bool:
+        """The round before this one lost a member, so its failures cost no restart."""
+        return AFTER_LOSS in self.round_id
+
+    @property
+    def fails_at_loss(self) -> bool:
+        """The job has a fixed size and allows no restart, so it waits for no replacement unless it is ``excused``."""
+        return ONLY_ONCE in self.round_id
+
+    @property
+    def restart_kind(self) -> Restart | None:
+        """Why the members were told to restart; None if they were not."""
+        if self.restart:
+            return self.trouble or Restart.REQUEST
+        if self.lost:
+            return Restart.LOSS
+        return (self.trouble or Restart.ADMISSION) if self.waiting else None
+
+    @property
+    def done_bits(self) -> int:
+        """``done`` as a number."""
+        return int(self.done or "0", 16)
+
+    @property
+    def is_closed_by_hand(self) -> bool:
+        """A person or a program has asked for the end."""
+        return self.closed is not None and self.closed.by_hand
+
+    @property
+    def disturbed(self) -> bool:
+        """The members were told to restart."""
+        return self.waiting > 0 or self.lost > 0 or self.restart
+
+    @property
+    def is_quiet(self) -> bool:
+        """It has no news for the members of its round."""
+        return not (self.disturbed or self.closed or self.notice or self.rollcall or self.asked)
+
+    def drain_reason(self, node_id: str, addr: str) -> Exclusion | None:
+        """Why this node must stay out; None if it need not."""
+        return self.drained.get(node_id) or self.drained.get(addr)
+
+    def precedes(self, other: Register) -> bool:
+        """Whether ``other`` is newer, and must replace this one (rule 13).
+
+        After a failover, two servers may each have continued the history. Then revisions say least.
+        """
+        if self.is_closed_by_hand and not other.is_closed_by_hand:
+            return False
+        if self.life != other.life:
+            return self.life == other.after
+        if self.is_closed_by_hand != other.is_closed_by_hand:
+            return True
+        if self.round_id != other.round_id:
+            return self.round < other.round
+        return self._progress < other._progress
+
+    @property
+    def _progress(self) -> tuple[bool, bool, int]:
+        """Orders the writes of one round. A success rests on the reports of all members, so it beats another end."""
+        return self.closed is not None, self.closed is not None and self.closed.outcome == "success", self.revision
+
+
+def marks_of(round_id: str) -> str:
+    """Return the id of a round without its random word."""
+    return round_id.lstrip("0123456789abcdef")
+
+
+def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
+    """The register with ``changes``, as one more write of the same life."""
+    if "reason" in changes:
+        changes.setdefault("trouble", None)
+    return replace(register, revision=register.revision + 1, write_id=write_id, **changes)
+
+
+def closing(register: Register, write_id: str, closed: Closed) -> Register:
+    """The write that closes a run. It drops the newer fields if it can: the next job may have older nodes."""
+    if register.ledger is None or not register.ledger.gave_up:
+        register = register.for_minor(0)
+    return rewritten(register, write_id, closed=closed, reason=closed.reason)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Page:
+    """Members of a round and their ranks. A stored page has some of them; a leader keeps all in one."""
+
+    round_id: str
+    ranks: Mapping[str, int]
+
+
+def page_count(world: int) -> int:
+    """Return how many pages a round of ``world`` members has."""
+    return max(1, -(-world // PAGE_SIZE))
+
+
+def page_index(node_id: str, count: int) -> int:
+    """Return the page for ``node_id`` in a round with ``count`` pages. A node that is not on it is not a member."""
+    return crc32(node_id.encode()) % count
+
+
+def paginate(members: Page) -> tuple[Page, ...]:
+    """Divide all members of a round into the pages to store."""
+    count = page_count(len(members.ranks))
+    ranks: list[dict[str, int]] = [{} for _ in range(count)]
+    for node_id, rank in members.ranks.items():
+        ranks[page_index(node_id, count)][node_id] = rank
+    return tuple(Page(round_id=members.round_id, ranks=part) for part in ranks)

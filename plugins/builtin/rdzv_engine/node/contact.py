@@ -1,0 +1,140 @@
+"""How well a node reaches the store: outages, retries, and whether it may declare others dead."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from itertools import pairwise
+from random import Random
+
+from rdzv_engine.machine.rules import Rules
+
+FIRST_RETRY = 0.05
+"""Seconds, about, until a failed call is tried again; twice as many each time."""
+
+SLOWEST_RETRY = 1.0
+"""Seconds; a failed call is tried again within this time (rule 3)."""
+
+REMINDER = 60.0
+"""Seconds between two reports of an outage."""
+
+SLOW = 0.5
+"""Seconds; a store that needs longer for most calls is called slow."""
+
+LAG = 0.25
+"""The part of an interval above which a keep-alive is slow. A leader makes several calls between two keep-alives."""
+
+LONGEST_GAP = 1.5
+"""Intervals without contact after which a node is no longer informed (rule 3)."""
+
+
+class Contact:
+    """Remembers which calls the store has answered."""
+
+    def __init__(self, rules: Rules, chance: Random) -> None:
+        self._rules = rules
+        self._chance = chance
+        self.outage_since: float | None = None
+        """When the current outage began, with its first failed call; None if the last call was answered."""
+        self.has_succeeded = False
+        """The store has answered at least once."""
+        self.attempts = 0
+        """How many calls have failed in a row."""
+        self.cause = ""
+        """Why the last failed call failed."""
+        self.retry_at = 0.0
+        """No call is tried before this time."""
+        self.failed_at = -math.inf
+        """When the last call failed."""
+        self.kept_alive_at = -math.inf
+        """When the last keep-alive was sent that has renewed this node's record."""
+        self.at_risk_after = rules.ttl - 1.5 * rules.interval
+        """Seconds after that keep-alive from which the record may soon expire."""
+        self._report_at = 0.0
+        self._kept_alive: deque[float] = deque()
+        """When the keep-alives of the last TTL were sent, without those before a break."""
+        self._call_seconds: deque[float] = deque(maxlen=9)
+        self._lags: deque[int] = deque(maxlen=6)
+        """For the last keep-alives: 1 if it was slow or followed a failed call, 2 if it took more than an interval."""
+
+    @property
+    def delay(self) -> float:
+        """Seconds that the store has needed for a call of late: the median."""
+        return sorted(self._call_seconds)[len(self._call_seconds) // 2] if self._call_seconds else 0.0
+
+    @property
+    def slowness(self) -> str:
+        """A sentence for errors if the store was slow in most of the last calls; otherwise empty."""
+        if (usual := self.delay) <= SLOW:
+            return ""
+        return (
+            f" The store is slow: a call takes {usual:.1f} s, and a round needs about seven in a row. Check the load "
+            "of the store and of this host, or raise join_timeout and keep_alive_interval."
+        )
+
+    def answered(self, sent: float, now: float) -> float | None:
+        """The store has answered a call. Returns the length of the outage that this ends, if there was one."""
+        self._call_seconds.append(now - sent)
+        self.has_succeeded = True
+        self.attempts = 0
+        since, self.outage_since = self.outage_since, None
+        return None if since is None else now - since
+
+    def failed(self, cause: str, now: float) -> bool:
+        """The store has not answered a call. Returns whether to report that: at once, and then each minute."""
+        if self.outage_since is None:
+            self.outage_since = self._report_at = now
+        self.attempts += 1
+        self.cause, self.failed_at = cause, now
+        self.retry_within(min(SLOWEST_RETRY, FIRST_RETRY * 2 ** min(self.attempts, 10)), now)
+        if now < self._report_at:
+            return False
+        self._report_at = now + REMINDER
+        return True
+
+    def begin_join(self) -> None:
+        """Start ``connect_timeout`` again if the store has never answered."""
+        if not self.has_succeeded:
+            self.outage_since = None
+
+    def retry_within(self, seconds: float, now: float) -> None:
+        """Pause for half to all of ``seconds``, at random, so that not all nodes retry at the same moment."""
+        self.retry_at = now + self._chance.uniform(0.5, 1.0) * seconds
+
+    def retry_at_once(self, now: float) -> None:
+        """There is no time for a pause."""
+        self.retry_at = min(self.retry_at, now)
+
+    def kept_alive(self, sent: float, stretch: int = 1) -> None:
+        """The store has renewed this node's record, for ``stretch`` times the run's TTL."""
+        self.kept_alive_at = sent
+        self.at_risk_after = stretch * (self._rules.ttl - 1.5 * self._rules.interval)
+        self._kept_alive.append(sent)
+        while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
+            self._kept_alive.popleft()
+
+    def time_keep_alive(self, sent: float, now: float) -> None:
+        """The store has answered a keep-alive. Call this before :meth:`kept_alive`."""
+        seconds, interval = now - sent, self._rules.interval
+        has_failed = self.failed_at > self.kept_alive_at > -math.inf
+        self._lags.append(2 if seconds > interval else int(seconds > LAG * interval or has_failed))
+
+    @property
+    def lags(self) -> bool:
+        """Whether this node's way to the store is slow or lossy. One short outage does not count."""
+        return sum(self._lags) >= 2
+
+    def is_unanswered(self, now: float) -> bool:
+        """Whether no call has been answered for so long that this node must not renew its record and lease blindly."""
+        return self.outage_since is not None and now - self.outage_since > LONGEST_GAP * self._rules.interval
+
+    def break_off(self) -> None:
+        """The store holds no record of this node."""
+        self._kept_alive.clear()
+
+    def is_fit(self, now: float) -> bool:
+        """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3)."""
+        sent, longest = self._kept_alive, LONGEST_GAP * self._rules.interval
+        if not sent or sent[0] > now - self._rules.ttl or now - sent[-1] > longest:
+            return False
+        return all(later - earlier <= longest for earlier, later in pairwise(sent))

@@ -1,0 +1,66 @@
+"""Keeps members in their round that live, but cannot reach the store (rule 8).
+
+Such a member says so on its connection to rank 0, again and again. Rank 0 then names its rank in its own record, and
+the leader does not count it as lost. For rank 0 itself, the next ranks do that. An open connection alone proves
+nothing: the kernel keeps that of a frozen launcher open too.
+"""
+
+from __future__ import annotations
+
+from rdzv_engine.machine.report import MOST_VOUCHED
+from rdzv_engine.node.contact import Contact
+from rdzv_engine.node.orders import PeerCutOff, Plea
+from rdzv_engine.node.settings import SessionSettings
+from rdzv_engine.node.stage import Stage
+
+PLEAS_PER_INTERVAL = 2.5
+"""A member repeats its plea so often in a keep-alive interval, and a plea holds for one interval."""
+
+
+class CutOffMembers:
+    """The pleas that this node has heard, and its own."""
+
+    def __init__(self, settings: SessionSettings, contact: Contact) -> None:
+        self._settings = settings
+        self._contact = contact
+        self._heard: dict[str, tuple[Plea, float]] = {}
+        """By the id of the sender: its last plea, and until when that holds."""
+
+    @property
+    def pause(self) -> float:
+        """Seconds between two calls of :meth:`own_plea`."""
+        return self._settings.rules.interval / PLEAS_PER_INTERVAL
+
+    def own_plea(self, stage: Stage, now: float) -> Plea | None:
+        """Return what this node says to its peers; None while its record is safe, or if it is not at work.
+
+        Another thread calls this, because the session may be waiting for the store.
+        """
+        seat, rules, silence = stage.member_of, self._settings.rules, now - self._contact.kept_alive_at
+        is_cut_off = self._contact.at_risk_after < silence < self._settings.store_outage_timeout + rules.ttl
+        if seat is None or not is_cut_off or stage.own_report.failure:
+            return None
+        others = stage.own_report.vouches if seat.rank == 0 else ()  # it cannot write their ranks itself
+        return Plea(seat.round_id, (seat.rank, *others))
+
+    def take(self, message: PeerCutOff, now: float) -> None:
+        """Another member has said that it lives."""
+        if message.node_id in self._heard or len(self._heard) < MOST_VOUCHED:
+            self._heard[message.node_id] = message.plea, now + self._settings.rules.interval
+
+    def forget(self, node_id: str) -> None:
+        """The connection to that member has ended, or is silent."""
+        self._heard.pop(node_id, None)
+
+    def ranks(self, stage: Stage, now: float) -> tuple[int, ...]:
+        """Return the ranks of this node's round for which it vouches now."""
+        if not self._heard:
+            return ()
+        self._heard = {name: (plea, until) for name, (plea, until) in self._heard.items() if now < until}
+        seat = stage.member_of
+        pleas = (plea for plea, _ in self._heard.values() if seat is not None and plea.round_id == seat.round_id)
+        return tuple(sorted({rank for plea in pleas for rank in plea.ranks})[:MOST_VOUCHED])
+
+    def wake_at(self) -> float | None:
+        """When the next plea stops to hold."""
+        return min((until for _, until in self._heard.values()), default=None)

@@ -1,0 +1,159 @@
+"""Whether this node leads the run (rule 11)."""
+
+from __future__ import annotations
+
+from random import Random
+
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
+from rdzv_core.events import LeaderChanged, LeaderGaveWay
+from rdzv_engine.machine.missing_nodes import by_nnodes
+from rdzv_engine.machine.record import able_to_lead
+from rdzv_engine.machine.register import Page
+from rdzv_engine.node.clock import Clock
+from rdzv_engine.node.contact import Contact
+from rdzv_engine.node.leading import Tenure
+from rdzv_engine.node.orders import Steps, WatchRoster
+from rdzv_engine.node.replica import Replica
+from rdzv_engine.node.reporter import Reporter
+from rdzv_engine.node.settings import SessionSettings
+
+
+class Lease:
+    """Begins and ends tenures as the store gives the lease to this node, and says when the leader is to decide."""
+
+    def __init__(self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._chance = chance
+        self._reporter = reporter
+        self.tenure: Tenure | None = None
+        """What this node does as leader; None while it does not lead."""
+        self._members: Page | None = None
+        """What the last tenure knew of a round's members."""
+        self.hosts: dict[str, str] = {}
+        """The addresses of the nodes that this one has last withdrawn, by id. A new leader names them."""
+        self._declines_until = 0.0
+        self._faster_since: dict[str, float] = {}
+        """While this node leads and lags: since when it has seen each of the nodes that do not."""
+        self._was_outvoted = False
+        """Most nodes had other settings when this node last led, and there was no register yet."""
+        self._has_news = False
+        """Something other than the register has changed since the last decision."""
+        self._decided_on = -1
+        """``Replica.changes`` at the last decision."""
+        self._pause_until = 0.0
+
+    @property
+    def members(self) -> Page | None:
+        """The members of a round, if this node leads or once led."""
+        return self.tenure.held if self.tenure is not None else self._members
+
+    def forget_members(self) -> None:
+        """They were published once more, and are not needed again."""
+        self._members = None
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether this node takes the lease if it can. A leader that does not want it gives it up."""
+        return self._clock.monotonic() >= self._declines_until
+
+    def decline(self, why: str) -> None:
+        """Let others lead for one TTL."""
+        ttl = self._settings.rules.ttl
+        self._declines_until = self._clock.monotonic() + ttl
+        self._reporter.note(f"does not lead for {ttl:g} s: {why}")
+
+    def give_way_if_slow(self, addr: str, contact: Contact) -> None:
+        """Before a keep-alive: let a faster node lead if this one cannot stay informed. If all are slow, stay."""
+        rules, now = self._settings.rules, self._clock.monotonic()
+        if self.tenure is None or not contact.lags:
+            self._faster_since = {}
+            return
+        faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}
+        self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
+        # If the store has become slow for all, the others need this time to find that out, and to say so.
+        is_certain = now >= min(self._faster_since.values(), default=now) + rules.ttl + rules.interval
+        if is_certain and not contact.is_fit(now) and self.is_wanted:
+            self.decline("it cannot stay informed, and other nodes reach the store faster")
+            self._reporter.tell(LeaderGaveWay, addr=addr)
+
+    def took(self, *, leads: bool) -> Steps[None]:
+        """A keep-alive was answered: this node holds the lease, or does not."""
+        if leads and self.tenure is None:
+            self._begin()
+        elif not leads:
+            yield from self.end("another node has the lease")
+        self._has_news = True
+
+    def _begin(self) -> None:
+        self._reporter.note("leads the run now")
+        self._reporter.tell(LeaderChanged, leads=True)
+        self.tenure = Tenure(
+            self._settings, clock=self._clock, chance=self._chance, reporter=self._reporter, held=self._members
+        )
+        self.tenure.hosts |= self.hosts
+
+    def end(self, why: str) -> Steps[None]:
+        """Stop leading, if this node leads."""
+        if self.tenure is None:
+            return
+        yield WatchRoster(on=False)
+        self._members, self.tenure = self.tenure.held, None
+        self._reporter.note(f"stops leading: {why}")
+        self._reporter.tell(LeaderChanged, leads=False)
+
+    def roster_changed(self) -> None:
+        """Nodes have come, gone, or changed their records."""
+        self._has_news = True
+
+    def wake_at(self, replica: Replica) -> float | None:
+        """When to decide next; None if nothing is to be decided."""
+        if self.tenure is None or not replica.is_read:
+            return None
+        # In a storm of joins, a pause as long as the last decision lets the next one see more of them.
+        times = [self.tenure.wake_at, self._pause_until if self._is_news(replica) else None]
+        return min([at for at in times if at is not None], default=None)
+
+    def is_due(self, replica: Replica) -> bool:
+        """Whether this node leads and is to decide now."""
+        if self.tenure is None or not replica.is_read:
+            return False
+        wake_at = self.tenure.wake_at
+        return self._is_news(replica) or (wake_at is not None and self._clock.monotonic() >= wake_at)
+
+    def _is_news(self, replica: Replica) -> bool:
+        return self._has_news or replica.changes != self._decided_on
+
+    def decide(self, replica: Replica, *, fit: bool) -> Steps[tuple[str, ...]]:
+        """Decide as leader; returns the members of a new round in order of rank, empty if there is none."""
+        assert self.tenure is not None
+        self._has_news, self._decided_on = False, replica.changes
+        began = self._clock.monotonic()
+        try:
+            seats = yield from self.tenure.lead(replica, fit=fit)
+        except RendezvousConnectionError as error:
+            self.decline(f"a decision could not be written: {error.message}")
+            raise
+        if seats:
+            self._decided_on = replica.changes  # its own new round is no news, and rank 0 may need this process
+        ended = self._clock.monotonic()
+        self._pause_until = ended + (ended - began)
+        was_outvoted, self._was_outvoted = self._was_outvoted, self.tenure.decision.outvoted
+        if self.tenure.decision.outvoted:
+            self.decline("most nodes use other settings")
+            if was_outvoted:
+                raise RendezvousStateError(
+                    f"Run '{self._settings.run_id}' cannot start, because its nodes do not agree on --nnodes: "
+                    f"{by_nnodes(self.tenure.records)}. Start all nodes with the same --nnodes, or use another run id."
+                )
+        return seats
+
+    def resign(self, replica: Replica, *, fit: bool) -> Steps[None]:
+        """Decide once more as if this node had left, and stop leading (rule 9)."""
+        tenure, self.tenure = self.tenure, None
+        assert tenure is not None
+        try:
+            yield from tenure.lead(replica, fit=fit, leaving=True)
+        except RendezvousError as error:
+            self._reporter.note(f"left without a last decision: {error.message}")
+        yield WatchRoster(on=False)

@@ -1,0 +1,114 @@
+"""The two lists of nodes in the store: the roster of live nodes, and the pages of a round's members."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from rdzv_core.backend import CoordinationBackend, Roster
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError, visible
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Closed, Page, Register, page_count, page_index, paginate
+from rdzv_engine.machine.standing import View
+from rdzv_engine.node.orders import Steps, ask
+from rdzv_engine.wire import decode_page, decode_record, encode_page
+
+
+def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
+    """Store the pages of a round, and return them."""
+    pages = paginate(members)
+    yield from ask(CoordinationBackend.publish, members.round_id, [encode_page(page) for page in pages], keep)
+    return pages
+
+
+def read_page(register: Register, node_id: str) -> Steps[Page | None]:
+    """Read the page that lists this node if it is a member; None if the page is missing."""
+    data = yield from ask(CoordinationBackend.page, register.round_id, page_index(node_id, page_count(register.world)))
+    return None if data is None else decode_page(data)
+
+
+def read_roster() -> Steps[Roster]:
+    """Read all records."""
+    roster = yield from ask(CoordinationBackend.roster, None, 0.0)
+    assert roster is not None  # only a wait for a change ends without one
+    return roster
+
+
+def read_page_at(register: Register, index: int) -> Steps[Page | None]:
+    """Read one page of the register's round; None if it is missing, or cannot be read."""
+    data = yield from ask(CoordinationBackend.page, register.round_id, index)
+    try:
+        page = decode_page(data or b"")
+    except RendezvousStateError:
+        return None
+    return page if page.round_id == register.round_id else None
+
+
+def read_members(register: Register) -> Steps[dict[str, int] | None]:
+    """Read all pages of the register's round; returns ids and ranks, or None if one cannot be read."""
+    ranks: dict[str, int] = {}
+    for index in range(page_count(register.world)):
+        if (page := (yield from read_page_at(register, index))) is None:
+            return None
+        ranks.update(page.ranks)
+    return ranks if len(ranks) == register.world else None
+
+
+def read_hosts() -> Steps[dict[str, str]]:
+    """Read from the history the addresses of earlier members, by id. A node that is gone has no record any more."""
+    hosts: dict[str, str] = {}
+    with suppress(RendezvousError):  # they are only for people
+        for entry in (yield from ask(CoordinationBackend.history)):
+            with suppress(ValueError, LookupError, TypeError, RecursionError):  # not a RoundDecided
+                decided = json.loads(entry)
+                hosts[decided["node_id"]] = decided["addr"]
+                hosts.update(zip(decided["joined_ids"], decided["joined"], strict=True))
+    return {node_id: visible(str(host)[:255]) for node_id, host in hosts.items() if host}
+
+
+def read_end(life: str) -> Steps[Closed | None]:
+    """Read from the history how a life of the run has ended; None if it does not say, or this node may not read it."""
+    try:
+        entries = yield from ask(CoordinationBackend.history)
+    except RendezvousError as error:
+        if isinstance(error, RendezvousConnectionError) and not error.permanent:
+            raise
+        return None
+    for entry in reversed(entries):
+        with suppress(ValueError, LookupError, TypeError, RecursionError):  # not a RunClosed
+            if (told := json.loads(entry))["event"] == "run_closed" and told["life"] == life:
+                return Closed(**{name: visible(str(told[name])[:1000]) for name in ("by", "outcome", "reason", "at")})
+    return None
+
+
+def read_view(register: Register | None, largest: float = math.inf) -> Steps[View]:
+    """Read what a leader would see; returns a :class:`View`, without members if the round has more than ``largest``."""
+    roster = yield from read_roster()
+    members = None
+    if register is not None and register.round_id and register.world <= largest:
+        members = yield from read_members(register)
+    records = tuple(readable_records(roster))
+    view = View(register=register, records=records, withdrawn=roster.withdrawn, members=members)
+    return replace(view, hosts=(yield from read_hosts())) if view.gone else view
+
+
+def readable_record(node_id: str, data: bytes) -> Record:
+    """The record that is stored under an id.
+
+    Raises:
+        RendezvousStateError: It cannot be read, or says another id.
+    """
+    record = decode_record(data)
+    if record.node_id != node_id:
+        raise RendezvousStateError(f"It says that it is node '{record.node_id}'.")
+    return record
+
+
+def readable_records(roster: Roster) -> Iterator[Record]:
+    """The records of a roster, without those that cannot be read."""
+    for entry in roster.records:
+        with suppress(RendezvousStateError):
+            yield readable_record(entry.node_id, entry.record)

@@ -1,0 +1,701 @@
+"""One node's part in a run: the loop that announces it, follows the register and, when it leads, decides.
+
+Users and watchers only change what is *wanted* or *known*. Each turn of the loop then does what is due, in one order:
+say who this node is and that it lives, read what may have changed, follow it, do what users asked for, lead. A call
+that fails is due again after a moment, so there is no half-done state. Nothing here blocks, sleeps, or knows a thread.
+
+Each fact has one owner, and only the owner changes it:
+
+* :mod:`~rdzv_engine.node.contact`: how well the store can be reached
+* :mod:`~rdzv_engine.node.replica`: the register, as last read
+* :mod:`~rdzv_engine.node.presence`: this node's record in the store
+* :mod:`~rdzv_engine.node.lease`: whether this node leads
+* :mod:`~rdzv_engine.node.following`: the stage of this node, from the barrier into a round
+* :mod:`~rdzv_engine.node.losses`: other nodes that have died, or may have
+* :mod:`~rdzv_engine.node.cut_off_members`: other nodes that live, but cannot reach the store
+* :mod:`~rdzv_engine.node.workers`: what this node reports of its workers, and their notices
+* :class:`Session`: what users have asked for
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from random import Random
+
+from rdzv_core.backend import CoordinationBackend, KeepAliveAnswer
+from rdzv_core.errors import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousStateError,
+    RendezvousTimeoutError,
+    see,
+)
+from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreLost
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Closed, Register, closing, page_count, rewritten
+from rdzv_engine.machine.report import Notice
+from rdzv_engine.node.clock import Clock
+from rdzv_engine.node.contact import FIRST_RETRY, SLOWEST_RETRY, Contact
+from rdzv_engine.node.cut_off_members import CutOffMembers
+from rdzv_engine.node.following import Follower
+from rdzv_engine.node.leading import word
+from rdzv_engine.node.lease import Lease
+from rdzv_engine.node.losses import Losses
+from rdzv_engine.node.node_lists import read_page, read_view
+from rdzv_engine.node.orders import (
+    Abandon,
+    Call,
+    CheckFailed,
+    Close,
+    Connected,
+    Finish,
+    Hosted,
+    Join,
+    Leave,
+    Look,
+    Message,
+    Nudge,
+    PeerCutOff,
+    PeerDied,
+    PeerHeard,
+    PeerSilent,
+    PeerTold,
+    RosterSeen,
+    Sleep,
+    StateSeen,
+    Steps,
+    WorkersCounted,
+    WorkersEnded,
+    WorkersPaced,
+    WorkersSaved,
+    WorkersStalled,
+    ask,
+    reject,
+    resolve,
+)
+from rdzv_engine.node.other_key import OtherKey
+from rdzv_engine.node.presence import Presence
+from rdzv_engine.node.replica import GRACE, Replica
+from rdzv_engine.node.reporter import Reporter
+from rdzv_engine.node.settings import SessionSettings
+from rdzv_engine.node.trace import Trace
+from rdzv_engine.node.waiting import WaitReports
+
+NAMED_WORLD = 256
+"""Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
+
+CONNECTING = 1.0
+"""Seconds for which a keep-alive may wait while a node connects to rank 0's store."""
+
+LAST = "last-"
+"""Begins the ``write_id`` of the node that checks whether all members have left."""
+
+
+class Session:
+    """One node in one run. Put messages into ``inbox``; drive :meth:`run`."""
+
+    def __init__(
+        self, identity: Record, settings: SessionSettings, *, clock: Clock, chance: Random, emit: EventSink
+    ) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._chance = chance
+        self.reporter = Reporter(
+            clock, emit, run_id=settings.run_id, node_id=identity.node_id, backend=settings.backend
+        )
+        self.trace = Trace(clock)
+        self.contact = Contact(settings.rules, chance)
+        self.replica = Replica(clock)
+        self.presence = Presence(identity, settings, clock)
+        self.lease = Lease(settings, clock=clock, chance=chance, reporter=self.reporter)
+        self.follower = Follower(
+            settings,
+            replica=self.replica,
+            presence=self.presence,
+            lease=self.lease,
+            clock=clock,
+            chance=chance,
+            reporter=self.reporter,
+        )
+        self.losses = Losses(
+            settings, replica=self.replica, contact=self.contact, clock=clock, chance=chance, reporter=self.reporter
+        )
+        self.cut_off_members = CutOffMembers(settings, self.contact)
+        self.inbox: deque[Message] = deque()
+        """Messages, oldest first. Appending is atomic; the driver is to be woken after it."""
+        self.requests: dict[Close | Look, float] = {}
+        """What users wait for, besides a round, oldest first; and until when."""
+        self.leaving: Leave | None = None
+        """The request that this node leaves, if there is one."""
+        self.leave_by = 0.0
+        """When this node stops trying to withdraw."""
+        self.has_withdrawn = False
+        """This node has withdrawn, and the store knows."""
+        self.failure: RendezvousError | None = None
+        """What the next call of a user is to raise: the store was away for too long, or this session has broken."""
+        self._has_closed = False
+        """This node has closed the run, and sets how long the closed register is kept."""
+        self._waiting = WaitReports(
+            settings,
+            follower=self.follower,
+            replica=self.replica,
+            lease=self.lease,
+            clock=clock,
+            reporter=self.reporter,
+        )
+        self._other_key: OtherKey | None = None
+        """Set while this node waits for a job with another run key to end."""
+        self._is_over = False
+        self._faulty_since: float | None = None
+        """Since when no turn has gone well, by a fault of our own."""
+
+    # --- the loop ----------------------------------------------------------------------------------------
+
+    def run(self) -> Steps[None]:
+        """Yield orders until the node has left. The driver sends back what each order answers, or its error."""
+        while not self._is_over:
+            try:
+                self._take_messages()
+                if self.contact.outage_since is not None and self.replica.believe_peers():
+                    self.follower.react_without_store()
+                self.follower.vouch(self.cut_off_members.ranks(self.follower.stage, self._clock.monotonic()))
+                if self._clock.monotonic() >= self.contact.retry_at:
+                    yield from self._probe()
+                    yield from self._noting_answers(self._turn())
+                    self._faulty_since = None
+            except RendezvousConnectionError as error:
+                self._lost_store(error)
+            except RendezvousStateError as error:
+                if not self._waits_for_other_key():
+                    self._refuse(error)
+            self._check_deadlines()
+            if not self._is_over and not self.inbox:
+                yield from self._sleep()
+        gone = RendezvousClosedError(f"This node has left run '{self._settings.run_id}'.")
+        self.follower.fail(gone)
+        self._fail_requests(gone)
+
+    def _probe(self) -> Steps[None]:
+        """In a long outage, read first: a keep-alive might renew the lease of a node that hears nothing (rule 11).
+
+        The answer does not end the outage, because the store may still refuse all writes.
+        """
+        if self.leaving is None and self.contact.is_unanswered(self._clock.monotonic()):
+            with suppress(RendezvousStateError):  # the turn's own read raises it
+                yield from ask(CoordinationBackend.get_state)
+
+    def _sleep(self) -> Steps[None]:
+        """Sleep until a turn is needed. Entering a quiet round needs none, so the user returns sooner."""
+        sleep = Sleep(self._wake_at())
+        yield sleep
+        if len(self.inbox) == 1 and isinstance(self.inbox[0], Connected):
+            self._take_messages()
+            register = self.replica.stored
+            if self.follower.stage.member_of is not None and register is not None and register.is_quiet:
+                yield sleep
+
+    def _noting_answers(self, steps: Steps[None]) -> Steps[None]:
+        """Hand the orders of ``steps`` on, and note that the store has answered. After ``leave_by``, only withdraw."""
+        answer: object = None
+        error: RendezvousError | None = None
+        while True:
+            try:
+                order = steps.throw(error) if error is not None else steps.send(answer)
+            except StopIteration:
+                return
+            answer, error = None, None
+            self.trace.add(order)
+            sent = self._clock.monotonic()
+            if (
+                self.leaving is not None
+                and sent > self.leave_by
+                and isinstance(order, Call)
+                and order.name != "withdraw"
+            ):
+                error = RendezvousConnectionError("The time to leave is over.")
+                continue
+            try:
+                answer = yield order
+            except RendezvousError as failure:
+                error = failure
+                self.trace.add(failure)
+            else:
+                if isinstance(order, Call):
+                    self._store_answers(sent)
+
+    def _store_answers(self, sent: float) -> None:
+        outage = self.contact.answered(sent, self._clock.monotonic())
+        if outage is not None:
+            self.failure = None
+            self.replica.read_soon()
+            self.reporter.note(f"the store answers again after {outage:.1f} s")
+            self.reporter.tell(StoreBack, outage=outage)
+
+    def _turn(self) -> Steps[None]:
+        if self.leaving is not None:
+            yield from self._leave(self.leaving)
+            return
+        if self._other_key is not None and not (yield from self._outwait(self._other_key)):
+            return
+        if self.follower.stage.steady and self._is_closed:
+            # End the join before the record says "steady", or the next life would restart to admit this node.
+            yield from self.follower.react()
+        yield from self._be_present()
+        if self.replica.is_due:
+            yield from self.replica.read()
+        yield from self.follower.react()
+        for request in [*self.requests]:
+            yield from self._answer(request)
+            del self.requests[request]
+        joining, now = self.follower.stage.join, self._clock.monotonic()
+        if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
+            yield from self._run_out_of_time()
+        if self.lease.is_due(self.replica) and self._clock.monotonic() >= self._keep_alive_at:
+            yield from self._be_present()  # on a slow store, the record would not outlast the decision
+        if self.lease.is_due(self.replica):
+            yield from self._lead()
+        if self.losses.has_work and (dead := (yield from self.losses.act())) and self.lease.tenure is None:
+            self.lease.hosts = {record.node_id: record.addr for record in dead}
+            self.presence.keep_alive_soon()  # one of them may have led
+        self.presence.answer_if_asked(self.replica.stored)
+        if not self.presence.is_outdated(self.follower.stage):  # on a slow store, a log line must not delay the record
+            yield from self._waiting.report()
+
+    def _wake_at(self) -> float | None:
+        now = self._clock.monotonic()
+        if now < self.contact.retry_at:
+            return self.contact.retry_at
+        if self._other_key is not None and self.leaving is None:
+            return self._other_key.look_at
+        if self.presence.is_outdated(self.follower.stage) or self._must_give_up_lease:
+            return now  # found out in this turn; the next one begins with it
+        times = [
+            self._waiting.report_at,
+            self.replica.read_at,
+            self.cut_off_members.wake_at(),
+            self.lease.wake_at(self.replica),
+            *self.follower.wake_at(),
+        ]
+        if self.presence.is_there:
+            times.append(self._keep_alive_at)
+        if self.losses.has_work:
+            times += self.losses.wake_at()
+        if self.leaving is not None:
+            times.append(self.leave_by)
+        return min([t for t in times if t is not None], default=None)
+
+    def _take_messages(self) -> None:
+        while self.inbox:
+            message, now = self.inbox.popleft(), self._clock.monotonic()
+            self.trace.add(message)
+            match message:
+                case StateSeen():
+                    self.replica.saw(message)
+                case Connected():
+                    self.follower.connected(message)
+                case Hosted():
+                    self.follower.hosted(message)
+                case Join():
+                    self.follower.join(message)
+                    self.contact.begin_join()
+                    if self.presence.identity.addr:
+                        self._tell_joining()
+                case Abandon():
+                    self.follower.abandon()
+                case Leave():
+                    self.leaving = self.leaving or message
+                    self.leave_by = now + message.timeout
+                    self.contact.retry_at_once(now)
+                case Close() | Look():
+                    self.requests[message] = now + message.timeout
+                case Finish():
+                    self.follower.finish(message)
+                case Nudge():
+                    # A leader may have gone; or the register was lost. A keep-alive finds out either.
+                    self.presence.keep_alive_soon(self._chance.random() * GRACE)
+                case RosterSeen():
+                    self._saw_roster(message)
+                case PeerDied() | PeerSilent() | PeerHeard():
+                    self.losses.take(message)
+                    self.cut_off_members.forget(message.node_id)
+                case PeerCutOff():
+                    self.cut_off_members.take(message, now)
+                case PeerTold():
+                    self.replica.hear(message.register)
+                case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved():
+                    self.follower.report(message)
+                case CheckFailed() | Notice():
+                    self.follower.report(message)
+
+    def _saw_roster(self, message: RosterSeen) -> None:
+        tenure = self.lease.tenure
+        if tenure is not None:
+            tenure.saw_roster(message.roster, message.at)
+            self.lease.roster_changed()
+            if not tenure.sees_itself:
+                self.presence.keep_alive_soon()  # the store has lost our record
+
+    # --- this node in the store --------------------------------------------------------------------------
+
+    def _be_present(self) -> Steps[None]:
+        """Announce, renew or withdraw this node's record, whichever is due."""
+        if self.presence.is_outdated(self.follower.stage):
+            if self.follower.stage.is_idle:
+                yield from self._withdraw()
+            else:
+                yield from self._announce()
+        due = self._clock.monotonic() >= self._keep_alive_at or self._must_give_up_lease
+        if self.presence.is_there and due:
+            self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
+            if self.contact.lags == self.presence.identity.lags:
+                yield from self._keep_alive()
+            else:  # a new record renews this node too
+                self.follower.claim()
+                yield from self._announce()
+
+    @property
+    def _keep_alive_at(self) -> float:
+        """On a slow store a keep-alive is always due. The steps into a round go first, as far as the TTL allows."""
+        stage, register, presence = self.follower.stage, self.replica.stored, self.presence
+        if stage.join is None:
+            return presence.keep_alive_at
+        if stage.seat is None and self.lease.is_due(self.replica):
+            return presence.keep_alive_after(2)  # the roster, and a write
+        # A follower may read the register, its page, and the register again.
+        at = presence.keep_alive_after(3) if self.lease.tenure is None else presence.keep_alive_at
+        if stage.seat is not None and register is not None and register.bootstrap is not None:
+            return max(at, min(presence.keep_alive_after(1), self.replica.changed_at + self.contact.delay + CONNECTING))
+        return presence.keep_alive_after(1) if stage.seat is not None and stage.seat.rank == 0 else at
+
+    @property
+    def _must_give_up_lease(self) -> bool:
+        return self.lease.tenure is not None and not self.lease.is_wanted
+
+    def _tell_joining(self) -> None:
+        stage = self.follower.stage
+        self.reporter.tell(NodeJoining, addr=self.presence.identity.addr, last_round=stage.last_round)
+
+    def _announce(self) -> Steps[None]:
+        if not self.presence.identity.addr:
+            yield from self.presence.locate()
+            self._tell_joining()
+        yield from self.losses.look_on_this_host()
+        self.presence.note_lag(lags=self.contact.lags)
+        sent = self._clock.monotonic()
+        answer = yield from self.presence.announce(self.follower.stage, lead=self.lease.is_wanted)
+        if not answer.known:
+            self.contact.retry_within(2 * GRACE, sent)
+        yield from self._took(answer, sent)
+
+    def _keep_alive(self) -> Steps[None]:
+        tenure, stored = self.lease.tenure, self.replica.stored
+        if tenure is not None and tenure.roster_age > 2.5 * self.presence.interval + tenure.delay:
+            self.lease.decline("its roster is old")  # it is read every two intervals
+        sent = self._clock.monotonic()
+        group = stored.round_id if stored is not None else ""
+        answer = yield from self.presence.keep_alive(group, lead=self.lease.is_wanted)
+        if not answer.known:
+            self.reporter.note("the store does not know this node any more; announcing again")
+            self.contact.break_off()
+            self.follower.claim()
+            self.replica.read_soon()
+        yield from self._took(answer, sent)
+
+    def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
+        """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
+        if answer.known:
+            self.contact.time_keep_alive(sent, self._clock.monotonic())
+            self.contact.kept_alive(sent, self.presence.stretch)
+        self.replica.compare(answer.token)
+        yield from self.lease.took(leads=answer.leads)
+        if self.lease.tenure is not None:
+            self.lease.tenure.kept_alive_in(self._clock.monotonic() - sent)
+
+    def _withdraw(self) -> Steps[None]:
+        yield from self.lease.end("it withdraws")
+        # Only a node of the closed run sets how long its register is kept, not one that was refused.
+        known, stored = self.replica.known, self.replica.stored
+        end = known.closed if known is not None and (stored is None or stored.life == known.life) else None
+        yield from self.presence.withdraw(None if end is None else self._settings.keep_after(end))
+        self.contact.break_off()
+        self._has_closed = False
+
+    def _leave(self, leave: Leave) -> Steps[None]:
+        """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
+        yield from self.follower.excuse(leave)
+        if self.lease.tenure is not None and self.replica.is_read:
+            if self.follower.stage.done and (seat := self.follower.stage.member_of) is not None:
+                self.lease.tenure.finished(seat.round_id)
+            yield from self.lease.resign(self.replica, fit=self._is_fit())
+            if self._is_closed:
+                yield from self.follower.react()  # its last decision may belong in the history
+        if self.presence.is_there or self._has_closed:
+            yield from self._withdraw()
+            with suppress(RendezvousError):
+                yield from self._note_if_last()
+        self.reporter.tell(NodeLeft, reason=leave.reason, kind=leave.kind)
+        self._is_over = self.has_withdrawn = True
+
+    def _note_if_last(self) -> Steps[None]:
+        """The last node writes that all members have left: the register outlasts their tombstones (rule 9)."""
+        if self.replica.known is None or self._is_closed or (yield from ask(CoordinationBackend.count)):
+            return
+        yield from self.replica.read()
+        register = self.replica.stored
+        if register is None or register.closed is not None or register.lost == register.world:
+            return
+        if page_count(register.world) > 1:
+            # Nodes that leave together all count nobody. A write chooses the one that reads the pages.
+            chosen = rewritten(register, LAST + word(self._chance))
+            if register.write_id.startswith(LAST) or not (yield from self._write_as_last(chosen)):
+                return
+            register = chosen
+        view = yield from read_view(register)
+        if len(view.withdrawn.intersection(view.gone)) == register.world:
+            left = rewritten(register, word(self._chance), lost=register.world, reason="all members have left")
+            yield from self._write_as_last(left)
+
+    def _write_as_last(self, register: Register) -> Steps[bool]:
+        if is_written := (yield from self.replica.write(register)):
+            yield from self.presence.withdraw(self._settings.keep)  # no keep-alive gives it a time to live
+        return is_written
+
+    @property
+    def _is_closed(self) -> bool:
+        return self.replica.stored is not None and self.replica.stored.closed is not None
+
+    # --- leading -----------------------------------------------------------------------------------------
+
+    def _is_fit(self) -> bool:
+        """This node may take the silence of others for their death (rule 3)."""
+        now = self._clock.monotonic()
+        return self.contact.is_fit(now) and now - self.replica.lost_at > self._settings.rules.ttl
+
+    def _lead(self) -> Steps[None]:
+        before, tenure = self.replica.stored, self.lease.tenure
+        if tenure is not None and tenure.roster_age > self._settings.rules.interval + tenure.delay:
+            yield from tenure.refresh()  # a push may have been lost
+        if tenure is not None:
+            tenure.may_be_next_job = self.follower.newcomer.may_be_next_job
+        seats = yield from self.lease.decide(self.replica, fit=self._is_fit())
+        if self.reporter.node_id in seats:
+            self.follower.has_rank(seats.index(self.reporter.node_id))
+        if seats and before is not None and before.closed is not None:
+            self.presence.keep_alive_soon()  # the register still has the time to live of the job that had ended
+        if seats or (self._is_closed and self.replica.stored is not before):
+            yield from self.follower.react()
+
+    # --- what users ask for ------------------------------------------------------------------------------
+
+    def _answer(self, message: Close | Look) -> Steps[None]:
+        if isinstance(message, Look):
+            yield from self.replica.read()
+            stored = self.replica.stored
+            resolve(message.promise, stored is not None and stored.closed is not None)
+        else:
+            yield from self._close(message)
+
+    def _close(self, close: Close) -> Steps[None]:
+        """Close the run, by compare-and-set from what is stored at each attempt (rule 9)."""
+        while True:
+            if not self.replica.is_read:
+                yield from self.replica.read()
+            register = self.replica.stored
+            if close.only_own and not self._owns(register):
+                self.reporter.note("does not close the run: it is in another round, or another life, by now")
+                resolve(close.promise, False)
+                return
+            if register is not None and register.closed is not None and (close.only_own or register.closed.by_hand):
+                yield from self.follower.react()  # before this node goes, it tells its own watchers too
+                resolve(close.promise, True)
+                return
+            if (yield from self.replica.write(self._closed(register, close))):
+                self.replica.remember(own=True)
+                self._has_closed = True
+                if not self.presence.is_there:  # no keep-alive will give the register a time to live
+                    yield from self.presence.withdraw(self._settings.closed_ttl)
+
+    def _owns(self, register: Register | None) -> bool:
+        seat = self.follower.stage.member_of
+        return seat is not None and register is not None and register.round_id == seat.round_id
+
+    def _closed(self, register: Register | None, close: Close) -> Register:
+        reason = f"{close.reason} (host {self.presence.identity.addr})" if close.outcome == "failed" else close.reason
+        closed = Closed(by=self.reporter.node_id, outcome=close.outcome, reason=reason, at=self._clock.wall())
+        if register is None:
+            first = Register(life=word(self._chance), revision=0, write_id="", rules=self._settings.rules)
+            register = self.replica.known or first
+        return closing(register, word(self._chance), closed)
+
+    # --- a register with another run key -------------------------------------------------------------------
+
+    def _waits_for_other_key(self) -> bool:
+        """After a failed read: whether the first register that this node finds may be that of a dead job."""
+        if self.follower.stage.join is None or self.replica.is_read or self.replica.known is not None:
+            return False
+        if self._other_key is None and self.replica.has_other_key:
+            self._other_key = OtherKey(self._settings, clock=self._clock, chance=self._chance, reporter=self.reporter)
+        return self.replica.has_other_key
+
+    def _outwait(self, other_key: OtherKey) -> Steps[bool]:
+        """Returns whether the turn goes on."""
+        if self.presence.is_there:
+            yield from self._withdraw()
+        joining = self.follower.stage.join
+        if joining is not None and self._clock.monotonic() < other_key.look_at:
+            return False
+        try:
+            if joining is not None and not (yield from other_key.is_free(joining.deadline)):
+                return False
+        except RendezvousStateError as error:
+            self._fail_all(error)
+        self._other_key = None
+        self.replica.read_soon()
+        return True
+
+    # --- a join that runs out of time ----------------------------------------------------------------------
+
+    def _run_out_of_time(self) -> Steps[None]:
+        """Look, withdraw, look once more, and only then give up (rule 9).
+
+        The first look spares the others a member that seems to leave; only the second one can be relied on.
+        On a slow store the record must outlast these calls, because the node may have a seat.
+        """
+        if self.follower.newcomer.is_kept_out:
+            raise self.follower.newcomer.refusal()
+        register = self.replica.stored
+        calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
+        can_name = calls * self.contact.delay < self.presence.interval
+        view = yield from read_view(register, largest=NAMED_WORLD if can_name else 0)
+        yield from self._stay_present()
+        if (yield from self._find_seat()):
+            return
+        if self.presence.is_there:
+            yield from self._withdraw()
+        if not (yield from self._find_seat()):
+            text = yield from self._waiting.explain_timeout(view)
+            self.follower.fail(RendezvousTimeoutError(f"{text}{self.contact.slowness} {see('It waits')}"))
+
+    def _find_seat(self) -> Steps[bool]:
+        """Look whether a round lists this node by now; if so, give it the time to go into it."""
+        yield from self.replica.read()
+        register = self.replica.stored
+        if register is None or register.closed is not None or register.lost:
+            return False
+        if register.round <= self.follower.stage.last_round or self.follower.stage.report.attempts:
+            return False
+        page = yield from read_page(register, self.reporter.node_id)
+        if page is None or self.reporter.node_id not in page.ranks:
+            return False
+        self.reporter.note("was seated at the last moment; goes on")
+        self.follower.extend(self._settings.bootstrap_timeout)
+        yield from self._stay_present()
+        yield from self.follower.react()
+        return True
+
+    def _stay_present(self) -> Steps[None]:
+        if self.presence.is_there:
+            yield from self._be_present()
+
+    # --- what goes wrong ---------------------------------------------------------------------------------
+
+    def _lost_store(self, error: RendezvousConnectionError) -> None:
+        now = self._clock.monotonic()
+        if self.contact.outage_since is None:
+            self.reporter.note(f"the store does not answer: {error.message}")
+        is_news = self.contact.failed(error.message, now)
+        self.replica.read_soon()
+        assert self.contact.outage_since is not None
+        outage = now - self.contact.outage_since
+        if self.contact.has_succeeded:
+            name, patience = "store_outage_timeout", self._settings.store_outage_timeout
+        else:
+            name, patience = "connect_timeout", self._settings.connect_timeout
+        if is_news:
+            self._tell_outage(error, patience - outage)
+        if error.permanent:
+            self._fail_all(error)
+        if outage > patience:
+            what = "refused this node" if error.permanent else "not answered"
+            gone = RendezvousConnectionError(
+                f"The store of run '{self._settings.run_id}' (backend '{self._settings.backend}') has {what} for "
+                f"{outage:.0f} s, longer than {name}; the last cause: {self.contact.cause.rstrip('.')}. "
+                + see("It waits")
+            )
+            self.failure = self.reporter.sign(gone)
+            self._fail_all(gone)
+        if self.leaving is not None and (error.permanent or not self.contact.has_succeeded):
+            self._is_over = True  # the store refuses this node, or has never heard of it
+
+    def _tell_outage(self, error: RendezvousConnectionError, patience: float) -> None:
+        stage, now = self.follower.stage, self._clock.monotonic()
+        if stage.join is not None:
+            patience = 0.0 if error.permanent else min(patience, stage.join.due(now) - now)
+        at_work = stage.member_of is not None
+        self.reporter.tell(StoreLost, error=error.message, at_work=at_work, patience=max(0.0, patience))
+
+    def _refuse(self, error: RendezvousStateError) -> None:
+        """What is stored is unreadable or contradicts us: fail all pending calls."""
+        self.reporter.note(error.message)
+        self._fail_all(error)
+        if self.leaving is not None and not self.presence.is_there:
+            self._is_over = True
+        self.contact.retry_within(SLOWEST_RETRY if self.leaving is None else FIRST_RETRY, self._clock.monotonic())
+
+    def _check_deadlines(self) -> None:
+        now, since = self._clock.monotonic(), self.contact.outage_since
+        self.follower.obey_own_notice()
+        if since is not None:
+            joining = self.follower.stage.join
+            if joining is not None and now >= joining.due(now):
+                self.follower.fail(self._unreachable(now - joining.since))
+            for request in [request for request, deadline in self.requests.items() if now >= deadline]:
+                del self.requests[request]
+                reject(request.promise, self.reporter.sign(self._unreachable(now - since)))
+        if self.leaving is not None and now >= self.leave_by and not self._is_over:
+            self.reporter.note("left without being able to say so: the store does not answer")
+            self._is_over = True
+
+    def _unreachable(self, waited: float) -> RendezvousConnectionError:
+        settings, contact = self._settings, self.contact
+        return RendezvousConnectionError(
+            f"The store of run '{settings.run_id}' (backend '{settings.backend}') could not be reached in "
+            f"{waited:.0f} s and {contact.attempts} attempts; the last cause: {contact.cause}"
+        )
+
+    def _fail_all(self, error: RendezvousError) -> None:
+        self.follower.fail(error)
+        self._fail_requests(error)
+
+    def _fail_requests(self, error: RendezvousError) -> None:
+        for request in self.requests:
+            reject(request.promise, self.reporter.sign(error))
+        self.requests.clear()
+
+    def handle_fault(self, error: BaseException, package: str = "rdzv_core") -> None:
+        """Tell everybody who waits of a fault in a package's code; :meth:`run` may be begun anew after a while.
+
+        Running workers are left alone, and the node stays known if it can. It stops leading; and if no turn has gone
+        well for a TTL, it ends, so that the others can do without it.
+        """
+        now = self._clock.monotonic()
+        fault = RendezvousError(
+            f"The rendezvous of run '{self._settings.run_id}' met a fault in the code of {package}: "
+            f"{type(error).__name__}: {error}. Please report it to the authors of {package}, with the trace in the log."
+        )
+        self._fail_all(fault)
+        self.lease.decline("it met a fault of its own")
+        self._faulty_since = self._faulty_since or now
+        if now - self._faulty_since > self._settings.rules.ttl:
+            self.failure, self._is_over = self.reporter.sign(fault), True
+
+    def reject_pending(self) -> None:
+        """Refuse the messages that came too late: the session is over."""
+        text = f"This node has left run '{self._settings.run_id}'; make a new handler to join again."
+        with suppress(IndexError):
+            while True:
+                message = self.inbox.popleft()
+                if isinstance(message, Join | Close | Look):
+                    reject(message.promise, self.failure or self.reporter.sign(RendezvousClosedError(text)))

@@ -1,0 +1,154 @@
+"""The stage of a node: one value, and all moves from one stage to the next. docs/protocol.md draws them."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.report import NO_REPORT, Report
+from rdzv_engine.node.orders import Joined, Promise
+
+
+class Joining(Struct, frozen=True, kw_only=True):
+    """A user waits for a round."""
+
+    promise: Promise[Joined]
+    since: float
+    deadline: float
+    spare_since: float | None = None
+    """Since when this node is a spare; the join timeout pauses meanwhile."""
+    was_spare: bool = False
+
+    def due(self, now: float) -> float:
+        """The deadline, extended by the time as a spare."""
+        return self.deadline if self.spare_since is None else self.deadline + (now - self.spare_since)
+
+
+class Stage(Struct, frozen=True, kw_only=True):
+    """The stage of a node, by what it has:
+
+    ========== ====== ====== =========
+    stage      join   seat   address
+    ========== ====== ====== =========
+    idle
+    at barrier yes
+    seated     yes    yes
+    connecting yes    yes    yes
+    member            yes
+    ========== ====== ====== =========
+
+    The other fields are further facts for the other nodes.
+    """
+
+    join: Joining | None = None
+    seat: Seat | None = None
+    address: Bootstrap | None = None
+    """The store of the round, while this node connects to it."""
+    last_round: int = 0
+    """The highest round that this node has left, or given up."""
+    last_round_id: str = ""
+    claims: bool = False
+    """The record names the seat, since the store, or the leader, does not know of it."""
+    steady: bool = False
+    """This newcomer has been at the barrier for ``scale_up_delay``."""
+    after: str = ""
+    """The life of the run that had ended when this node came."""
+    done: bool = False
+    """The workers have succeeded."""
+    report: Report = NO_REPORT
+    """About this round or the last one. It stays when the node enters the next: clearing it would cost a write."""
+
+    @property
+    def is_idle(self) -> bool:
+        """This node takes no part in the run."""
+        return self.join is None and self.seat is None
+
+    @property
+    def member_of(self) -> Seat | None:
+        """The seat of a member; None while it is still on its way there."""
+        return self.seat if self.join is None else None
+
+    @property
+    def own_report(self) -> Report:
+        """The report about the round that this node is a member of."""
+        seat = self.member_of
+        return self.report if seat is not None and self.report.round == seat.round else NO_REPORT
+
+    @property
+    def is_join_timed(self) -> bool:
+        """The join timeout applies. With a seat it is ``bootstrap_timeout``, unless connecting has failed before."""
+        return self.join is not None and (self.seat is None or self.report.attempts > 0)
+
+    def joins(self, join: Joining) -> Stage:
+        """``next_rendezvous()``: from any stage to the barrier."""
+        return replace(self.leaves(), join=join, steady=False, after="", done=False, report=self.own_report)
+
+    def becomes_spare(self, now: float) -> Stage:
+        """The round runs without this node: the join timeout pauses."""
+        return replace(self, join=self.join and replace(self.join, spare_since=now, was_spare=True))
+
+    def becomes_needed(self, now: float) -> Stage:
+        """This node is not a spare: the join timeout runs."""
+        if self.join is None or self.join.spare_since is None:
+            return self
+        return replace(self, join=replace(self.join, deadline=self.join.due(now), spare_since=None))
+
+    def waits_until(self, deadline: float) -> Stage:
+        """The join gets more time."""
+        return replace(self, join=self.join and replace(self.join, deadline=deadline))
+
+    def becomes_steady(self) -> Stage:
+        """This new node has waited for ``scale_up_delay``."""
+        return replace(self, steady=True)
+
+    def comes_after(self, life: str) -> Stage:
+        """This node found that life of the run ended, and waits for the next one. Rounds that it only saw are void."""
+        return replace(self, after=life, last_round=self.last_round if self.last_round_id else 0)
+
+    def sits_down(self, seat: Seat, address: Bootstrap | None = None) -> Stage:
+        """A round lists this node, and the address of its store is known or not yet."""
+        return replace(self, seat=seat, address=address)
+
+    def enters(self) -> Stage:
+        """Connected: a member."""
+        return replace(self, join=None, address=None)
+
+    def claims_seat(self) -> Stage:
+        """The record names the seat from now on, if there is one."""
+        return replace(self, claims=self.seat is not None)
+
+    def finishes(self, *, rejoins: bool) -> Stage:
+        """The workers of this member have succeeded."""
+        if self.member_of is None or self.done:
+            return self
+        return replace(self.reports(dataclasses.replace(self.own_report, rejoins=rejoins)), done=True, claims=True)
+
+    def loses_seat(self) -> Stage:
+        """Back at the barrier: the register does not name the round of the seat any more."""
+        return replace(self, seat=None, address=None, claims=False)
+
+    def gives_up(self, number: int) -> Stage:
+        """Back at the barrier, and this round is not entered any more."""
+        round_id = self.seat.round_id if self.seat is not None else self.last_round_id
+        return replace(self.loses_seat(), last_round=max(self.last_round, number), last_round_id=round_id)
+
+    def cannot_connect(self, why: str) -> Stage:
+        """Rank 0 of the round that this node has just given up could not be reached."""
+        report = Report(round=self.last_round, unreachable=why, attempts=self.report.attempts + 1)
+        return replace(self, report=report)
+
+    def reports(self, report: Report) -> Stage:
+        """This member has something new to say about its round. Like each write during a round, it needs a claim."""
+        seat = self.member_of
+        if seat is None or report == self.own_report:
+            return self
+        return replace(self, report=dataclasses.replace(report, round=seat.round), claims=True)
+
+    def leaves(self) -> Stage:
+        """Out of the round and away from the barrier."""
+        seat = self.member_of
+        return replace(self.loses_seat() if seat is None else self.gives_up(seat.round), join=None)

@@ -1,0 +1,40 @@
+"""The last messages and calls of a node, for the report of a fault."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import cast
+
+from rdzv_engine.node.clock import Clock
+from rdzv_engine.node.orders import Call, Connected, Hosted, Message, Order, RosterSeen, StateSeen
+
+LENGTH = 1000
+
+
+class Trace:
+    """Keeps short texts, and not the messages: these hold stores and whole rosters."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._cells: deque[object] = deque(maxlen=3 * LENGTH)
+        """Time, kind and text of each line. A tuple per line would start the garbage collector in mid-round."""
+
+    def add(self, what: Message | Order | Exception) -> None:
+        """Note a message that came, an order that was given, or the error that answered it."""
+        text: str | bytes = ""
+        if type(what) is Call:
+            text = what.name
+        elif type(what) is StateSeen:
+            text = what.data[:400]
+        elif type(what) is Connected or type(what) is Hosted:
+            text = f"{what.round_id} {what.error}" if what.error else what.round_id
+        elif type(what) is RosterSeen:
+            text = f"{len(what.roster.records)} live, {len(what.roster.withdrawn)} withdrawn"
+        elif isinstance(what, Exception):
+            text = str(what)
+        self._cells += self._clock.monotonic(), type(what).__name__, text
+
+    def __str__(self) -> str:
+        now, cells = self._clock.monotonic(), iter(self._cells)
+        lines = zip(cells, cells, cells, strict=True)
+        return "\n".join(f"{cast('float', at) - now:10.3f} s  {kind} {text}".rstrip() for at, kind, text in lines)

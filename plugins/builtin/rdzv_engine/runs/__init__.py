@@ -1,0 +1,23 @@
+"""Look at runs from outside: what they do, and what has happened to them."""
+
+from rdzv_core.errors import visible
+from rdzv_engine.machine.overview import NodeOverview, Overview
+from rdzv_engine.runs.account import Account, Cost, read_account
+from rdzv_engine.runs.opening import open_run
+from rdzv_engine.runs.past import read_events, read_history, sentences
+from rdzv_engine.runs.present import look, rewrite
+
+__all__ = [
+    "Account",
+    "Cost",
+    "NodeOverview",
+    "Overview",
+    "look",
+    "open_run",
+    "read_account",
+    "read_events",
+    "read_history",
+    "rewrite",
+    "sentences",
+    "visible",
+]

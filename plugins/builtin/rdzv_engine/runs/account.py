@@ -1,0 +1,145 @@
+"""The account of a job: how long it ran, and what its faults have cost."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, get_args
+
+from rdzv_core.errors import visible
+from rdzv_core.text import counted, read_time, show_duration
+from rdzv_engine.history.job_totals import Cause, JobTotals, Sums
+from rdzv_engine.history.stored_totals import add_up
+from rdzv_engine.history.summary import VERBS, describe_job, describe_loss
+
+_FAULTS: dict[str, tuple[str, str]] = {
+    "loss": ("lost node", "lost nodes"),
+    "failure": ("failure", "failures"),
+    "hang": ("hang", "hangs"),
+    "notice": ("notice", "notices"),
+}
+_LABELS = {
+    **{cause: plural for cause, (_, plural) in _FAULTS.items()},
+    "other": "requests and new nodes",
+    "unknown": "not recorded",
+    "waiting": "waiting for nodes",
+}
+
+NAMED_HOSTS = 5
+"""So many hosts are named for people."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cost:
+    """What one cause has cost a job."""
+
+    faults: int = 0
+    """How often it has occurred, also in a round that ended for another cause. Losses and notices count by nodes."""
+    restarts: int = 0
+    seconds: float | None = None
+    """The time that was lost; None if none was measured."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Account:
+    """The last job with a run id, from its first round on. What is None cannot be known."""
+
+    rounds: int
+    outcome: str
+    """That of :class:`~rdzv_core.events.RunClosed`; empty if nobody has closed the run."""
+    began: str | None
+    seconds: float | None
+    """Until the end of the job, or until now."""
+    causes: Mapping[str, Cost]
+    """By ``loss``, ``failure``, ``hang``, ``notice``, ``other``, ``unknown`` and ``waiting``, if they occurred."""
+    lost_seconds: float | None
+    is_time_complete: bool
+    """False if the times are lower bounds: without steps, nobody sees when restarted workers are back at work."""
+    repeated_steps: int | None
+    are_steps_complete: bool
+    hosts: Mapping[str, Mapping[str, int]]
+    """The faults of each host by cause; the host with most comes first."""
+    dropped: int | None
+    """How many entries the history has dropped."""
+
+    @property
+    def sentence(self) -> str:
+        """The account in one line."""
+        verb = VERBS.get(self.outcome, "Ended after") if self.outcome else "So far"
+        loss = describe_loss(self.lost_seconds or 0.0, self.rounds - 1, is_complete=self.is_time_complete)
+        return describe_job(verb, self.rounds, self.seconds, loss)
+
+    @property
+    def table(self) -> list[tuple[str, str, str, str]]:
+        """For each cause its name, its faults, its restarts and its time, as text."""
+        return [
+            (_LABELS[cause], str(cost.faults or ""), str(cost.restarts or ""), _show_time(cost.seconds))
+            for cause, cost in self.causes.items()
+        ]
+
+    @property
+    def remarks(self) -> list[str]:
+        """The sentences that follow the table."""
+        remarks = []
+        if self.hosts:
+            named = [f"{host} ({_show_faults(faults)})" for host, faults in [*self.hosts.items()][:NAMED_HOSTS]]
+            remarks.append(f"Hosts with most faults: {'; '.join(named)}.")
+        if self.repeated_steps is not None:
+            remarks.append(
+                f"Steps done twice: {'' if self.are_steps_complete else 'at least '}{self.repeated_steps:,}."
+            )
+        if not self.is_time_complete:
+            remarks.append("Not all the lost time is known: only reported steps show when workers are back at work.")
+        if self.dropped is None:
+            remarks.append("The store no longer has the oldest entries, and nobody had added them up.")
+        elif self.dropped:
+            remarks.append(f"The {self.dropped:,} oldest entries were dropped. The account includes them.")
+        return remarks
+
+    def to_dict(self) -> dict[str, Any]:
+        """The account as values that fit into JSON."""
+        return {**asdict(self), "sentence": self.sentence}
+
+
+def read_account(entries: Sequence[bytes], now: float | None = None) -> Account | None:
+    """Add up the entries of ``backend.history()``; None if they tell of no round.
+
+    Args:
+        entries: The history, oldest first.
+        now: Seconds since 1970, if the job still has nodes. Without it, the length of a job without an end is unknown.
+    """
+    reading = add_up(entries)
+    books, sums = reading.books, reading.books.total()
+    if not books.rounds:
+        return None
+    restarts = books.rounds - 1
+    return Account(
+        rounds=books.rounds,
+        outcome=visible(books.outcome),
+        began=visible(books.began) or None,
+        seconds=_length(books, now),
+        causes={cause: cost for cause in get_args(Cause) if (cost := _cost(sums, cause)) != Cost()},
+        lost_seconds=round(sum(sums.seconds.values()), 3) if sums.seconds or not restarts else None,
+        is_time_complete=sums.measured == restarts,
+        repeated_steps=sums.repeated if sums.repeats_known else None,
+        are_steps_complete=sums.repeats_known == restarts,
+        hosts={visible(host): {str(cause): n for cause, n in faults.items()} for host, faults in sums.hosts.items()},
+        dropped=reading.dropped if books.first_id else None,
+    )
+
+
+def _cost(sums: Sums, cause: Cause) -> Cost:
+    return Cost(faults=sums.faults.get(cause, 0), restarts=sums.restarts.get(cause, 0), seconds=sums.seconds.get(cause))
+
+
+def _length(books: JobTotals, now: float | None) -> float | None:
+    began, ended = read_time(books.began), read_time(books.ended) if books.ended else now
+    return None if began is None or ended is None else round(max(0.0, ended - began), 3)
+
+
+def _show_time(seconds: float | None) -> str:
+    return "" if seconds is None or seconds < 0.05 else show_duration(seconds)
+
+
+def _show_faults(faults: Mapping[str, int]) -> str:
+    return ", ".join(counted(faults[cause], *words) for cause, words in _FAULTS.items() if cause in faults)

@@ -1,0 +1,82 @@
+"""Finds the backend of an endpoint, and opens a run there without joining it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from rdzv_core.api import RendezvousParameters
+from rdzv_core.discovery import PluginError
+from rdzv_core.discovery.extras import Installation
+from rdzv_core.registry import rendezvous_handler_registry as registry
+from rdzv_core.text import clean
+from rdzv_engine.runtime.handler import DynamicRendezvousHandler
+
+PATH = re.compile(r"[/~]|\.\.?(/|$)")
+FILE = "file"
+"""The backend that declares this scheme also gets the endpoints that are paths."""
+EXTRA_FOR_PATHS = "folder"
+
+
+@contextmanager
+def open_run(
+    endpoint: str | None, run: str, backend: str | None = None, *, nodes: int = 1, hosts: bool = False
+) -> Iterator[DynamicRendezvousHandler]:
+    """Open a handler that takes no part in the run. With ``hosts`` it may host the store, as a node would.
+
+    The endpoint may be empty if ``backend`` is given, and needs none.
+
+    Raises:
+        ValueError: The endpoint or the backend is missing or wrong.
+    """
+    endpoint = clean(endpoint or "")
+    backend = name_in_registry(clean(backend or "") or _backend_of(endpoint))
+    config: dict[str, Any] = {} if hosts else {"is_host": False}  # torch's option, which every backend accepts
+    params = RendezvousParameters(backend, endpoint, run, 1, nodes, **config)
+    params.joins = False
+    handler = registry.create_handler(params)
+    if not isinstance(handler, DynamicRendezvousHandler):
+        raise PluginError(f"The backend '{backend}' does not show its runs.")
+    try:
+        yield handler
+    finally:
+        handler.backend.close()
+
+
+def name_in_registry(backend: str) -> str:
+    """Take off the prefix that a backend has in torchrun, where torch has taken its short name."""
+    return backend if backend in registry.names() else backend.removeprefix("rdzv-")
+
+
+def find_backend(endpoint: str) -> str:
+    """Return the name of the backend of a URL or a path; empty if the endpoint does not tell it.
+
+    Raises:
+        ValueError: Several backends declare its scheme, or the plugin for paths is missing.
+    """
+    scheme, is_url, _ = endpoint.partition("://")
+    if is_url and scheme.lower() != FILE:
+        return registry.backend_of(scheme.lower())
+    if is_url and FILE in registry.names():  # a backend of that name keeps its URLs
+        return FILE
+    if not is_url and not PATH.match(endpoint):
+        return ""
+    if (backend := registry.backend_of(FILE)) in registry.names():
+        return backend
+    if hint := Installation.read().hint(EXTRA_FOR_PATHS):
+        raise PluginError(f"The endpoint is a path, and the plugin for folders is not installed. {hint}")
+    return backend if is_url else ""
+
+
+def _backend_of(endpoint: str) -> str:
+    if backend := find_backend(endpoint):
+        return backend
+    installed = f"Installed backends: {', '.join(registry.names()) or 'none'}."
+    if not endpoint:
+        raise ValueError(f"Say where the nodes meet: --endpoint BACKEND://HOST:PORT, or RDZV_ENDPOINT. {installed}")
+    raise ValueError(
+        "The endpoint does not tell its backend. Begin the path of a folder with ./ or /, and the address of a server "
+        f"with BACKEND://. Or add --backend. {installed}"
+    )

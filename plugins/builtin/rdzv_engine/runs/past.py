@@ -1,0 +1,152 @@
+"""Reads the history of a run, and what it adds to the present: hosts, failures, and the end."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+
+from rdzv_core.backend import CoordinationBackend
+from rdzv_core.errors import visible
+from rdzv_core.events import (
+    Event,
+    HostDrained,
+    JoinGivenUp,
+    JoinVetoed,
+    MembersLost,
+    NodeFailed,
+    NoticeGiven,
+    ProgressResumed,
+    RoundCompleted,
+    RoundDecided,
+    RoundStalled,
+    RunClosed,
+    StartedOver,
+    TrainingChanged,
+)
+from rdzv_core.text import count_nodes, some
+from rdzv_engine.history.entries import decode_event
+from rdzv_engine.machine.missing_nodes import NAMED
+from rdzv_engine.machine.overview import GAVE_UP, NodeOverview, Past
+from rdzv_engine.machine.register import Closed
+
+
+def read_history(backend: CoordinationBackend) -> Iterator[Event]:
+    """The events of a run, oldest first, without what others may have stored."""
+    return read_events(backend.history())
+
+
+def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
+    """Read events from JSON; leave out other things, and events that are not in a history."""
+    seen: set[tuple[str, int]] = set()
+    left: set[str] = set()
+    events = filter(None, map(decode_event, dict.fromkeys(entries)))  # a write whose answer was lost is repeated
+    for event in _put_decisions_first(events):
+        if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
+            seen, left = set(), set()
+        elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged):  # several nodes write it
+            if (event.name, event.round) in seen:
+                continue
+            seen.add((event.name, event.round))
+        elif isinstance(event, MembersLost | NoticeGiven) and event.node_ids:  # a new leader may report them again
+            new = [pair for pair in zip(event.node_ids, event.hosts, strict=False) if pair[0] not in left]
+            left.update(event.node_ids)
+            if not new:
+                continue
+            if isinstance(event, MembersLost) and len(new) < len(event.node_ids):
+                node_ids, hosts = zip(*new, strict=True)
+                yield replace(event, lost=len(new), node_ids=node_ids, hosts=hosts)
+                continue
+        yield event
+
+
+def _put_decisions_first(events: Iterable[Event]) -> Iterator[Event]:
+    """Put the decision of each round before its completion. Two nodes write them, and the leader may be the slower."""
+    groups: list[list[Event]] = []
+    completions: dict[tuple[int, str], list[Event]] = {}
+    for event in events:
+        if isinstance(event, RoundDecided) and (group := completions.pop((event.round, event.round_id), None)):
+            group.insert(0, event)
+            continue
+        groups.append([event])
+        if isinstance(event, RoundCompleted):
+            completions[event.round, event.round_id] = groups[-1]
+    return chain.from_iterable(groups)
+
+
+def hosts_of(events: Iterable[Event]) -> dict[str, str]:
+    """The host of each node that a history knows, by node id."""
+    hosts: dict[str, str] = {}
+    for event in events:
+        hosts[event.node_id] = hosts.get(event.node_id) or str(getattr(event, "addr", ""))
+        if isinstance(event, RoundDecided):
+            hosts.update(zip(event.joined_ids, event.joined, strict=False))  # older versions wrote no ids
+    return {node_id: visible(host) for node_id, host in hosts.items() if host}
+
+
+def sentences(events: Sequence[Event]) -> list[str]:
+    """The sentences of a history, fit for a terminal, with the host after each node id."""
+    hosts = hosts_of(events)
+
+    def with_host(word: re.Match[str]) -> str:
+        host = f" ({hosts[word[0]]})" if word[0] in hosts else ""
+        return word[0] if word.string.startswith(host, word.end()) else word[0] + host
+
+    return [visible(re.sub(r"[\w-]+", with_host, event.sentence)) for event in events]
+
+
+def past_of(events: Sequence[Event]) -> Past:
+    """Sum up the last job in a history: its run id may have had others before."""
+    past, hosts = Past(), hosts_of(events)
+    decided = max((n for n, event in enumerate(events) if isinstance(event, RoundDecided)), default=0)
+    begin = max((n + 1 for n, event in enumerate(events[:decided]) if isinstance(event, RunClosed)), default=0)
+    for event in events[begin:]:
+        past = replace(_after(past, event, hosts), last_heard=_time(event))
+    return past
+
+
+def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
+    match event:
+        case RoundDecided():
+            is_all_new = len(event.joined) == event.world
+            stayed = Counter[str]() if is_all_new else Counter(past.members) - Counter(_named(event.left, hosts))
+            return Past(
+                members=(*stayed.elements(), *_named(event.joined, hosts)),
+                failure=past.failure if event.round > 1 else "",
+                warnings=past.warnings if event.round > 1 else {},
+                unfit=tuple(node for node in past.unfit if node.host not in event.joined),
+                drained=tuple(node for node in past.drained if node.host not in event.joined and event.round > 1),
+            )
+        case MembersLost():
+            lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)
+            return replace(past, failure=f"lost {lost} ({_time(event)})")
+        case NodeFailed() | RoundStalled():
+            return replace(past, failure=f"{visible(event.reason)} ({_time(event)})")
+        case StartedOver() | TrainingChanged():
+            return replace(past, warnings={**past.warnings, event.name: visible(event.sentence)})
+        case JoinVetoed():
+            host, node_id, reason = map(visible, (event.addr, event.node_id, f"{event.reason} ({_time(event)})"))
+            node = NodeOverview(state="unfit", rank=None, host=host, node_id=node_id, pid=None, reason=reason)
+            return replace(past, unfit=(*(other for other in past.unfit if other.host != host), node))
+        case HostDrained():
+            host, reason = hosts.get(event.host, visible(event.host)), visible(event.reason)
+            node = NodeOverview(state="drained", rank=None, host=host, node_id="", pid=None, reason=reason)
+            return replace(past, drained=(*(other for other in past.drained if other.host != host), node))
+        case JoinGivenUp() if past.end is not None and past.end.outcome != GAVE_UP:  # such as a spare that came late
+            return replace(past, gave_up_at=_time(event))
+        case RunClosed() | JoinGivenUp():
+            outcome = event.outcome if isinstance(event, RunClosed) else GAVE_UP
+            by, outcome, reason = map(visible, (event.node_id, outcome, event.reason))
+            return replace(past, end=Closed(by=by, outcome=outcome, reason=reason, at=_time(event)))
+    return past
+
+
+def _named(names: Iterable[str], hosts: Mapping[str, str]) -> list[str]:
+    """A leader writes the id of a node whose host it does not know."""
+    return [hosts.get(name, visible(name)) for name in names]
+
+
+def _time(event: Event) -> str:
+    return visible(re.sub(r"\.[0-9]+", "", event.at))

@@ -1,0 +1,119 @@
+"""Reads what a run is doing now, and changes its register."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from secrets import token_hex
+from typing import Any
+
+from rdzv_core.backend import CoordinationBackend
+from rdzv_core.errors import RendezvousError, RendezvousStateError
+from rdzv_core.events import Event, RoundDecided
+from rdzv_core.kit.key_value import FIRST_KEEP
+from rdzv_core.text import read_time
+from rdzv_engine.machine.overview import Overview, overview
+from rdzv_engine.machine.register import Register, page_count, rewritten
+from rdzv_engine.machine.standing import View
+from rdzv_engine.node.node_lists import readable_records
+from rdzv_engine.runs.past import hosts_of, past_of, read_history
+from rdzv_engine.wire import decode_page, decode_register, encode_register
+
+READERS = 8
+"""Threads that read the members of a run: a run of 1,000 nodes has 125 pages of them."""
+
+LONGEST_WATCH = 60.0
+"""Seconds that a look may wait to tell whether the nodes of a silent run are dead."""
+
+
+def look(backend: CoordinationBackend) -> Overview:
+    """Say what a run is doing, or how it has ended."""
+    try:
+        view = read_view(backend)
+    except RendezvousStateError as error:
+        return Overview(state="unreadable", sentence=str(error), nodes=())
+    events: tuple[Event, ...] = ()
+    lost_at = ""
+    with suppress(RendezvousError):  # the present is worth showing without the past
+        events = tuple(read_history(backend))
+        if view.register is not None and view.register.closed is None and (silence := _silence(backend, events)):
+            if not _may_be_unrenewed(events, silence, view.register.rules.ttl):
+                lost_at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() - silence))
+            if view.records and silence > view.register.rules.ttl:
+                _await_expiry(backend, view.register.rules.ttl)
+                view = read_view(backend)
+    hosts = hosts_of(events) | {record.node_id: record.addr for record in view.records}
+    return overview(replace(view, hosts=hosts), replace(past_of(events), lost_at=lost_at))
+
+
+def read_view(backend: CoordinationBackend) -> View:
+    """Read the register, the records and the members of a run."""
+    held, roster = backend.get_state(), backend.roster()
+    assert roster is not None  # only a wait for a change ends without one
+    register = decode_register(held[0]) if held is not None else None
+    members = _read_members(backend, register) if register is not None and register.round_id else None
+    return View(register=register, records=tuple(readable_records(roster)), withdrawn=roster.withdrawn, members=members)
+
+
+def _read_members(backend: CoordinationBackend, register: Register) -> dict[str, int] | None:
+    ranks: dict[str, int] = {}
+    with ThreadPoolExecutor(READERS) as readers, suppress(RendezvousStateError):
+        for data in readers.map(partial(backend.page, register.round_id), range(page_count(register.world))):
+            page = decode_page(data or b"")
+            ranks.update(page.ranks if page.round_id == register.round_id else {})
+    return ranks if len(ranks) == register.world else None
+
+
+def _silence(backend: CoordinationBackend, events: Sequence[Event]) -> float | None:
+    """Seconds since a leader last renewed the register; None if that is unknown."""
+    decided = _last_decision(events)
+    if decided is None or (left := backend.expires_in()) is None:
+        return None
+    silence = decided.keep - left
+    if left == math.inf and (began := read_time(decided.at)):  # no keep-alive has followed the first round
+        silence = time.time() - began
+    return silence if 0 <= silence < time.time() else None
+
+
+def _may_be_unrenewed(events: Sequence[Event], silence: float, ttl: float) -> bool:
+    """Whether the register expires when a new one would. If no leader has renewed it, ``silence`` is wrong."""
+    decided = _last_decision(events)
+    if decided is None or not (began := read_time(decided.at)):
+        return False
+    return abs(time.time() - silence + decided.keep - (began + FIRST_KEEP)) <= ttl
+
+
+def _last_decision(events: Sequence[Event]) -> RoundDecided | None:
+    return next((event for event in reversed(events) if isinstance(event, RoundDecided) and event.keep), None)
+
+
+def _await_expiry(backend: CoordinationBackend, ttl: float) -> None:
+    """Wait until the records expire, or a leader renews the register.
+
+    On a store without a clock, records expire only for a reader that has watched them for one TTL.
+    """
+    end, left = time.monotonic() + min(ttl + 2, LONGEST_WATCH), backend.expires_in() or 0.0
+    while time.monotonic() < end and (roster := backend.roster()) and roster.records:
+        backend.roster(roster.version, 0.5)
+        before, left = left, backend.expires_in() or 0.0
+        if left > before:
+            return
+
+
+def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str, Any] | None]) -> None:
+    """Change the register of a run. ``change`` returns the new values of some fields, or None to leave it."""
+    held = backend.get_state()
+    while held is not None:
+        register = decode_register(held[0])
+        changes = change(register)
+        if changes is None:
+            return
+        answer = backend.set_state(encode_register(rewritten(register, token_hex(6), **changes)), held[1])
+        if answer is None or answer[2]:
+            return
+        held = answer[:2]

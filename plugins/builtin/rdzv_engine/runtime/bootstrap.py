@@ -1,0 +1,253 @@
+"""How the members of a round reach rank 0's store.
+
+Rank 0 opens a *new* TCPStore on another port for every round, also when it stays rank 0: restarted workers that met
+the keys of the last round would hang. A store lives until the round after it is complete, since workers of other
+nodes may still be talking to it.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+from rdzv_core.api import RendezvousStoreInfo
+from rdzv_core.endpoint import Address, Endpoint
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.interfaces import address_of_other_version
+from rdzv_core.kit.limits import MORE_FILES, count_open_files, raise_file_limit
+from rdzv_core.kit.store_tls import StoreTLS, check_store, describe_refusal
+from rdzv_core.kit.tcp_store import PORT_TAKEN, listen, listen_at, serve_tcp_store, torch_distributed
+from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.runtime.localhost import LOOPBACK, check_own_address, own_address
+from rdzv_engine.runtime.reach import Probe
+from rdzv_engine.runtime.relay import Relay
+
+STORE_FILES = 10
+"""Open files of a TCPStore without clients."""
+
+PORT_DISTANCE = 10
+"""Between the ports of two stores, if ``bootstrap_ports`` has room: some programs use ``MASTER_PORT + 1``."""
+
+
+def shares_agent_store() -> bool:
+    """Whether workers use the agents' store too; torch's ``TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`` says no."""
+    return os.getenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"
+
+
+def ports_of_stores() -> int:
+    """How many ports rank 0's stores need: those of two rounds, and perhaps one of the workers."""
+    return 2 if shares_agent_store() else 3
+
+
+def _spread(ports: range) -> list[int]:
+    """Return the ports in the order in which stores try them."""
+    distance = min(PORT_DISTANCE, max(1, (len(ports) - 1) // ports_of_stores()))
+    return sorted(ports, key=lambda port: (port - ports.start) % distance)
+
+
+class TCPBootstrap:
+    """Opens rank 0's TCPStore of each round, and connects to it. Called from threads that may block.
+
+    Args:
+        run_id: The run; part of every key's prefix.
+        local_addr: Where other nodes reach this one; empty to find it out by ``endpoint``.
+        endpoint: Where the run's store is; None if it has no network address.
+        shared: Whether other nodes are to reach this one.
+        timeout: Seconds to wait for a connection.
+        store: A c10d ``Store`` of the caller's to return, scoped, in place of rank 0's; None for rank 0's.
+        ports: The ports to listen at; None for any.
+        tls: The keys of the stores; None for no keys.
+    """
+
+    def __init__(
+        self,
+        *,
+        run_id: str,
+        local_addr: str,
+        endpoint: Endpoint | None = None,
+        shared: bool = True,
+        timeout: float,
+        store: Any = None,
+        ports: range | None = None,
+        tls: StoreTLS | None = None,
+    ) -> None:
+        raise_file_limit()
+        self._run_id = run_id
+        self._probe = Probe(timeout)
+        self._local_addr = local_addr
+        self._other_addr: str | None = None  # published instead, for members that lack the IP version of local_addr
+        self._endpoint = endpoint
+        self._shared = shared
+        self._timeout = timedelta(seconds=timeout)
+        self._store = store
+        self._ports = ports
+        self._tls = tls or StoreTLS()
+        self._servers: dict[str, Any] = {}
+        self._relay: Relay | None = None
+        self._hosted = ""  # the newest round that this node opened a store for
+        self._connected, self._connected_round = "", 0  # the newest that it has reached the store of
+
+    @property
+    def local_addr(self) -> str:
+        """The address of this node; empty until it is given or found."""
+        return self._local_addr
+
+    @property
+    def _published_addr(self) -> str:
+        return self._other_addr or self._local_addr
+
+    def locate(self) -> str:
+        """Find the address of this machine that leads to the store, if the handler was given none.
+
+        Raises:
+            RendezvousConnectionError: It cannot be found at present.
+        """
+        self._local_addr = own_address(self._endpoint, shared=self._shared)
+        return self._local_addr
+
+    def host(self, seat: Seat, versions: frozenset[int] = frozenset()) -> Bootstrap:
+        """Open the store of this round, as its rank 0, on a free port.
+
+        Args:
+            seat: This node's place in the round.
+            versions: The IP versions (4, 6) of the members' own addresses, if they differ and a member could not reach
+                the last store. This store and later ones then get an address of the other version.
+
+        Raises:
+            RendezvousConnectionError: torch is missing, or this machine cannot listen at its own address, or at none
+                of the ports that it may use, or it may not open a file for each member.
+        """
+        if len(versions) > 1:
+            self._other_addr = None if self._other_addr else address_of_other_version(self._local_addr)
+        check_own_address(self._published_addr)
+        torch_distributed()  # before a port is taken
+        self._keep_servers(self._connected)
+        self._close_relay()
+        self._check_file_limit(seat.world)
+        with self._listen() as listener:
+            server = serve_tcp_store(self._published_addr, listener, timeout=self._timeout, tls=self._tls_of(seat))
+        self._hosted = seat.round_id  # set first: connect() drops servers that it does not know
+        self._servers[seat.round_id] = server
+        if seat.world == 1:
+            with suppress(OSError):  # the store itself may listen there
+                self._relay = Relay(listen(LOOPBACK, server.port), (self._published_addr, server.port))
+        return Bootstrap(addr=self._published_addr, port=server.port)
+
+    def _close_relay(self) -> None:
+        relay, self._relay = self._relay, None
+        if relay is not None:
+            relay.close()
+
+    def _check_file_limit(self, world: int) -> None:
+        limit = raise_file_limit()
+        needed = STORE_FILES + world + (0 if self._servers else count_open_files())  # the last round's will be closed
+        if needed > limit:
+            raise RendezvousConnectionError(
+                f"Rank 0 ({self._local_addr}) may have {limit} open files, but needs at least {needed} for {world} "
+                f"nodes, and one more for each worker. {MORE_FILES}",
+                permanent=True,
+            )
+
+    def _listen(self) -> socket.socket:
+        try:
+            return listen_at(self._published_addr, self._ports and _spread(self._ports))
+        except OSError as error:
+            if error.errno not in PORT_TAKEN:
+                raise
+            last = str(error)  # the error itself would keep our callers' frames alive, and a server in them
+        said = f"{self._ports[0]}-{self._ports[-1]}" if self._ports else "any"
+        raise RendezvousConnectionError(
+            f"This node is rank 0 and is to open the store of the round, but no port of bootstrap_ports ({said}) can "
+            f"be had on this machine; the last one said: {last}. Each round needs a new one while the one before may "
+            f"still be in use: allow at least two for each agent of a machine, or three "
+            f"with peer_connections.",
+            permanent=True,
+        )
+
+    def connect(self, seat: Seat, address: Bootstrap) -> Any:
+        """Connect to the store of this round, and drop the servers of all rounds but this and the one before.
+
+        Returns:
+            A c10d ``Store`` that only this round uses.
+
+        Raises:
+            RendezvousConnectionError: Rank 0 cannot be reached.
+        """
+        distributed = torch_distributed()
+        store = self._store
+        if store is None:
+            store = self._servers.get(seat.round_id)
+        if store is None:
+            store = self._open_client(seat, Address(host=address.addr, port=address.port))
+        # A connection of a round that was given up may come about when the next one has begun.
+        self._keep_servers(self._connected, seat.round_id, self._hosted)
+        if seat.round >= self._connected_round:
+            self._connected, self._connected_round = seat.round_id, seat.round
+        prefix = f"rdzv/{self._run_id}/{seat.round}/{seat.round_id}"
+        return distributed.PrefixStore(prefix, store)
+
+    def _open_client(self, seat: Seat, address: Address) -> Any:
+        tls = self._tls_of(seat)
+        probe = self._probe.connect(self._local_addr, address, seat.world)
+        try:
+            with probe:
+                if not seat.tls:  # else all members have agreed on it
+                    check_store(probe, tls)
+            return torch_distributed().TCPStore(
+                address.host, address.port, is_master=False, wait_for_workers=False, timeout=self._timeout, **tls
+            )
+        except RuntimeError as error:
+            failed = f"{self._local_addr} cannot use the store of rank 0 at {address}"
+            if seat.tls or (difference := describe_refusal(error)) is None:
+                first_line = str(error).partition("\n")[0]
+                raise RendezvousConnectionError(f"{failed}: {first_line}") from error
+            raise RendezvousConnectionError(
+                f"{failed}: {difference}. Set TORCH_TCPSTORE_TLS_* alike on all nodes, or on none.", permanent=True
+            ) from error
+
+    def _tls_of(self, seat: Seat) -> dict[str, str]:
+        if seat.tls:
+            return self._tls.secured("round", self._run_id, seat.life, seat.round_id)
+        self._tls.do_without(
+            "the store of rank 0",
+            "another node has a torch before 2.16, an older rdzv-core, store_tls=off, or TORCH_TCPSTORE_TLS_* set",
+        )
+        return self._tls.unsecured()
+
+    def export_key(self, seat: Seat | None) -> None:
+        """Let workers that start from now on into the store of this round; None takes the key away."""
+        self._tls.export(self._tls_of(seat) if seat is not None and seat.tls else {})
+
+    def address_for_workers(self, seat: Seat, store: Any) -> Bootstrap:
+        """Where the workers of this round meet, if not in its store: rank 0 tells the others, through the store.
+
+        The port is one of those that stores may listen at. It is free at present, but not held.
+
+        Raises:
+            RendezvousConnectionError: This node is rank 0, and no such port is free.
+            RendezvousTimeoutError: Rank 0 has not told it in time.
+            RendezvousStateError: What is stored is no address.
+        """
+        port = None
+        if seat.rank == 0 and self._ports is not None:
+            with self._listen() as listener:
+                port = int(listener.getsockname()[1])
+        told = RendezvousStoreInfo.build(
+            seat.rank, store, local_addr=self._published_addr, server_port=port, timeout=self._timeout
+        )
+        return Bootstrap(addr=told.master_addr, port=told.master_port)
+
+    def _keep_servers(self, *round_ids: str) -> None:
+        for round_id in [*self._servers]:
+            if round_id not in round_ids:
+                self._servers.pop(round_id, None)
+
+    def close(self) -> None:
+        """Let go of all servers; workers that still use them lose their store."""
+        self._servers.clear()
+        self._close_relay()
+        self.export_key(None)

@@ -1,0 +1,130 @@
+"""What torch knows and does not tell a rendezvous handler. It is found on the stack, by its public class."""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+from argparse import Namespace
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from traceback import walk_stack
+from types import FrameType
+from typing import Any
+
+from rdzv_launcher.private_torch.assumptions import LAUNCHER, MADE_UP_ID, RESTART_COUNT, torch_module
+
+SHUTDOWN_TIMEOUT, SHUTDOWN_VARIABLE = 30, "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+"""torch's default for ``--shutdown-timeout``, and its variable."""
+
+
+def under_the_launcher() -> bool:
+    """Return whether torchrun calls us, and not a library with torch's agent."""
+    return any(_module_of(frame) == LAUNCHER for frame in _callers())
+
+
+def max_restarts() -> int | None:
+    """Return the launcher's ``--max-restarts``; None without a launcher."""
+    return getattr(_find(torch_module("launcher").LaunchConfig), "max_restarts", None)
+
+
+def is_made_up(run_id: str) -> bool:
+    """Return whether torch has chosen this run id at random, because it was given an empty one."""
+    launches = (frame for frame in _callers() if frame.f_code.co_name == "launch_agent")
+    return any(frame.f_locals.get(MADE_UP_ID) == run_id for frame in launches)
+
+
+def is_standalone() -> bool:
+    """Return whether torchrun runs with ``--standalone``, which makes up the endpoint and the run id."""
+    return bool(getattr(_find(Namespace), "standalone", False))
+
+
+def calling_agent() -> Any:
+    """Return the agent that asks for a round; None if a program calls the handler itself."""
+    return _find(torch_module("elastic.agent.server").ElasticAgent)
+
+
+def final_state() -> str | None:
+    """In ``shutdown()``: return the state of the workers in the launcher's result; None if it has none."""
+    result = last_result()
+    return None if result is None else str(result.state.name)
+
+
+def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
+    """Let this agent call ``around(method, *arguments)`` in the place of one of its methods."""
+    method = getattr(agent, name)
+    # A reference cycle would keep the agent, and with it rank 0's store and port, after the job.
+    find = weakref.WeakMethod(method) if getattr(method, "__self__", None) is agent else lambda: method
+    setattr(agent, name, lambda *arguments: around(find(), *arguments))
+
+
+def keep_methods(agent: Any) -> Callable[[], None]:
+    """Return a function that undoes each :func:`wrap_method` from now on. ``agent`` may be None."""
+    own = vars(agent) if agent is not None else {}
+    before = {name: value for name, value in own.items() if callable(getattr(type(agent), name, None))}
+
+    def restore() -> None:
+        for name in [name for name in own if callable(getattr(type(agent), name, None))]:
+            del own[name]
+        own.update(before)
+
+    return restore
+
+
+@contextmanager
+def telling_restarts(agent: Any, count: int) -> Iterator[None]:
+    """Let the workers that start meanwhile get this ``TORCHELASTIC_RESTART_COUNT``. torch names their logs by it."""
+    if not RESTART_COUNT.holds:
+        yield
+        return
+    left, agent._remaining_restarts = agent._remaining_restarts, agent.get_worker_group().spec.max_restarts - count
+    try:
+        yield
+    finally:
+        agent._remaining_restarts = left
+
+
+def first_error_file(agent: Any) -> str:
+    """Return where the first of the agent's workers records its error; empty if that is unknown."""
+    return str(getattr(getattr(agent, "_pcontext", None), "error_files", {}).get(0, ""))
+
+
+def has_set_shutdown_timeout(agent: Any) -> bool:
+    """Return whether the user has chosen the agent's time between SIGTERM and SIGKILL, even if it is the default."""
+    is_typed = getattr(_find(Namespace), "shutdown_timeout", None) is not None
+    return is_typed or SHUTDOWN_VARIABLE in os.environ or shutdown_timeout(agent) != SHUTDOWN_TIMEOUT
+
+
+def shutdown_timeout(agent: Any) -> float:
+    """Return the agent's seconds between SIGTERM and SIGKILL. Older versions of torch have no option for it."""
+    return float(getattr(agent, "_shutdown_timeout", SHUTDOWN_TIMEOUT))
+
+
+def last_result() -> Any:
+    """Return the ``RunResult`` that torch has at hand; None if it has none."""
+    return _find(torch_module("elastic.agent.server").RunResult)
+
+
+def _find(kind: type) -> Any:
+    """Return the innermost variable of this class among the callers."""
+    values = (value for frame in _callers() for value in frame.f_locals.values())
+    return next((value for value in values if isinstance(value, kind)), None)
+
+
+def _callers() -> list[FrameType]:
+    """Return the frames of torch and of subclasses of its agent, from the inside out."""
+    agent = torch_module("elastic.agent.server").ElasticAgent
+    found = []
+    for frame, _ in walk_stack(sys._getframe(2)):
+        module = _module_of(frame)
+        if module == "multiprocessing.process":
+            break  # in a forked worker, the callers above are those of another job
+        is_method = frame.f_code.co_varnames[:1] == ("self",)
+        if module.startswith("torch.distributed.") or (is_method and isinstance(frame.f_locals.get("self"), agent)):
+            found.append(frame)
+    return found
+
+
+def _module_of(frame: FrameType) -> str:
+    """Return the name of the frame's module, also under ``python -m``."""
+    return str(getattr(frame.f_globals.get("__spec__"), "name", ""))

@@ -1,0 +1,127 @@
+"""The record of one worker's signs of life, and the table of what each sign is good for."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from rdzv_launcher.worker.samples import Awaited, Gap
+
+NEVER = -math.inf
+
+
+class Proof(NamedTuple):
+    """The fields of :class:`Signs` that answer one question."""
+
+    signs: tuple[str, ...]
+    pauses: tuple[str, ...] = ()
+
+
+_WORK = ("ran", "computed", "read", "wrote", "sent")
+
+MOVE = Proof(("counted", "stepped", "ended"))
+"""The job gets on."""
+AGAINST_STALL = Proof(("stepped", "ended"), ("paused_until", "step_paused_until"))
+AGAINST_HANG = Proof((*MOVE.signs, *_WORK, "unknown"), ("paused_until",))
+AGAINST_LIMIT = Proof((*MOVE.signs, "unknown"), ("paused_until",))
+"""Against ``stall_timeout`` in a program that reports no steps."""
+SAVE = Proof(("saving",), ("paused_until", "step_paused_until"))
+"""The worker should get more time to end."""
+
+
+class Signs(Struct, frozen=True, kw_only=True):
+    """When a worker last did each thing, on the host's monotonic clock; and what it has said.
+
+    The signs of work are only looked for while it does not move, and ``saving`` only while it ends.
+    """
+
+    stepped: float = NEVER
+    """It called ``progress()``, also to announce a pause."""
+    counted: float = NEVER
+    """It began or ended a collective, or replayed a CUDA graph."""
+    ran: float = NEVER
+    """Its main thread ran Python code that does more than to poll."""
+    computed: float = NEVER
+    read: float = NEVER
+    wrote: float = NEVER
+    sent: float = NEVER
+    saving: float = NEVER
+    """It wrote a file that is no log, waited for its file system to send one, or uploaded."""
+    unknown: float = NEVER
+    """The launcher could not tell what it does."""
+    paused_until: float = NEVER
+    """The end of the pause that the program has announced."""
+    step_paused_until: float = NEVER
+    """The end of the last pause, which one of our callbacks may have announced."""
+    ended: float = NEVER
+    """Its program exited, or printed an uncaught exception. A shell may still start another one."""
+    has_exited: bool = False
+    """The worker has ended for good."""
+
+    raised: float = NEVER
+    """Its program printed an uncaught exception, and still lives."""
+    recorded: float = NEVER
+    """Its error file was first seen."""
+    woke: float = NEVER
+    """After that: its main thread woke up."""
+    blocked_on: Literal["child", "lock"] | None = None
+    got_sigterm: bool = False
+    """A handler of the program has taken SIGTERM."""
+
+    step: int | None = None
+    first_step: int | None = None
+    recounts: bool = False
+    """Its steps have gone down, as in each epoch."""
+    calls: int = 0
+    """How often it has progressed without announcing a pause."""
+    work: float = 0.0
+    """Seconds of its own work in the last step; 0 if it does not say."""
+    saved: float = NEVER
+    """It said that it has saved its work."""
+    has_callback: bool = False
+
+    has_joined: bool = False
+    """It has joined a process group."""
+    begun: Mapping[str, int] = {}
+    """How many collectives it has begun, by group."""
+    pending: tuple[str, ...] = ()
+    """The groups in which one may not be complete."""
+    awaited: Awaited = Awaited.UNKNOWN
+    stack: str = ""
+    state: str = ""
+    """What is odd about its process, such as ``stopped by a signal``."""
+    doers: Mapping[str, str] = {}
+    """By sign of work: the process that showed it last."""
+    blindness: Literal["no sample", "no counters"] | None = None
+    """Why it is ``unknown``."""
+    gaps: frozenset[Gap] = frozenset()
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether its program has not ended."""
+        return self.ended == NEVER
+
+    @property
+    def reports_steps(self) -> bool:
+        """Whether its program does, or will. One that only announces pauses does not."""
+        return self.calls > 0 or self.step is not None or self.has_callback
+
+    def last(self, proof: Proof) -> float:
+        """Return when it last showed one of these signs."""
+        return float(max(getattr(self, name) for name in proof.signs))
+
+    def pause_end(self, proof: Proof) -> float:
+        """Return until when one of these pauses lasts."""
+        return float(max((getattr(self, name) for name in proof.pauses), default=NEVER))
+
+    def quiet_since(self, proof: Proof) -> float:
+        """Return the later of the two."""
+        return max(self.last(proof), self.pause_end(proof))
+
+
+def furthest_step(workers: Iterable[Signs]) -> int | None:
+    """Return the highest step that a worker has said; None if none has."""
+    return max((signs.step for signs in workers if signs.step is not None), default=None)

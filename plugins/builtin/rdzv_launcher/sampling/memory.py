@@ -1,0 +1,74 @@
+"""The launcher's side of all the memory that it shares with the workers of one round."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from typing import Any
+
+from rdzv_launcher.worker.board import LauncherBoard, Notice, Sigterm, Slot
+from rdzv_launcher.worker.notes import LauncherNotes, Note, ResumeWarning
+from rdzv_launcher.worker.samples import LauncherSamples, Request, Sample
+
+logger = logging.getLogger("rdzv_core.torchrun")
+
+LONGEST_PATIENCE = 10.0
+"""See :attr:`Request.patience`. It is at most half of a timeout."""
+
+
+def timeouts_of(options: Mapping[str, Any]) -> list[float]:
+    """Return those of the two timeouts that are set to a time."""
+    return [seconds for name in ("hang_timeout", "stall_timeout") if (seconds := options[name]) and seconds != "auto"]
+
+
+class SharedMemory:
+    """The workers that this process starts next will find it. If the system has none to give, they seem silent."""
+
+    def __init__(self, run_id: str, workers: int, options: Mapping[str, Any]) -> None:
+        self._board: LauncherBoard | None = None
+        self._notes: LauncherNotes | None = None
+        self._samples: LauncherSamples | None = None
+        self._open = ExitStack()
+        try:
+            self._board = self._open.enter_context(closing(LauncherBoard(run_id, workers)))
+            self._board.sigterm = Sigterm.MAY_BE_NOTICE if options["leave_notice"] else Sigterm.ENDS
+            self._notes = self._open.enter_context(closing(LauncherNotes(run_id, workers)))
+            if options["hang_timeout"] or options["stall_timeout"]:
+                patience = min([LONGEST_PATIENCE, *(seconds / 2 for seconds in timeouts_of(options))])
+                request = Request(patience, os.getpid(), bool(options["hang_timeout"]))
+                self._samples = self._open.enter_context(closing(LauncherSamples(run_id, workers, request)))
+        except OSError as error:
+            logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
+        self._all_slots = [part.slot(rank) for part in (self._board, self._notes) if part for rank in range(workers)]
+
+    def copy_slots(self) -> bytes:
+        """Return the slots of all workers, to find out cheaply whether one has written."""
+        return b"".join(self._all_slots)
+
+    def slots(self, rank: int) -> tuple[Any, Any]:
+        """Return the numbers of a worker's :class:`Slot` and :class:`Note`. They change when it writes."""
+        return self._board.slot(rank) if self._board else Slot(), self._notes.slot(rank) if self._notes else Note()
+
+    def read_sample(self, rank: int) -> Sample | None:
+        """See :meth:`Samples.read`."""
+        return self._samples.read(rank) if self._samples else None
+
+    def read_warning(self) -> ResumeWarning | None:
+        """See :meth:`LauncherNotes.read_warning`."""
+        return self._notes.read_warning() if self._notes else None
+
+    def post(self, notice: Notice) -> None:
+        """Pass a notice on to the workers."""
+        if self._board:
+            self._board.post(notice)
+
+    def explain_sigterm(self, *, is_notice: bool) -> None:
+        """Tell the workers that got SIGTERM whether they may go on. Once they may not, that stays so."""
+        if self._board and self._board.sigterm != Sigterm.ENDS:
+            self._board.sigterm = Sigterm.IS_NOTICE if is_notice else Sigterm.ENDS
+
+    def close(self) -> None:
+        """Let no more workers find it. It can still be read."""
+        self._open.close()

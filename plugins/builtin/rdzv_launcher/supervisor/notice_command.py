@@ -1,0 +1,55 @@
+"""Runs the option ``notice_command`` again and again, until it says that this node must leave."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Callable
+
+from rdzv_launcher.proc.family import Family
+
+logger = logging.getLogger("rdzv_core.torchrun")
+
+PAUSE, TIMEOUT = 2.0, 10.0
+"""Seconds between two runs of the command, and for one run."""
+
+_SHELL_ERRORS = {126: "the shell cannot execute it", 127: "the shell does not find it"}
+
+
+def watch_command(command: str, give_notice: Callable[[], None], stop: threading.Event) -> None:
+    """Call ``give_notice`` when the shell command exits with 0. Returns then, or when ``stop`` is set."""
+    last_problem = ""
+    while not stop.is_set():
+        try:
+            status = _run(command)
+        except subprocess.TimeoutExpired:
+            problem = f"it did not end within {TIMEOUT:g} s"
+        except OSError as error:
+            problem = str(error)
+        else:
+            if status == 0:
+                give_notice()
+                return
+            problem = _SHELL_ERRORS.get(status, "")
+        if problem and problem != last_problem:
+            logger.warning("Option 'notice_command': %s. Trying again; this node may miss a notice.", problem)
+        last_problem = problem
+        stop.wait(PAUSE)
+
+
+def _run(command: str) -> int:
+    nothing = subprocess.DEVNULL
+    with subprocess.Popen(  # noqa: S602 - the user's own command, which needs pipes
+        command, shell=True, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
+    ) as shell:
+        try:
+            return shell.wait(TIMEOUT)
+        except subprocess.TimeoutExpired:
+            family = Family(shell.pid)
+            family.look()
+            family.kill()
+            os.killpg(shell.pid, signal.SIGKILL)  # the launcher may not have adopted its orphans
+            raise

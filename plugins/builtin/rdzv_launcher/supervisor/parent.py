@@ -1,0 +1,43 @@
+"""Notices the end of a launcher that runs torchrun as its child. SIGTERM ends such a launcher, and goes no further."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+from rdzv_launcher.proc import processes
+
+PAUSE = 0.25
+"""Seconds between two looks."""
+
+LOOKS = 40
+"""So many of the last looks count."""
+
+
+def find_python_parent() -> int | None:
+    """Return the parent if it is a Python program in this process group, as ``subprocess.run()`` leaves it.
+
+    Any other parent may end in a healthy job: a shell after ``nohup``, or a program that starts a new session.
+    """
+    parent = os.getppid()
+    with suppress(OSError):
+        if processes.is_python(parent) and os.getpgid(parent) == os.getpgrp():
+            return parent
+    return None
+
+
+def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event) -> None:
+    """Call ``on_end`` if ``parent`` ends while it waits for its child. Returns at its end, or when ``stop`` is set.
+
+    A program that only submits the job does not wait. One look would not do: a process takes a while to end.
+    """
+    has_waited: deque[bool] = deque(maxlen=LOOKS)
+    while os.getppid() == parent:
+        has_waited.append(processes.waits_for(parent) == "child")
+        if stop.wait(PAUSE):
+            return
+    if 2 * sum(has_waited) >= len(has_waited) > 0:
+        on_end()

@@ -1,0 +1,89 @@
+"""What tells a launcher that its node must leave: SIGTERM, ``notice_command``, or the end of its parent."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from torch.distributed.elastic.multiprocessing import SignalException
+
+from rdzv_engine.for_launcher import DynamicRendezvousHandler
+from rdzv_launcher.private_torch.agent import under_the_launcher
+from rdzv_launcher.rules.status import LauncherResult, exit_status
+from rdzv_launcher.rules.supervise import Work
+from rdzv_launcher.supervisor.notice_command import watch_command
+from rdzv_launcher.supervisor.parent import find_python_parent, watch_parent
+from rdzv_launcher.supervisor.signals import ECHO_SECONDS
+
+logger = logging.getLogger("rdzv_core.torchrun")
+
+COMMAND_NOTICE = 30.0
+"""Seconds of notice after ``notice_command`` if ``leave_notice`` is not set: the shortest that large clouds give."""
+
+TERMINATED = "its launcher got SIGTERM"
+
+
+class Preemption:
+    """Turns each of these into a notice, as far as the options say so."""
+
+    def __init__(self, handler: DynamicRendezvousHandler, clock: Callable[[], float]) -> None:
+        self._handler, self._clock = handler, clock
+        self.sigterm_at: float | None = None
+        """When the launcher got the SIGTERM that it outlives."""
+        self._has_command = False
+        self._is_closed = threading.Event()
+
+    def outlives_sigterm(self, work: Work | None) -> bool:
+        """Return whether the node stays until the workers have saved, or the job ends. A second SIGTERM ends it.
+
+        ``work`` is None unless the workers run or have finished. Safe in a signal handler.
+        """
+        seconds = self._handler.options["leave_notice"]
+        if self.sigterm_at is not None:
+            return self._clock() - self.sigterm_at < ECHO_SECONDS
+        if not seconds or work is None:
+            return False
+        self.sigterm_at = self._clock()
+        if work is not Work.FINISHED:
+            self._handler.give_notice(seconds, TERMINATED)
+        return True
+
+    def end_at_sigterm(self) -> None:
+        """Leave, and raise; unless the options leave it to torch, whose status 1 a scheduler takes for a failed job."""
+        if self._handler.options["fail_when_drained"] or self._handler.options["leave_notice"]:
+            self._handler.post_leave(TERMINATED, kind="preempted")
+            raise terminated()
+
+    def watch_command(self) -> None:
+        """Begin to run ``notice_command``, unless that has happened."""
+        options = self._handler.options
+        if options["notice_command"] and not self._has_command:
+            self._has_command, seconds = True, options["leave_notice"] or COMMAND_NOTICE
+            give_notice = partial(self._handler.give_notice, seconds, "its notice_command says that it must leave")
+            watch = partial(watch_command, options["notice_command"], give_notice, self._is_closed)
+            threading.Thread(target=watch, name="rdzv-notice-command", daemon=True).start()
+
+    def watch_parent(self) -> None:
+        """From now on, take the end of a launcher that waits for this torchrun for SIGTERM."""
+        if self._handler.options["leave_notice"] and (parent := find_python_parent()):
+            watch = partial(watch_parent, parent, self._take_end_of_parent, self._is_closed)
+            threading.Thread(target=watch, name="rdzv-parent", daemon=True).start()
+
+    def close(self) -> None:
+        """End the threads."""
+        self._is_closed.set()
+
+    def _take_end_of_parent(self) -> None:
+        if self.sigterm_at is None:  # Slurm signals all processes, and a second SIGTERM would end the notice
+            logger.warning("The program that has started this torchrun has ended. That counts as SIGTERM.")
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def terminated() -> BaseException:
+    """Return what ends a launcher after SIGTERM."""
+    error: BaseException = SignalException(f"Process {os.getpid()} got SIGTERM.", signal.SIGTERM)
+    return SystemExit(exit_status(None, LauncherResult.TERMINATED)) if under_the_launcher() else error

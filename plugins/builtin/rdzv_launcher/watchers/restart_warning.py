@@ -1,0 +1,35 @@
+"""Says what a restart can destroy, to a job that had none before ``RDZV_OVERRIDE``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from logging import INFO, WARNING
+from typing import Any
+
+from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
+
+
+class RestartWarning(Watcher):
+    """Does anybody see whether the script resumes? ``instead`` says how to end the job in place of a restart."""
+
+    def __init__(self, options: Mapping[str, Any], instead: str) -> None:
+        super().__init__(options)
+        self._instead = instead
+        self._starts = 0
+        self._has_steps = False
+
+    def begin(self, _round: Round, /) -> Iterator[Action]:
+        self._starts += 1
+        if self._starts == 1:
+            text = "A restart runs the script from its first line, so it must load its last checkpoint by itself."
+            yield Say(INFO, f"{text} {self._instead}")
+        elif self._starts == 2 and not self._has_steps:
+            text = (
+                "The workers start again from the first line of the script. They report no steps, so nobody sees "
+                "whether they resume. If they do not load their last checkpoint, they may overwrite or delete it."
+            )
+            yield Say(WARNING, f"{text} {self._instead}")
+
+    def end(self, scene: Scene, /) -> Iterable[Action]:
+        self._has_steps |= any(signs.reports_steps for signs in scene.workers.values())
+        return ()

@@ -1,0 +1,141 @@
+"""Reads torch's counters of collectives in a worker. They are private: see ``private_torch/assumptions.py``.
+
+This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the card, and would
+spoil the capture of a CUDA graph.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import zlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial, wraps
+from typing import Any, NamedTuple
+
+PYTHON_MODULE, NATIVE_MODULE = "torch.distributed.distributed_c10d", "torch._C._distributed_c10d"
+DUMP, DUMP_NCCL = "_dump_fr_trace_json", "_dump_nccl_trace_json"
+"""The functions that read the flight recorders. The second is for the NCCL backend before torch 2.16."""
+
+GRAPHS_MODULE = "torch.cuda.graphs"
+
+BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
+"""The first that is set counts."""
+
+_LONGEST_NAME = 8
+
+
+class Counter(NamedTuple):
+    """The collectives of one backend in one process group."""
+
+    group: str
+    backend: str
+    begun: int
+
+    @property
+    def name(self) -> str:
+        """Short, and the same in all ranks of the group."""
+        group = self.group if len(self.group) <= _LONGEST_NAME else f"{zlib.crc32(self.group.encode()):x}"
+        return group + self.backend[:1]
+
+
+class Status(NamedTuple):
+    """The numbers of the last collectives of one group in a flight recorder. They differ between versions of torch."""
+
+    backend: str
+    enqueued: int
+    completed: int
+
+
+def read_counters() -> list[Counter]:
+    """Return the counters of this process; none until it has joined a process group. This takes microseconds."""
+    world = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
+    found = {}
+    for group, name in world.pg_names.copy().items() if world else ():
+        for device in group._device_types:
+            with suppress(RuntimeError):  # not every backend counts
+                backend = group._get_backend(device)
+                found[name, backend.name()] = backend._get_sequence_number_for_group()
+    return [Counter(*key, begun) for key, begun in found.items()]
+
+
+def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
+    """Return what the flight recorders know of the groups in use; None if there are none, or if they are off."""
+    backends = sorted({counter.backend for counter in counters})
+    dumps = {backend: json.loads(dump(False, False)) for backend in backends if (dump := _recorder(backend))}
+    if not any(dump.get("pg_config") or dump.get("pg_status") for dump in dumps.values()):
+        return None
+    return [
+        Status(backend, int(status["last_enqueued_collective"]), int(status["last_completed_collective"]))
+        for backend, dump in dumps.items()
+        for status in (dump.get("pg_status") or {}).values()
+    ]
+
+
+def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
+    """Return the counters that may have a collective which is not complete.
+
+    Collectives may complete out of order, which a status shows as pending too. With ``exactly``, this goes through the
+    recorder's entries where that is safe. That may take a tenth of a second.
+    """
+    unequal = [status for status in statuses if status.enqueued != status.completed]
+    pending = []
+    for backend in sorted({status.backend for status in unequal}):
+        own = [counter for counter in counters if counter.backend == backend]
+        if backend == "nccl":  # its entries would ask the GPU
+            numbers = {status.enqueued for status in unequal if status.backend == backend}
+            own = [counter for counter in own if counter.begun in numbers]
+        elif exactly and (dump := _recorder(backend)):
+            entries = json.loads(dump(True, True)).get("entries", ())
+            groups = {entry["process_group"][0] for entry in entries if not entry["retired"]}
+            own = [counter for counter in own if counter.group in groups]
+        pending += own
+    return pending
+
+
+def has_open_transfer(counters: Iterable[Counter], statuses: Iterable[Status]) -> bool:
+    """Return whether a ``send`` or ``recv`` of NCCL may not be complete. Its number is not that of a collective.
+
+    Transfers often complete out of order, which looks the same.
+    """
+    numbers = {counter.begun for counter in counters if counter.backend == "nccl"}
+    unequal = (status for status in statuses if status.backend == "nccl" and status.enqueued != status.completed)
+    return any(status.enqueued not in numbers for status in unequal)
+
+
+def waits_blocking(counters: Iterable[Counter]) -> bool:
+    """Return whether NCCL is in use without its watchdog, which is what keeps the statuses."""
+    value = next((os.environ[name] for name in BLOCKING_VARIABLES if name in os.environ), "")
+    return value.lower() in ("1", "y", "yes", "t", "true") and any(counter.backend == "nccl" for counter in counters)
+
+
+class Replays:
+    """Counts the replays of CUDA graphs. torch does not count the collectives in them."""
+
+    def __init__(self) -> None:
+        self._count, self._is_counting = 0, False
+
+    def count(self) -> int:
+        """Return the replays since the first call after torch was imported."""
+        graph = getattr(sys.modules.get(GRAPHS_MODULE), "CUDAGraph", None)
+        if graph is not None and not self._is_counting:
+            replay, self._is_counting = graph.replay, True
+
+            @wraps(replay)
+            def _count_replay(*args: Any, **kwargs: Any) -> Any:
+                self._count += 1
+                return replay(*args, **kwargs)
+
+            graph.replay = _count_replay
+        return self._count
+
+
+def _recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
+    native: Any = sys.modules[NATIVE_MODULE]
+    dump = getattr(native, DUMP_NCCL if backend == "nccl" else DUMP, None)
+    if backend in ("nccl", "gloo"):
+        return dump
+    # Since torch 2.16 each other backend has a recorder too. Its NCCL backend is called nccl2.
+    return partial(dump, backend=backend) if dump and "backend" in (dump.__doc__ or "") else None

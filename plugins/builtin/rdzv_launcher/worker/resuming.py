@@ -1,0 +1,86 @@
+"""Compares a training that resumes with its checkpoint, and says what has changed. It knows no trainer."""
+
+from __future__ import annotations
+
+import logging
+import os
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any
+
+from rdzv_launcher.worker.notes import ResumeWarning, post
+
+logger = logging.getLogger("rdzv_core.worker")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Feed:
+    """How a trainer takes its data. A callback stores it in each checkpoint. 0 stands for an unknown number."""
+
+    batch: int = 0
+    """Samples in one step of the optimizer, over all workers."""
+    samples: int = 0
+    """Samples in one epoch."""
+    steps: int = 0
+    """Steps in one epoch. If the last samples are dropped, they depend on the number of workers too."""
+    epoch: int = 0
+    place: int = 0
+    """Samples of ``epoch`` that are done. Transformers stores these two itself."""
+    left_out: dict[str, int] = field(default_factory=dict)
+    """The samples that resumes have left out, by where that was."""
+
+    def stored(self) -> dict[str, Any]:
+        """Return plain values, which load without rdzv-core."""
+        return asdict(self)
+
+    @classmethod
+    def read(cls, stored: object) -> Feed:
+        """Read what :meth:`stored` has returned, also in a later release. Anything else is unknown."""
+        if not isinstance(stored, dict):
+            return cls()
+        names = (one.name for one in fields(cls))
+        return cls(**{name: stored[name] for name in names if type(stored.get(name)) is type(getattr(cls(), name))})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Change:
+    """What a resume does to the training. Batches are 0 if they are unknown."""
+
+    step: int
+    batch_before: int = 0
+    batch: int = 0
+    repeated: int = 0
+    left_out: int = 0
+    why: str = ""
+    """A sentence on how the trainer comes to repeat samples, or to leave some out."""
+
+    def describe(self) -> str:
+        """Return what has changed, with the numbers and the remedy; empty if nothing has."""
+        said = []
+        if self.batch_before and self.batch and self.batch_before != self.batch:
+            said.append(f"The global batch was {self.batch_before:,} samples, and is {self.batch:,} now.")
+        counts = {"repeats": self.repeated, "leaves out": self.left_out}
+        if effects := [f"{verb} about {count:,} samples" for verb, count in counts.items() if count > 0]:
+            said += [self.why, f"So it {' and '.join(effects)}."]
+        if not said:
+            return ""
+        return (
+            f"The resume after step {self.step:,} changes the training. {' '.join(said)} Keep the global batch "
+            "constant, and let the place in the data follow from the step: see docs/resumable.md."
+        )
+
+
+def announce(change: Change, left_out: dict[str, int]) -> None:
+    """Warn of a change, once on each node. Tell the launcher of it, and of all that was ``left_out`` so far."""
+    text, total = change.describe(), sum(left_out.values())
+    if text and os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.warning("RendezvousCallback: %s", text)
+    if text or total:
+        post(ResumeWarning(text or f"Earlier resumes of this training have left out about {total:,} samples.", total))
+
+
+def length(thing: Any) -> int:
+    """Return the length of a dataset or a loader; 0 if it has none."""
+    try:
+        return len(thing)
+    except (TypeError, NotImplementedError):
+        return 0

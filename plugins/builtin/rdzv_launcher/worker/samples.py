@@ -1,0 +1,151 @@
+"""The memory in which each worker leaves its last sample for the launcher: its counts of collectives, and more.
+
+It is apart from the board, whose size workers of earlier releases rely on. It begins with the launcher's
+:class:`Request`. A sample is JSON with a checksum, so nobody needs a lock.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import struct
+import zlib
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from rdzv_launcher.worker.board import find_memory, share_memory
+
+VARIABLE = "RDZV_WORKER_SAMPLES"
+"""Tells the workers where the memory is, as the board's variable does."""
+
+INTERVAL = 0.5
+"""Seconds between two samples."""
+
+_REQUEST, _HEAD = struct.Struct("=di?"), struct.Struct("=II")
+_START, _SLOT = 64, 64 * 1024
+
+
+class Request(NamedTuple):
+    """What the launcher asks of the workers."""
+
+    patience: float
+    """Seconds for which the counts must stand still before a worker looks closer, which costs more."""
+    launcher: int
+    """Its process id."""
+    enters_workers: bool
+    """It lets each Python that it starts import ``rdzv_core.worker``."""
+
+
+class Stage(IntEnum):
+    """How far a process has got. A worker may have several Pythons, and the one that has got furthest is sampled."""
+
+    STARTED = 0
+    HAS_TORCH = 1
+    JOINED = 2
+    """It has joined a process group."""
+
+
+class Awaited(IntEnum):
+    """Whom the main thread of a worker waits for, if it waits."""
+
+    UNKNOWN = 0
+    PEERS = 1
+    """In a collective, a transfer or the store, or while a group is set up or ended."""
+    LOADER = 2
+    TASK = 3
+    """A thread, a future, a pool or a child process of its own."""
+    EXIT = 4
+    """Python ends, so this sample is the last. A group that still exists is ended now."""
+
+
+class Gap(IntEnum):
+    """Something that a program does, and that torch's counters do not show."""
+
+    BLOCKING_WAIT = 0
+    CUDA_GRAPHS = 1
+    TRANSFERS = 2
+
+
+class Sample(NamedTuple):
+    """What the thread in a worker has seen last. Times are those of ``time.monotonic()``."""
+
+    pid: int
+    at: float
+    counted_at: float
+    """When it began its last collective, saw one complete, or replayed a CUDA graph."""
+    moved_at: float
+    """When its main thread last moved through the program."""
+    begun: dict[str, int]
+    """How many collectives it has begun, by group."""
+    pending: list[str]
+    """The groups in which one may not be complete."""
+    is_readable: bool = True
+    """Whether torch tells which collectives are complete."""
+    stack: str = ""
+    """That of the main thread, as ``faulthandler`` writes it; empty while the counts change."""
+    traffic: int = 0
+    """Only workers before 0.1.9 set it."""
+    stage: int = Stage.JOINED
+    awaited: int = Awaited.UNKNOWN
+    polls: bool = False
+    """Its main thread seems to be in a loop that only polls."""
+    threads: Sequence[int] = ()
+    """The kernel's ids of its Python threads."""
+    gaps: Sequence[int] = ()
+    """Each :class:`Gap` that it has shown so far."""
+
+
+class Samples:
+    """The shared memory."""
+
+    def __init__(self, memory: mmap.mmap) -> None:
+        self._memory = memory
+
+    @property
+    def request(self) -> Request:
+        """What the launcher asks."""
+        return Request(*_REQUEST.unpack_from(self._memory))
+
+    def write(self, rank: int, sample: Sample) -> None:
+        """Replace the sample of a worker."""
+        for shorter in (sample, sample._replace(stack=""), Sample(*sample[:4], {}, [], is_readable=False)):
+            if len(data := json.dumps(shorter).encode()) <= _SLOT - _HEAD.size:
+                start, data = self._start(rank), _HEAD.pack(len(data), zlib.crc32(data)) + data
+                self._memory[start : start + len(data)] = data
+                return
+
+    def read(self, rank: int) -> Sample | None:
+        """Return the sample of a worker; None if it has written none, or is writing one."""
+        start = self._start(rank) + _HEAD.size
+        size, checksum = _HEAD.unpack_from(self._memory, start - _HEAD.size)
+        data = self._memory[start : start + size]
+        return Sample(*json.loads(data)[: len(Sample._fields)]) if size and zlib.crc32(data) == checksum else None
+
+    def _start(self, rank: int) -> int:
+        return _START + rank * _SLOT % (len(self._memory) - _START)
+
+
+class LauncherSamples(Samples):
+    """New memory, which the workers that this process starts next will find.
+
+    Raises:
+        OSError: The system has no shared memory to give.
+    """
+
+    def __init__(self, run_id: str, workers: int, request: Request) -> None:
+        self._descriptor = share_memory(VARIABLE, run_id, _START + workers * _SLOT)
+        super().__init__(mmap.mmap(self._descriptor, 0))
+        _REQUEST.pack_into(self._memory, 0, *request)
+
+    def close(self) -> None:
+        """Let no more workers find it. It can still be read."""
+        os.environ.pop(VARIABLE, None)
+        os.close(self._descriptor)
+
+
+def find_samples() -> Samples | None:
+    """Open the memory of this worker's launcher; None if it wants no samples."""
+    memory = find_memory(VARIABLE)
+    return None if memory is None else Samples(memory)

@@ -1,0 +1,105 @@
+"""Lets a worker outlive a SIGTERM that has reached its launcher too: Slurm sends it to all processes of a job.
+
+A handler in Python would not run while the worker hangs in a collective, so the launcher could not stop it. Instead,
+faulthandler's handler writes to a pipe, and a thread reads that. A handler that the program sets later replaces it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import faulthandler
+import mmap
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from functools import cache, partial
+from time import monotonic, sleep
+from types import FrameType
+
+from rdzv_launcher.worker.board import Board, Sigterm, find_board
+
+PATIENCE = 2.0
+"""Seconds in which the launcher must say that it got the signal too."""
+
+_deferring: set[int] = set()
+"""Has the id of this process once its thread runs."""
+
+
+@cache  # once is enough
+def defer_sigterm(board: Board, is_released: Callable[[], bool] = lambda: False) -> None:
+    """From now on, SIGTERM ends this process only when the launcher does not take it as a notice."""
+    if board.sigterm == Sigterm.ENDS or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL or os.getpid() in _deferring:
+        return
+    _deferring.add(os.getpid())
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    faulthandler.register(signal.SIGTERM, writer, all_threads=False)
+    os.register_at_fork(after_in_child=_restore)  # a child lacks the thread, and so does a process that ends
+    atexit.register(_restore)
+    threading.Thread(target=_deliver, args=(board, reader, is_released), name="rdzv-sigterm", daemon=True).start()
+
+
+def withhold_from_handler() -> None:
+    """Let the present handler of SIGTERM miss a signal that is a notice. A trainer's would stop without saving."""
+    board, handler = find_board(), signal.getsignal(signal.SIGTERM)
+    if board is None or board.sigterm == Sigterm.ENDS or not callable(handler):
+        return
+
+    def unless_notice(number: int, frame: FrameType | None) -> None:
+        if not _is_notice(board):
+            handler(number, frame)
+
+    if threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, unless_notice)
+
+
+def protect_loaders() -> None:
+    """Before a fork: if the child is a process of a DataLoader, let it outlive the signal too.
+
+    torch gives these a handler of its own, whatever they inherit, and has no hook for that.
+    """
+    if "multiprocessing.util" in sys.modules and "torch.utils.data._utils.signal_handling" in sys.modules:
+        _protect_loaders_of(os.getpid())
+
+
+@cache  # once for each process
+def _protect_loaders_of(_pid: int) -> None:
+    board, handling = find_board(), sys.modules["torch.utils.data._utils.signal_handling"]
+    set_handlers = getattr(handling, "_set_worker_signal_handlers", None)
+    if board is None or board.sigterm == Sigterm.ENDS or set_handlers is None:
+        return
+    parent_exits = mmap.mmap(-1, 1)
+
+    def set_handlers_and_defer() -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        set_handlers()
+        defer_sigterm(board, lambda: bool(parent_exits[0]))
+
+    # At exit, multiprocessing runs this, sends SIGTERM to the processes that are left, and waits for them.
+    sys.modules["multiprocessing.util"].Finalize(None, partial(parent_exits.write_byte, 1), exitpriority=0)
+    vars(handling)["_set_worker_signal_handlers"] = set_handlers_and_defer
+
+
+def _is_notice(board: Board, is_released: Callable[[], bool] = lambda: False) -> bool:
+    deadline = monotonic() + PATIENCE
+    while board.sigterm == Sigterm.MAY_BE_NOTICE and monotonic() < deadline and not is_released():
+        sleep(0.01)
+    # A killed launcher stops no worker.
+    return board.sigterm == Sigterm.IS_NOTICE and not is_released() and find_board() is not None
+
+
+def _deliver(board: Board, reader: int, is_released: Callable[[], bool]) -> None:
+    os.read(reader, 1)
+    while _is_notice(board, is_released):
+        sleep(0.05)
+    if is_released():
+        os._exit(0)  # as torch's handler does: the parent takes any other end for an error
+    _restore()
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _restore() -> None:
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        faulthandler.unregister(signal.SIGTERM)

@@ -1,0 +1,164 @@
+"""The thread that takes samples in a worker, if its launcher wants them."""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from time import monotonic
+from types import FrameType
+
+from rdzv_launcher.worker import collectives
+from rdzv_launcher.worker.frames import find_awaited, is_in, may_wait_for_gpu
+from rdzv_launcher.worker.main_thread import MainThreadProbe, describe
+from rdzv_launcher.worker.samples import INTERVAL, Awaited, Gap, Sample, Samples, Stage
+
+FIRST_INTERVAL = 0.05
+"""Seconds between two looks for the first process group."""
+
+_OF_GRADIENTS = ("torch.autograd.", "torch.nn.parallel.")
+
+
+class Sampler:
+    """Takes the samples of this process. While it begins collectives, each costs only a look at the counters."""
+
+    def __init__(self, main_thread: MainThreadProbe, patience: float) -> None:
+        self._main_thread, self._patience = main_thread, patience
+        self._replays = collectives.Replays()
+        self._counts: tuple[list[collectives.Counter], int] | None = None
+        self._statuses: list[collectives.Status] | None = None
+        self._pending: list[collectives.Counter] | None = None
+        """Once it was found exactly."""
+        self._counted_at = self._moved_at = 0.0
+        self._gaps: set[Gap] = set()
+
+    def take(self, now: float, stage: Stage) -> Sample:
+        """Return a new sample."""
+        counters = collectives.read_counters()
+        before, self._counts = self._counts, (counters, self._replays.count())
+        if self._counts[1]:
+            self._gaps.add(Gap.CUDA_GRAPHS)
+        if collectives.waits_blocking(counters):
+            self._gaps.add(Gap.BLOCKING_WAIT)
+        begun = {counter.name: counter.begun for counter in counters}
+        sample = Sample(os.getpid(), now, now, now, begun, [], stage=stage, gaps=sorted(self._gaps))
+        if self._counts == before:
+            return self._look_closer(sample, counters, now)
+        self._statuses, self._counted_at = None, now
+        self._main_thread.forget()
+        return sample
+
+    def _look_closer(self, sample: Sample, counters: list[collectives.Counter], now: float) -> Sample:
+        found = collectives.read_statuses(counters)
+        if (statuses := found or []) != self._statuses:
+            self._statuses, self._pending, self._counted_at = statuses, None, now
+        if self._pending is None and now - self._counted_at >= self._patience:
+            self._pending = collectives.find_pending(counters, statuses, exactly=True)
+        if (pending := self._pending) is None:
+            pending = collectives.find_pending(counters, statuses, exactly=False)
+        frames = self._main_thread.frames()
+        awaited = Awaited.PEERS if pending else find_awaited(frames)
+        if not pending and (awaited is Awaited.PEERS or self._waits_blocking(frames)):
+            # As in recv() of gloo, or while NCCL connects: no recorder shows these.
+            awaited, pending = Awaited.PEERS, counters
+        if collectives.has_open_transfer(counters, statuses):
+            self._gaps.add(Gap.TRANSFERS)
+            if awaited is Awaited.UNKNOWN and may_wait_for_gpu(frames):
+                awaited = Awaited.PEERS
+        if self._main_thread.has_moved(frames, now):
+            self._moved_at = now
+        return sample._replace(
+            counted_at=self._counted_at,
+            moved_at=self._moved_at,
+            pending=[counter.name for counter in pending],
+            # NCCL's recorder begins when it has connected.
+            is_readable=found is not None or sum(sample.begun.values()) < 2 or Gap.BLOCKING_WAIT in self._gaps,
+            stack=describe(frames),
+            awaited=awaited,
+            polls=self._main_thread.polls,
+            threads=[thread.native_id for thread in threading.enumerate() if thread.native_id],
+        )
+
+    def _waits_blocking(self, frames: Sequence[FrameType]) -> bool:
+        """With blocking waits nothing is ever pending, and DDP waits where it adds up the gradients."""
+        return Gap.BLOCKING_WAIT in self._gaps and any(is_in(frame, _OF_GRADIENTS) for frame in frames[:1])
+
+
+def start(samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
+    """Take samples, unless another process of the worker has got as far as this one.
+
+    ``on_join`` is called if this is the one that joins a process group. The thread is unknown to ``threading``, so no
+    program waits for it.
+    """
+    if _stage_of_another(samples, rank) != Stage.JOINED:
+        _Watch(samples, rank, on_join)
+
+
+def _stage_of_another(samples: Samples, rank: int) -> int:
+    """Return the stage of the living process that has written the last sample; -1 if there is none but this one."""
+    sample = samples.read(rank)
+    is_of_another = sample is not None and sample.pid != os.getpid() and os.path.exists(f"/proc/{sample.pid}")
+    return sample.stage if sample is not None and is_of_another else -1
+
+
+def _own_stage() -> Stage:
+    if collectives.read_counters():
+        return Stage.JOINED
+    return Stage.HAS_TORCH if "torch" in sys.modules else Stage.STARTED
+
+
+class _Watch:
+    def __init__(self, samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
+        self._samples, self._rank, self._on_join = samples, rank, on_join
+        self._pid, self._stage = os.getpid(), Stage.STARTED
+        self._may_end, self._has_ended = _thread.allocate_lock(), _thread.allocate_lock()
+        self._may_end.acquire()
+        self._has_ended.acquire()
+        atexit.register(self._end)
+        _thread.start_new_thread(self._run, ())
+
+    def _end(self) -> None:
+        """A thread that is inside torch when the interpreter ends would abort the process."""
+        if self._pid == os.getpid():
+            self._may_end.release()
+            self._has_ended.acquire(timeout=5)
+
+    def _run(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the program's threads
+        try:
+            self._sample()
+        except Exception:  # another torch may raise anything. The silence of this thread would look like a hang
+            with suppress(Exception):
+                if self._is_furthest():
+                    self._write(Sample(self._pid, 0.0, 0.0, 0.0, {}, [], is_readable=False, stage=self._stage))
+        finally:
+            self._has_ended.release()
+
+    def _sample(self) -> None:
+        sampler, due = Sampler(MainThreadProbe(), self._samples.request.patience), 0.0
+        while (stage := _own_stage()) is not Stage.JOINED:
+            self._stage = stage
+            if (now := monotonic()) >= due and self._is_furthest():
+                self._write(sampler.take(now, stage))
+                due = now + INTERVAL
+            if self._may_end.acquire(timeout=FIRST_INTERVAL):
+                return
+        self._stage = stage
+        if not self._is_furthest():
+            return
+        self._on_join()
+        self._write(sampler.take(monotonic(), stage))
+        while not self._may_end.acquire(timeout=INTERVAL):
+            self._write(sampler.take(monotonic(), stage))
+        self._write(sampler.take(monotonic(), stage)._replace(stack="", awaited=Awaited.EXIT))
+
+    def _is_furthest(self) -> bool:
+        return _stage_of_another(self._samples, self._rank) < self._stage
+
+    def _write(self, sample: Sample) -> None:
+        self._samples.write(self._rank, sample)

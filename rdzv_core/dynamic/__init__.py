@@ -1,1 +1,0 @@
-"""The implementation of ``DynamicRendezvousHandler``. All of it is private."""

@@ -1,0 +1,87 @@
+"""Tokens in an exception reach no store, and other errors stay readable."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.endpoint import parse_endpoint
+from rdzv_core.text import mask_secrets
+from rdzv_engine.node.workers import storable
+
+SECRET = "Zq8xW3vT1rLm"
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "HF_TOKEN=@ python train.py",
+        "export WANDB_API_KEY='@'",
+        "AWS_ACCESS_KEY_ID=@ AZURE_OPENAI_KEY=@ GITHUB_PAT=@",
+        "login(token='@', repo='a/b')",
+        "use_auth_token = @",
+        "os.environ['HF_TOKEN'] = '@'",
+        "Client(api_key=@)",
+        "Client(apiKey=b'@')",
+        "train.py --token @ --lr 1",
+        "train.py --hf-token=@ --api-key '@' --password @",
+        "Command '['hf', 'login', '--token', '@']' returned non-zero exit status 1.",
+        "Invalid header: Bearer @",
+        "Invalid header value b'Bearer @'",
+        "Authorization: Basic @",
+        "{'Authorization': 'Bearer @', 'Accept': '*/*'}",
+        "X-Api-Key: @",
+        "Invalid token: @",
+        "{'hf_token': '@', 'password': '@', 'lr': 0.1}",
+        '{"accessToken":"@","client_secret": "@"}',
+        r'"{\"api_key\": \"@\"}"',
+        "https://b.example/a?X-Amz-Credential=@&X-Amz-Expires=60&X-Amz-Signature=@",
+        "https://b.example/a?X-Goog-Signature=@ (403)",
+        "https://b.example/a?Expires=1&Signature=@&Key-Pair-Id=K1",
+        "https://b.example/a?sv=2024&sig=@",
+        "url=https%3A%2F%2Fb.example%2Fa%3Fa%3D1%26X-Amz-Signature%3D@",
+        "AccountName=a;AccountKey=@",
+        "SharedAccessSignature=@",
+    ],
+)
+def test_a_token_is_masked_and_the_rest_stays(form: str):
+    masked = form.replace("@", "***")
+    assert mask_secrets(form.replace("@", SECRET)) == mask_secrets(masked) == masked
+
+
+@pytest.mark.parametrize("start", ["hf_", "ghp_", "sk-", "eyJ0123456789."])
+def test_a_token_of_a_known_form_needs_no_name(start: str):
+    assert mask_secrets(f"401 for {start}{SECRET * 3}, retry") == "401 for ***, retry"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "max_tokens=512 max_new_tokens=1048576 tokenizer=gpt2 eos_token_id=128009",
+        "pad_token=None, eos_token='</s>', unk_token='UNK', token=None, token=50256",
+        "{'bos_token': '<s>', 'token': '<pad>', 'key': 'loss'}",
+        "unexpected token ';'",
+        "Unexpected token: foo",
+        "KeyError: 'key'",
+        "KeyError: 'HF_TOKEN'",
+        "missing columns ['token', 'label']",
+        "key=model.layers.0.weight sort_key=length",
+        "Token is required (`token=True`), but no token found.",
+        "argument --token: expected one argument",
+        "--token is required; pass --token or set HF_TOKEN",
+        "HF_TOKEN: not set",
+        "Bearer token is missing",
+        "wrong signature: forward(x, y)",
+        "no attribute hf_hub_download_with_a_long_name",
+    ],
+)
+def test_an_ordinary_error_stays(text: str):
+    assert mask_secrets(text) == text
+
+
+def test_a_text_is_masked_before_it_is_cut_for_the_store():
+    for size in range(20, 60):
+        assert SECRET[:3] not in storable(f"cannot reach s://ann:{SECRET}@db, Bearer\n{SECRET}", size)
+
+
+def test_a_path_may_look_like_a_token():
+    assert parse_endpoint("s://h/token=words", default_port=1, schemes=("s",)).path == "/token=words"

@@ -1,0 +1,295 @@
+"""Reads the stanzas under ``tables/`` and plays them on ``decide``.
+
+A stanza is a title and indented lines. Lines set the scene, each until another of its kind:
+
+    rules 2:4                           keep-alive every 5 s, dead after 15 s
+    policy last_call=30 regroup=0.5     what is not named has its default; regroup has 0.5
+    round 3: a, b lost=1                the register names round 3, id r3, whose members are a (rank 0) and b
+    round 3: a, b closed=failed         the run is closed with this outcome, ``success`` if none is given
+    round 3: a, b drained=host-b        this host, or node id, must stay out
+    empty                               there is no register
+    unreadable / readable               the pages of the round cannot, can be read
+    round 3: a, b once excused          its members have a fixed size and no restarts; one has left after SIGTERM
+    live: a left=3, b done              the roster, in order of arrival
+    live: a rejoins, b final stopped    launchers of today: done; failed with no restart left, and all is reported
+    round 1: a, b notice=60             a member has given notice
+    live: a saved, b leaves=60          its workers have saved; it gives notice
+    live: a vouches=1                   it has heard that rank 1 lives, but cannot reach the store
+    withdrawn: c                        tombstones
+    seen done: c                        the leader has seen these report that they have finished
+    unfit / fit                         the leader may not, may take silence for death
+    new leader                          forget the timers
+
+``at 7`` asks for the decision at that time of the leader's clock, and the line after ``->`` is its answer. What a
+decision writes is the register of the lines below it, as in life; after ``at 7, not written`` it is not.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from rdzv_engine.machine.decide import Decision, Fresh, Timers, decide
+from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, Claim, Record
+from rdzv_engine.machine.register import ONLY_ONCE, Bootstrap, Closed, Exclusion, Outlook, Register
+from rdzv_engine.machine.report import Evidence, Notice, Report
+from rdzv_engine.machine.rules import Policy, Rules
+from rdzv_engine.machine.standing import View
+
+FLAGS = {"steady", "done", "new", "rejoins", "failed", "victim", "final", "stopped", "once"}
+FLAGS |= {"rollcall", "closed", "excused", "planned", "restart", "saved"}
+LEADER = "leader"
+AT = "2026-11-30 12:00:00 UTC"
+
+
+@dataclass(frozen=True)
+class Stanza:
+    title: str
+    line: int
+    lines: tuple[str, ...]
+
+
+def stanzas(path: Path) -> Iterator[Stanza]:
+    """Read a table; comments are passed over."""
+    title, begun, lines = "", 0, []
+    for number, line in enumerate([*path.read_text().splitlines(), "end"], start=1):
+        if not line.strip() or line.startswith("#"):
+            continue
+        if line.startswith(" "):
+            lines.append(line.strip())
+            continue
+        if title:
+            yield Stanza(title, begun, tuple(lines))
+        title, begun, lines = line.strip(), number, []
+
+
+@dataclass
+class Scene:
+    """What the lines above have set."""
+
+    rules: Rules = field(default_factory=lambda: Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0))
+    policy: Policy = field(default_factory=lambda: Policy(regroup=0.5))
+    register: Register | None = None
+    members: dict[str, int] = field(default_factory=dict)
+    readable: bool = True
+    live: str = ""
+    withdrawn: frozenset[str] = frozenset()
+    seen_done: frozenset[str] = frozenset()
+    fit: bool = True
+    timers: Timers = field(default_factory=Timers)
+    words: int = 0
+
+    def play(self, line: str) -> str | None:
+        """Take in a line; answers what ``at`` was answered."""
+        verb, _, rest = line.partition(" ")
+        rest = rest.strip()
+        match verb.rstrip(":"):
+            case "rules":
+                self.rules = rules(rest)
+            case "policy":
+                self.policy = replace(Policy(regroup=0.5), **{k: _number(v) for k, v in _pairs(rest)})
+            case "round":
+                self._round(rest)
+            case "empty":
+                self.register, self.members = None, {}
+            case "unreadable":
+                self.readable = False
+            case "readable":
+                self.readable = True
+            case "live":
+                self.live = rest
+            case "withdrawn":
+                self.withdrawn = frozenset(_names(rest))
+            case "seen":
+                self.seen_done = frozenset(_names(rest.partition(":")[2]))
+            case "fit" | "unfit":
+                self.fit = verb == "fit"
+            case "new":
+                self.timers = Timers()
+            case "at":
+                now, _, how = rest.partition(",")
+                return self._decide(float(now), written="not written" not in how)
+            case _:
+                raise ValueError(f"no such line: {line}")
+        return None
+
+    def _round(self, rest: str) -> None:
+        number, _, said = rest.partition(":")
+        ids, changes = _split_words(said)
+        self.members = {node_id: rank for rank, node_id in enumerate(ids)}
+        self.readable = True
+        self.register = Register(
+            life="life",
+            revision=10,
+            write_id="before",
+            rules=self.rules,
+            round=int(number),
+            round_id=f"r{int(number)}",
+            world=len(ids),
+            bootstrap=Bootstrap(addr="h", port=1),
+        )
+        if outcome := changes.pop("closed", None):
+            closed = Closed(by="b", outcome=outcome, reason="all is done", at=AT)
+            self.register = replace(self.register, closed=closed)
+        if drained := changes.pop("drained", None):
+            self.register = replace(self.register, drained={drained: Exclusion(reason="it is faulty")})
+        if seconds := changes.pop("notice", None):
+            self.register = replace(self.register, notice=Notice(seconds=float(seconds), reason="a host leaves"))
+        if other := changes.pop("rules", None):
+            self.register = replace(self.register, rules=rules(other))
+        if changes.pop("once", None):
+            self.register = replace(self.register, round_id=self.register.round_id + ONLY_ONCE)
+        flags = {name: bool(changes.pop(name, None)) for name in ("rollcall", "excused", "planned", "restart")}
+        self.register = replace(self.register, **flags, **{k: int(v) for k, v in changes.items()})
+
+    def records(self) -> tuple[Record, ...]:
+        return tuple(record(text, self.rules) for text in self.live.split(",") if text.strip())
+
+    def view(self) -> View:
+        members = self.members if self.readable else None
+        if self.register is None or not self.register.round_id:
+            members = None
+        return View(
+            register=self.register,
+            records=self.records(),
+            withdrawn=self.withdrawn,
+            members=members,
+            seen_done=self.seen_done,
+            fit=self.fit,
+        )
+
+    def _decide(self, now: float, *, written: bool) -> str:
+        self.words += 1
+        fresh = Fresh(life="new-life", round_id=f"new-{self.words}", write_id=f"w{self.words}", by=LEADER, at=AT)
+        decision = decide(self.view(), self.rules, self.policy, self.timers, now, fresh)
+        before = self.register
+        self.timers = decision.timers
+        if decision.register is not None and written:
+            self.register = decision.register
+            if decision.seats:
+                self.members = {node_id: rank for rank, node_id in enumerate(decision.seats)}
+                self.readable = True
+        return told(decision, before)
+
+
+def rules(text: str) -> Rules:
+    low, _, high = text.partition(":")
+    return Rules(min_nodes=int(low), max_nodes=int(high or low), interval=5.0, ttl=15.0)
+
+
+def record(text: str, default: Rules) -> Record:
+    """Read one node: ``a left=3 claim=4/r4 steady done wants=1:2``."""
+    (node_id, *_), changes = _split_words(text)
+    wants = rules(changes["wants"]) if "wants" in changes else default
+    number, _, round_id = changes.get("claim", "").partition("/")
+    has_failed = not changes.keys().isdisjoint(("failed", "victim", "final"))
+    report = Report(
+        round=1,
+        failure=("it lost a peer" if "victim" in changes else "it crashed") if has_failed else "",
+        evidence=Evidence.LOST_PEER if "victim" in changes else Evidence.OWN_ERROR,
+        vouches=(int(changes["vouches"]),) if "vouches" in changes else (),
+        notice=Notice(seconds=float(changes["leaves"]), reason="it is preempted") if "leaves" in changes else None,
+        **{name: name in changes for name in ("final", "stopped", "rejoins", "saved")},
+    )
+    has_report = report != Report(round=1)
+    attributes = {"job": JOB_ATTRIBUTE, "command": COMMAND_ATTRIBUTE, "once": ONCE_ATTRIBUTE}
+    return Record(
+        node_id=node_id,
+        seq=1,
+        addr=f"host-{node_id}",
+        pid=1,
+        local_id=0,
+        last_round=int(changes.get("left", 0)),
+        claim=Claim(round=int(number), round_id=round_id) if number else None,
+        after=changes.get("after", ""),
+        steady="steady" in changes,
+        done="done" in changes or (report.rejoins and "left" not in changes),
+        minor=int(changes.get("minor", 3 if has_report or "new" in changes else 0)),
+        attrs={attribute: changes[name] for name, attribute in attributes.items() if name in changes},
+        report=report if has_report else Report(),
+        min_nodes=wants.min_nodes,
+        max_nodes=wants.max_nodes,
+    )
+
+
+def told(decision: Decision, before: Register | None) -> str:
+    """A decision on one line."""
+    after = decision.register
+    again = "" if decision.wake_at is None else f", again at {decision.wake_at:g}"
+    if after is None:
+        return f"nothing{again}: {decision.why}"
+    same_life = before is not None and before.life == after.life
+    assert after.revision == (before.revision if same_life else 0) + 1
+    if after.closed is not None:
+        return f"closed, {after.closed.outcome}: {after.closed.reason}"
+    if decision.seats:
+        marks = {f" command={after.command}": after.command, " free": after.follows_loss, " once": after.fails_at_loss}
+        marked = "".join(mark for mark, applies in marks.items() if applies)
+        return f"round {after.round}: {', '.join(decision.seats)}{marked} | {after.reason}"
+    if before is not None and after.rollcall and not before.rollcall:
+        return f"rollcall{again}: {after.reason}"
+    if before is not None and after.done != before.done:
+        return f"listed as finished{again}: bits {after.done}"
+    if after.notice is not None and not after.disturbed:
+        return f"notice of {after.notice.seconds:g} s: {after.reason}"
+    counts = "restart " * (after.restart and after.notice is not None) + f"waiting={after.waiting} lost={after.lost}"
+    outlook = "" if after.outlook is Outlook.READY else f" {after.outlook.value}"
+    return f"told {counts}{outlook}{again}: {after.reason}".removesuffix(": ")
+
+
+def _split_words(text: str) -> tuple[list[str], dict[str, str]]:
+    """Names before the first ``key=value`` or flag, and those."""
+    ids, changes = [], {}
+    for word in re.split(r"[,\s]+", text.strip()):
+        key, equals, value = word.partition("=")
+        if equals:
+            changes[key] = value
+        elif key in FLAGS:
+            changes[key] = "success" if key == "closed" else "1"
+        elif key:
+            ids.append(key)
+    return ids, changes
+
+
+def _pairs(text: str) -> Iterator[tuple[str, str]]:
+    for word in text.split():
+        key, _, value = word.partition("=")
+        yield key, value
+
+
+def _number(text: str) -> float | str:
+    return float(text) if re.fullmatch(r"[\d.]+", text) else text
+
+
+def _names(text: str) -> list[str]:
+    return [name for name in re.split(r"[,\s]+", text) if name]
+
+
+def play(stanza: Stanza) -> tuple[str, ...]:
+    """The stanza's lines, with each answer as it really is."""
+    scene, lines = Scene(), []
+    for line in stanza.lines:
+        if line.startswith("->"):
+            continue
+        lines.append(line)
+        answer = scene.play(line)
+        if answer is not None:
+            lines.append(f"-> {answer}")
+    return tuple(lines)
+
+
+def rewritten(path: Path) -> str:
+    """The table with each answer as it really is; comments and blank lines stay."""
+    actual = {s.line: iter([line for line in play(s) if line.startswith("->")]) for s in stanzas(path)}
+    answers: Iterator[str] = iter(())
+    out = []
+    for number, line in enumerate(path.read_text().splitlines(), start=1):
+        answers = actual.get(number, answers)
+        if line.strip().startswith("->"):
+            continue
+        out.append(line)
+        if re.match(r"\s+at ", line):
+            out.append(f"  {next(answers)}")
+    return "\n".join(out) + "\n"

@@ -1,0 +1,247 @@
+"""How the entries of a history add up."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rdzv_command.screen import account_lines
+from rdzv_core.events import (
+    Event,
+    MembersLost,
+    NodeFailed,
+    NoticeGiven,
+    ProgressResumed,
+    RoundDecided,
+    RoundStalled,
+    RunClosed,
+)
+from rdzv_core.runs import Account, Cost, read_account, read_events
+from rdzv_core.text import show_duration
+from rdzv_engine.history.entries import KINDS, encode_event
+from rdzv_engine.history.stored_totals import add_up
+
+_writers = count()
+
+
+def event(kind: type[Event], second: int = 0, **facts: Any) -> Event:
+    at = time.strftime("%Y-%m-%d %H:%M:%S.000 UTC", time.gmtime(second))
+    return kind(run_id="job", node_id=f"n{next(_writers)}", backend="redis", at=at, **facts)
+
+
+def begins(number: int, idle: float = 0.0, short: float = 0.0, job: str = "a") -> Event:
+    return event(RoundDecided, round=number, round_id=f"{job}{number}", world=2, reason="", idle=idle, short=short)
+
+
+def lost(number: int, *hosts: str) -> Event:
+    return event(MembersLost, round=number, lost=len(hosts), hosts=hosts, node_ids=tuple(f"id-{h}" for h in hosts))
+
+
+def notice(number: int, host: str) -> Event:
+    return event(NoticeGiven, round=number, reason="", hosts=(host,), node_ids=(f"id-{host}",))
+
+
+def failed(number: int, host: str = "") -> Event:
+    return event(NodeFailed, round=number, host=host, reason="")
+
+
+def hung(number: int, host: str, seconds: float) -> Event:
+    return event(RoundStalled, round=number, host=host, reason="", seconds=seconds)
+
+
+def resumed(number: int, outage: float, since: int | None = None, repeated: int | None = None) -> Event:
+    since = number - 1 if since is None else since
+    return event(ProgressResumed, round=number, rank=0, outage=outage, last_round=since, repeated=repeated)
+
+
+def ends(second: int, outcome: str = "success") -> Event:
+    return event(RunClosed, second, by="n", outcome=outcome, reason="")
+
+
+def account(*events: Event, now: float | None = None) -> Account:
+    return read_account([encode_event(one) for one in events], now)
+
+
+CASES = {
+    "a loss, and the wait for a replacement": (
+        [lost(1, "a", "b"), begins(2, idle=50, short=45), resumed(2, 60)],
+        {"loss": (2, 1, 15), "waiting": (0, 0, 45)},
+        True,
+    ),
+    "a crash beside a loss is a fault, and no restart": (
+        [lost(1, "a"), failed(1, "b"), begins(2, idle=2), resumed(2, 10)],
+        {"loss": (1, 1, 10), "failure": (1, 0, None)},
+        True,
+    ),
+    "a node that has given notice is not lost, whatever the next leader says": (
+        [notice(1, "a"), lost(1, "a"), lost(1, "a", "b"), begins(2), resumed(2, 8)],
+        {"loss": (1, 0, None), "notice": (1, 1, 8)},
+        True,
+    ),
+    "without steps, only what the leader has seen is known": (
+        [hung(1, "a", 600), begins(2, idle=3)],
+        {"hang": (1, 1, 603)},
+        False,
+    ),
+    "with steps, the time of a hang counts once": (
+        [hung(1, "a", 600), begins(2, idle=3), resumed(2, 640)],
+        {"hang": (1, 1, 640)},
+        True,
+    ),
+    "restarts without progress between them share the starts": (
+        [lost(1, "a"), begins(2, idle=2), failed(2), begins(3, idle=8), resumed(3, 70, since=1)],
+        {"loss": (1, 1, 32), "failure": (1, 1, 38)},
+        True,
+    ),
+    "a node that has missed some progress does not count its time again": (
+        [failed(1), begins(2), resumed(2, 5), failed(2), begins(3, idle=1), resumed(3, 900, since=1)],
+        {"failure": (2, 2, 6)},
+        False,
+    ),
+    "workers that run on while the job waits lose less": (
+        [lost(1, "a"), begins(2, idle=100, short=100), resumed(2, 80)],
+        {"loss": (1, 1, None), "waiting": (0, 0, 80)},
+        True,
+    ),
+    "entries come late, and twice": (
+        [begins(2), resumed(2, 5), begins(3), failed(1), resumed(2, 5.1), failed(1), lost(2, "a"), resumed(3, 7)],
+        {"loss": (1, 1, 7), "failure": (1, 1, 5)},
+        True,
+    ),
+    "rounds without any entry are counted, and get no cause": (
+        [begins(2), begins(9)],
+        {"other": (0, 2, None), "unknown": (0, 6, None)},
+        False,
+    ),
+    "the last failure restarts nothing": ([failed(1, "a"), ends(9, "failed")], {"failure": (1, 0, None)}, True),
+}
+
+
+@pytest.mark.parametrize(("events", "causes", "is_complete"), CASES.values(), ids=CASES)
+def test_faults_restarts_and_seconds_by_cause(events: list[Event], causes: dict, is_complete: bool):
+    found = account(begins(1), *events)
+    assert {cause: (cost.faults, cost.restarts, cost.seconds) for cause, cost in found.causes.items()} == causes
+    assert found.is_time_complete == is_complete
+
+
+def test_the_account_for_people():
+    first = [begins(1), lost(1, "gpu-7"), begins(2, idle=50, short=45), resumed(2, 60, repeated=1200)]
+    second = [failed(2, "gpu-7"), begins(3), resumed(3, 35), ends(7800)]
+    assert account_lines(account(*first, *second)) == [
+        "",
+        "Succeeded after 3 rounds in 2 h 10 min; 95 s were lost to 2 restarts.",
+        "",
+        "CAUSE              FAULTS  RESTARTS  TIME LOST",
+        "lost nodes         1       1         15 s",
+        "failures           1       1         35 s",
+        "waiting for nodes                    45 s",
+        "",
+        "Hosts with most faults: gpu-7 (1 lost node, 1 failure).",
+        "Steps done twice: at least 1,200.",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("events", "now", "sentence"),
+    [
+        ([begins(1)], 90.0, "So far 1 round in 90 s."),
+        ([begins(1), begins(2)], None, "So far 2 rounds."),
+        (
+            [begins(1), begins(2, idle=4), ends(9, "failed")],
+            90.0,
+            "Failed after 2 rounds in 9.0 s; at least 4.0 s were lost to 1 restart.",
+        ),
+        (
+            [begins(1), begins(2), ends(9), begins(1, job="b"), ends(5, "closed")],
+            None,
+            "Closed by hand after 1 round in 5.0 s.",
+        ),
+    ],
+)
+def test_what_is_not_known_is_left_out(events: list[Event], now: float | None, sentence: str):
+    assert account(*events, now=now).sentence == sentence
+
+
+def test_a_history_that_was_cut_without_totals_says_so():
+    found = account(failed(86, "a"), begins(87), ends(9))
+    assert (found.rounds, found.began, found.seconds, found.dropped) == (87, None, None, None)
+    assert found.causes == {"failure": Cost(faults=1, restarts=1), "unknown": Cost(restarts=85)}
+    assert "no longer has the oldest entries" in found.remarks[-1]
+    assert account(ends(9)) is None
+
+
+def test_each_lost_node_is_shown_once():
+    events = [begins(1), notice(1, "a"), lost(1, "a", "b"), lost(1, "b"), notice(1, "a"), begins(2), lost(2, "b")]
+    shown = [(one.name, one.hosts) for one in read_events(map(encode_event, events)) if hasattr(one, "hosts")]
+    assert shown == [("notice_given", ("a",)), ("members_lost", ("b",)), ("members_lost", ("b",))]
+
+
+def long_job(rounds: int) -> list[bytes]:
+    events = [begins(1)]
+    for number in range(1, rounds):
+        host = f"gpu-{number % 500}"
+        events += [[lost(number, host), failed(number, "bad"), hung(number, host, 9), notice(number, host)][number % 4]]
+        events += [begins(number + 1, idle=number % 7, short=number % 2)]
+        events += [resumed(number + 1, 20.0, since=number - (number % 3 == 1 and number > 1), repeated=3)] * bool(
+            number % 3
+        )
+    return [encode_event(one) for one in events]
+
+
+@pytest.mark.parametrize("delay", [0, 5])
+def test_totals_give_the_same_account_as_all_entries_and_do_not_grow(delay: int):
+    """Other nodes write ``delay`` entries while one adds them up."""
+    everything, kept, due, sizes = long_job(1000), [], {}, []
+    for index, entry in enumerate(everything):
+        kept.append(entry)
+        if index % 12 == 0 and (totals := add_up(kept).new_totals):
+            due[index + delay] = totals
+            sizes.append(len(totals))
+        kept = [*kept, *([due[index]] if index in due else [])][-200:]
+    whole, cut = read_account(everything), read_account(kept)
+    assert replace(cut, dropped=0) == whole
+    assert cut.dropped + len(list(read_events(kept))) == len(everything)
+    assert (whole.causes["failure"].faults, next(iter(whole.hosts)), whole.is_time_complete) == (250, "bad", False)
+    assert max(sizes) < 1.1 * sizes[len(sizes) // 4] < 4000
+
+
+numbers = st.one_of(st.integers(-1, 6), st.integers(), st.floats(allow_nan=False, allow_infinity=False))
+FIELDS = ("round", "lost", "idle", "short", "outage", "seconds", "last_round", "repeated")
+
+
+@pytest.mark.fuzz
+@given(
+    st.lists(st.tuples(st.sampled_from(long_job(6)), st.dictionaries(st.sampled_from(FIELDS), numbers)), max_size=60)
+)
+def test_any_numbers_can_be_added_up(changes: list[tuple[bytes, dict]]):
+    entries = [json.dumps(json.loads(entry) | change).encode() for entry, change in changes]
+    if found := read_account(entries):
+        assert account_lines(found)
+        json.dumps(found.to_dict(), allow_nan=False)
+
+
+def test_older_releases_skip_the_totals():
+    totals = add_up(long_job(30)).new_totals
+    assert json.loads(totals)["event"].title() not in [kind.__name__ for kind in KINDS]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [
+        (0.04, "0.0 s"),
+        (9.96, "10 s"),
+        (119.0, "119 s"),
+        (3580.0, "1 h 0 min"),
+        (7800.0, "2 h 10 min"),
+        (2.7e5, "3 d 3 h"),
+    ],
+)
+def test_a_duration_has_at_most_two_units(seconds: float, text: str):
+    assert show_duration(seconds) == text

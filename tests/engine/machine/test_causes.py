@@ -1,0 +1,135 @@
+"""Who is blamed for one round, by the errors and the stacks of its members."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_engine.machine.bad_nodes import cause_of_end
+from rdzv_engine.machine.causes import failure_cause, stall_cause
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.report import Evidence, Place, Report, Stall
+from rdzv_engine.machine.rules import Policy, Rules
+from rdzv_engine.machine.standing import View
+from rdzv_engine.wire import read_failure
+
+OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
+BARE, ABORTED, KILLED = "rank 1 exited with status 1", "rank 1 was killed by SIGABRT", "rank 1 was killed by SIGKILL"
+NO_DATA = "rank 0 exited with status 1 (FileNotFoundError: /data)"
+VICTIMS = [
+    "RuntimeError: [../gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711",
+    "RuntimeError: [../gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 1800000ms for recv operation",
+    "DistBackendError: NCCL error: remote process exited or there was a network error",
+    "DistNetworkError: Failed to recv, got 0 bytes.",
+    "DistStoreError: wait timeout after 600000ms",
+]
+WAITS, LOADS = {"where": "all_reduce (train.py:88)", "waits": True}, {"where": "__next__ (data.py:41)"}
+
+
+def members(reports) -> list[Record]:
+    """The hosts h0, h1 and so on. They have ended in this order."""
+    same = {"seq": 1, "pid": 1, "local_id": 0, "min_nodes": 1, "max_nodes": 9}
+    return [
+        Record(node_id=f"n{n}", addr=f"h{n}", report=Report(round=1, lasted=10.0 * n, **report), **same)
+        for n, report in enumerate(reports)
+    ]
+
+
+def stalled(*places) -> list[Record]:
+    return members(
+        {"stall": Stall(rank=n, step=n, seconds=9, places=(Place(rank=n, **place),))} for n, place in enumerate(places)
+    )
+
+
+@pytest.mark.parametrize(
+    ("failures", "host"),
+    [
+        *(([victim, BARE], "h1") for victim in VICTIMS),
+        ([VICTIMS[0], ""], ""),
+        ([BARE, ABORTED, OWN], "h2"),
+        ([BARE, KILLED], "h1"),
+        ([BARE, "rank 1 exited with status 139"], "h1"),
+        (["", BARE], "h1"),
+        ([BARE, ABORTED, "", "", ""], ""),
+        ([OWN, OWN], ""),
+        ([ABORTED, ""], ""),
+        ([ABORTED, VICTIMS[0]], "h0"),
+        ([ABORTED, VICTIMS[0], ""], ""),
+        ([ABORTED, VICTIMS[2]], ""),
+        ([OWN, OWN, ""], ""),
+        (["", OWN, OWN, "", ""], "h1"),
+    ],
+)
+def test_the_errors_decide_and_not_their_order(failures, host):
+    reports = ({"failure": f.text, "evidence": f.evidence, "symptom": f.symptom} for f in map(read_failure, failures))
+    assert failure_cause(members(reports), 1).host == host
+
+
+@pytest.mark.parametrize(
+    ("error", "checks", "host"),
+    [
+        (NO_DATA, "fail fail fail", ""),
+        (NO_DATA, "pass fail fail", ""),
+        (NO_DATA, "fail pass pass", "h0"),
+        (NO_DATA, "fail fail pass pass", "h0"),
+        (NO_DATA, "fail", "h0"),
+        (OWN, "fail fail fail", "h0"),
+    ],
+)
+def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, host):
+    failure, reports = read_failure(error), [{"unfit": "no data" * (word == "fail")} for word in checks.split()]
+    reports[0] |= {"failure": failure.text, "evidence": failure.evidence, "symptom": failure.symptom}
+    records, rules = members(reports), Rules(min_nodes=1, max_nodes=9, interval=5.0, ttl=15.0)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r", world=len(records))
+    ranks = {record.node_id: rank for rank, record in enumerate(records)}
+    view = View(register=register, records=tuple(records), members=ranks, fit=True)
+    assert cause_of_end(view, Policy(regroup=0.5, last_call=1.0)).host == host
+
+
+@pytest.mark.parametrize(
+    ("kinds", "host", "words"),
+    [
+        ("WAITED -", "", "h0 lost a peer"),
+        ("WAITED ABORTED", "", "h1 aborted"),
+        ("WAITED UNEXPLAINED", "", "recorded no error"),
+        ("WAITED OWN_ERROR", "h1", "h1 failed"),
+        ("OUT_OF_MEMORY -", "", "h0 ran out of memory"),
+        ("OWN_ERROR OUT_OF_MEMORY - - -", "", "h1 ran out of memory"),
+        ("PROGRAM UNEXPLAINED", "", "h0 failed with an error of the program"),
+        ("OUT_OF_MEMORY OWN_ERROR CARD_FAULT", "h2", "h2 failed"),
+        ("OWN_ERROR OWN_ERROR", "", "the program is the likely cause"),
+        ("CARD_FAULT CARD_FAULT", "", "no single host"),
+    ],
+)
+def test_the_kind_of_an_error_decides_whether_it_counts_against_a_host(kinds, host, words):
+    reports = ({} if kind == "-" else {"failure": "any", "evidence": Evidence[kind]} for kind in kinds.split())
+    cause = failure_cause(members(reports), 1)
+    assert (cause.host, words in cause.reason) == (host, True)
+
+
+@pytest.mark.parametrize(
+    ("places", "host"),
+    [
+        ([WAITS, WAITS, LOADS], "h2"),
+        ([WAITS, LOADS], "h1"),
+        ([WAITS, LOADS, LOADS], ""),
+        ([WAITS, WAITS, {**WAITS, "where": "barrier (train.py:90)"}], ""),
+        ([WAITS, WAITS, {}], ""),
+        ([WAITS, WAITS, WAITS, LOADS, {}], ""),
+    ],
+)
+def test_a_host_that_waits_or_gives_no_stack_is_not_blamed(places, host):
+    assert stall_cause(stalled(*places), 1).host == host
+
+
+def test_one_short_line_says_where_all_workers_are():
+    line = stall_cause(stalled(*[WAITS] * 13, LOADS, *[WAITS] * 10), 1).reason
+    assert line == "rank 13 on h13 is in __next__ (data.py:41); 23 ranks wait in all_reduce (train.py:88)"
+    line = stall_cause(stalled(*({"where": f"f (train.py:{n})"} for n in range(1000))), 1).reason
+    assert line.endswith("(train.py:3); 996 more elsewhere")
+
+
+@pytest.mark.parametrize(("other", "host"), [(None, ""), (Evidence.UNEXPLAINED, ""), (Evidence.OWN_ERROR, "h1")])
+def test_an_exit_that_may_hide_an_exception_blames_nobody_and_hides_no_error(other, host):
+    reports = [{"failure": BARE, "evidence": Evidence.HIDDEN}, {"failure": OWN, "evidence": other} if other else {}]
+    assert failure_cause(members(reports), 1).host == host

@@ -1,0 +1,146 @@
+"""The table of errors: each phrase, in a line as its library prints it."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_engine.machine.error_kinds import SIGNS, Raised, judge_abort, judge_exception, judge_status, judge_words
+from rdzv_engine.machine.report import Evidence
+
+IN_TORCH, IN_PROGRAM = "/site-packages/torch/distributed/distributed_c10d.py", "/work/train.py"
+CONTAINED = "AcceleratorError: CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"
+NCCL = "DistBackendError: NCCL error in: NCCLUtils.cpp:94, unhandled cuda error\nLast error:\n"
+
+ANYWHERE = {
+    Evidence.CARD_FAULT: [
+        "RuntimeError: CUDA error: uncorrectable ECC error encountered",
+        "AcceleratorError: CUDA error: uncorrectable NVLink error detected during the execution",
+        NCCL + "Cuda failure 214 'uncorrectable ECC error encountered'",
+    ],
+    Evidence.OUT_OF_MEMORY: [
+        "OutOfMemoryError: HIP out of memory.",
+        "MemoryError",
+        "_ArrayMemoryError: Unable to allocate 7.28 TiB for an array",
+        "RuntimeError: CUDA out of memory. Tried to allocate 1.25 GiB.",
+        "AcceleratorError: CUDA error: out of memory",
+        "RuntimeError: CUDA driver error: out of memory",
+        "RuntimeError: Triton Error [CUDA]: out of memory",
+        NCCL + "Cuda failure 'out of memory'",
+        NCCL + "Cuda failure 2 'out of memory'",
+        NCCL + "Failed to CUDA calloc 10485760 bytes",
+        NCCL + "Failed to CUDA malloc 6291456 bytes",
+        "RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
+        "RuntimeError: cusolver error: CUSOLVER_STATUS_ALLOC_FAILED, when calling `cusolverDnCreate(handle)`",
+        "RuntimeError: [enforce fail at alloc_cpu.cpp:127] err == 0. DefaultCPUAllocator: can't allocate memory",
+        "RuntimeError: cuDNN error: CUDNN_STATUS_ALLOC_FAILED",
+        "RuntimeError: HIP error: out of memory",
+        "OSError: [Errno 12] Cannot allocate memory",
+        "RuntimeError: unable to mmap 64 bytes from file </torch_41_7_0>: Cannot allocate memory (12)",
+    ],
+    Evidence.PROGRAM: [
+        "AcceleratorError: CUDA error: device-side assert triggered",
+        "RuntimeError: CUDA error: invalid configuration argument",
+        "RuntimeError: CUDA error: too many resources requested for launch",
+    ],
+    Evidence.LOST_PEER: [
+        "DistNetworkError: Failed to recv, got 0 bytes.",
+        NCCL + "socketFinalizeConnect: Connection reset by peer",
+        "DistStoreError: wait timeout after 600000ms",
+        "DistBackendError: [Rank 7] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=199)",
+        "RuntimeError: Aborting process on rank 3 due to timeout - collective operation timed out",
+        "RuntimeError: Aborting process on rank 3 due to timeout - timeout watchdog detected operation timeout",
+        "RuntimeError: NCCL operation timed out",
+        "DistBackendError: NCCL timeout in: NCCLUtils.cpp:218",
+        NCCL + "Socket recv failed while polling for opId=0x7fe95066b760",
+        "RuntimeError: DeepEP error: CPU recv timeout",
+        "RuntimeError: DeepEP error: timeout (dispatch CPU)",
+        "DistBackendError: NCCL communicator was aborted on rank 1.",
+        "DistBackendError: NCCL error: remote process exited or there was a network error, NCCL version 2.27.5",
+        "DistBackendError: ncclRemoteError: A call failed possibly due to a network error",
+        "DistBackendError: NCCL error: unhandled system error (run with NCCL_DEBUG=INFO for details)",
+        "DistBackendError: ncclSystemError: System call (e.g. socket, malloc) or external library call failed",
+        "DistBackendError: socketProgress: Connection closed by remote peer gpu-2<50732>",
+        "DistBackendError: [1] is setting up NCCL communicator and retrieving ncclUniqueId from [0]",
+        "RuntimeError: [../gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 1800000ms for recv operation",
+        "StepFailed: [../gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711",
+        "RuntimeError: Gloo connectFullMesh failed with timeout",
+        "RuntimeError: Application timeout caused pair closure",
+        "RuntimeError: [Rank 0]: Ranks 1 failed to pass monitoredBarrier in 2000 ms",
+    ],
+    Evidence.OWN_ERROR: [
+        CONTAINED,
+        "RuntimeError: CUDA error: peer access is not supported between these two devices",
+        "RuntimeError: CUDA error: unspecified launch failure",
+        "RuntimeError: CUDA driver error: unknown error",
+        "ConnectionResetError: [Errno 104] Connection reset by peer",
+        "OSError: [Errno 122] Disk quota exceeded",
+        "BrokenPipeError: [Errno 32] Broken pipe",
+        "RuntimeError: peer review 7 has no label",
+        "ValueError: the cache is out of memory",
+        "CheckpointException: rank 3: CUDA error: uncorrectable ECC error encountered",
+    ],
+}
+ONLY_IN_TORCH = [
+    "RuntimeError: Connection reset by peer",
+    "RuntimeError: Connection closed by peer",
+    "RuntimeError: Failed to recv, got 0 bytes. Connection was likely closed.",
+    "RuntimeError: Broken pipe",
+    "RuntimeError: Socket Timeout",
+]
+
+
+def raised(text: str, file: str = IN_PROGRAM) -> Raised:
+    return Raised(name=text.partition(":")[0], lines=tuple(text.splitlines()), file=file)
+
+
+@pytest.mark.parametrize(("kind", "text"), [(kind, text) for kind, texts in ANYWHERE.items() for text in texts])
+def test_an_exception_is_judged_and_the_line_that_shows_it_is_kept(kind, text):
+    for file in (IN_PROGRAM, IN_TORCH):
+        assert judge_exception([raised(text, file)]) == (kind, text.splitlines()[-1])
+
+
+@pytest.mark.parametrize("text", ONLY_IN_TORCH)
+def test_common_words_show_a_lost_peer_only_in_torch(text):
+    assert judge_exception([raised(text, IN_TORCH)])[0] is Evidence.LOST_PEER
+    assert judge_exception([raised(text, IN_PROGRAM)])[0] is Evidence.OWN_ERROR
+
+
+def test_each_phrase_has_an_example():
+    examples = [*ONLY_IN_TORCH, *(text for texts in ANYWHERE.values() for text in texts)]
+    assert not [phrase for sign in SIGNS for phrase in sign.phrases if not any(phrase in text for text in examples)]
+
+
+@pytest.mark.parametrize("kind", [Evidence.CARD_FAULT, Evidence.OUT_OF_MEMORY, Evidence.PROGRAM])
+def test_a_collective_that_fails_in_the_clean_up_does_not_hide_a_known_error(kind):
+    first, then = ANYWHERE[kind][0], ANYWHERE[Evidence.LOST_PEER][0]
+    assert judge_exception([raised(then), raised(first)]) == (kind, first)
+
+
+@pytest.mark.parametrize(
+    ("line", "kind"),
+    [
+        ("CUDA error: uncorrectable ECC error encountered", Evidence.CARD_FAULT),
+        ("CUDA error: out of memory", Evidence.OUT_OF_MEMORY),
+        ("CUDA error: device-side assert triggered", Evidence.PROGRAM),
+        ("CUDA error: an illegal memory access was encountered", Evidence.OWN_ERROR),
+        ("[Rank 7] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=199)", Evidence.WAITED),
+        ("Aborting process on rank 3 due to error - timeout watchdog detected operation error", Evidence.ABORTED),
+        ("ProcessGroupNCCL's watchdog got stuck for 480 seconds", Evidence.ABORTED),
+        ("Connection reset by peer", Evidence.WAITED),
+        ("", Evidence.ABORTED),
+    ],
+)
+def test_an_abort_is_judged_only_by_a_known_line(line, kind):
+    assert judge_abort(line) is kind
+
+
+def test_a_shell_does_not_hide_an_abort():
+    assert judge_status(134) is judge_status(-6) is Evidence.ABORTED
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [(CONTAINED, Evidence.OWN_ERROR), ("lost its peer", Evidence.LOST_PEER), ("KeyError: 'loss'", Evidence.OWN_ERROR)],
+)
+def test_in_words_alone_a_hint_of_a_peer_counts_unless_the_error_is_known(text, kind):
+    assert judge_words(text) is kind

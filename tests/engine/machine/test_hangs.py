@@ -1,0 +1,148 @@
+"""What the counts of collectives show."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from rdzv_engine import wire
+from rdzv_engine.machine.causes import stall_cause
+from rdzv_engine.machine.hangs import find_delay
+from rdzv_engine.machine.report import Place, Position, Stall, Standstill
+from rdzv_engine.node.workers import _storable_standstill
+from tests.engine.machine.test_causes import members
+
+
+def waits(**begun):
+    return {"waits": True, "where": "backward", "begun": begun}
+
+
+def rests(where="load", **begun):
+    return {"where": where, "begun": begun}
+
+
+def works(**begun):
+    return {"works": True, "where": "save", "begun": begun}
+
+
+def standing(*positions):
+    """A host for each position."""
+    return members(
+        {"standstill": Standstill(seconds=60, positions=(Position(rank=n, **one),))} for n, one in enumerate(positions)
+    )
+
+
+@pytest.mark.parametrize(
+    ("positions", "host"),
+    [
+        ([waits(a=8), rests(a=7), waits(a=8)], "h1"),
+        ([waits(a=1), rests(a=0)], "h1"),
+        ([waits(a=8), waits(b=3), rests(b=2)], "h2"),
+        ([waits(a=8), rests(a=7), rests(b=2)], "h1"),
+        ([waits(a=8), waits(a=8)], ""),
+        ([waits(a=8), rests(a=8)], ""),
+        ([waits(a=8), waits(b=3)], ""),
+        ([waits(a=8), rests(a=7), rests(a=7)], ""),
+        ([*[waits(a=8)] * 3, rests(a=7), rests(a=7)], "h3"),
+        ([*[waits(a=8)] * 3, rests(a=7), rests("other", a=7)], ""),
+        ([waits(a=8), rests("", a=7)], "h1"),
+        ([waits(a=8), rests(a=7), {"state": "stopped by a signal"}], "h2"),
+        ([{**waits(a=8), "state": "stuck in the kernel"}, rests(a=7)], "h1"),
+    ],
+)
+def test_the_suspect_is_behind_and_waits_for_nobody(positions, host):
+    assert stall_cause(standing(*positions), 1).host == host
+
+
+@pytest.mark.parametrize(
+    "positions",
+    [
+        [rests(a=8), rests(a=7)],
+        [waits(a=8), works(a=7)],
+        [waits(a=8), rests(a=7), works(b=1)],
+        [{**waits(a=8), "works": True}, rests(a=7)],
+    ],
+    ids=["nobody waits", "the late rank works", "it may wait for one that works", "asynchronous"],
+)
+def test_a_pause_is_no_hang(positions):
+    assert stall_cause(standing(*positions), 1) is None
+
+
+@pytest.mark.parametrize(
+    ("positions", "hangs"),
+    [
+        ([waits(a=8), waits(a=8)], False),
+        ([waits(a=8), rests(a=8)], False),
+        ([waits(a=8), rests(a=7)], True),
+        ([waits(a=8), {**rests(a=8), "loads": True}], True),
+    ],
+)
+def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(positions, hangs):
+    assert (stall_cause(standing(*positions), 1, are_all=False) is not None) == hangs
+    delay = find_delay(standing(*positions), 1, are_all=False)
+    assert delay is None if hangs else delay.reason.endswith("a node that is cut off from the store may be at work")
+
+
+def with_standstill(records, **changes):
+    return [replace(r, report=replace(r.report, standstill=replace(r.report.standstill, **changes))) for r in records]
+
+
+@pytest.mark.parametrize("are_all", [True, False])
+def test_the_limit_ends_a_round_only_when_all_are_overdue_and_a_program_is_left(are_all):
+    first, second = standing(rests(a=7), works(a=7))
+    assert stall_cause([first, *with_standstill([second], overdue=True)], 1, are_all=are_all) is None
+    assert stall_cause(with_standstill([first, second], overdue=True), 1, are_all=are_all).host == ""
+    assert stall_cause(with_standstill(standing({"exited": True}), overdue=True), 1, are_all=are_all) is None
+
+
+def test_a_rank_that_has_exited_is_named_and_its_host_is_not_blamed():
+    cause = stall_cause(standing(waits(a=8), {"exited": True, "begun": {"a": 7}}), 1)
+    assert (cause.host, cause.reason) == ("", "rank 1 on h1 has exited; rank 0 on h0 waits in backward")
+
+
+def test_at_a_stall_the_counts_replace_the_guess_from_the_stacks():
+    def stalled(record, guess):
+        stall = Stall(rank=0, step=1, seconds=9, places=(Place(rank=0, where="x", waits=guess),))
+        return replace(record, report=replace(record.report, stall=stall))
+
+    assert stall_cause([*map(stalled, standing(waits(a=8), works(a=7)), [False, True])], 1).host == "h1"
+
+
+def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
+    delay = find_delay(standing(works(a=7), {**waits(a=8), "count": 8}, waits(a=8)), 1)
+    assert delay.reason == (
+        "rank 0 on h0 has kept 9 ranks waiting in backward for 60 s; it works in save. "
+        "No restart, because rank 0 may be at work"
+    )
+    assert find_delay(with_standstill(standing(works(a=7), rests(a=7)), moves=True), 1) is None
+    assert delay.is_complete
+    assert not find_delay(with_standstill(standing(works(a=7), waits(a=8)), moves=True), 1).is_complete
+    assert find_delay(standing({**works(a=7), "sign": "process 9 (wandb) reads"}, rests(a=7)), 1).reason == (
+        "the job has not moved for 60 s: rank 0 on h0 is in save; rank 1 on h1 is in load. "
+        "No restart, because rank 0 may be at work: process 9 (wandb) reads"
+    )
+    assert find_delay(standing({**waits(a=8), "works": True}, waits(a=8)), 1).node is None
+
+
+@pytest.mark.parametrize("last", [{"works": True}, {"waits": True}, {}])
+def test_any_node_fits_into_a_record_and_keeps_each_kind_of_position(last):
+    begun = {f"{group:08}n": 2**60 for group in range(100)}
+    large = {"where": 'é"' * 200, "state": "x" * 200, "sign": "y" * 200, "exited": True, "begun": begun}
+    kinds = [{"works": True}, {"waits": True}, {}]
+    kinds = [kind for kind in kinds if kind != last] * 30 + [last]
+    positions = [
+        Position(rank=10**6 + n, **{**large, "where": f"{n}{large['where']}"}, **k) for n, k in enumerate(kinds)
+    ]
+    (record,) = members(
+        [{"standstill": _storable_standstill(Standstill(seconds=1e8, positions=tuple(positions), moves=True))}]
+    )
+
+    read = wire.decode_record(wire.encode_record(record))
+
+    assert read.report == record.report
+    assert {(p.works, p.waits) for p in read.report.standstill.positions} == {
+        (True, False),
+        (False, True),
+        (False,) * 2,
+    }

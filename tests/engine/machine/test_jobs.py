@@ -1,0 +1,104 @@
+"""Is this the same job?"""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from rdzv_engine.machine.jobs import Job, Kin, common_origin, compare, job_of, of_one_job
+from rdzv_engine.machine.record import ORIGIN_ATTRIBUTE, Record
+from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.rules import Rules
+
+SAME, DOUBTFUL, LOOSE, COMMAND, LAUNCH = Kin
+JOB = Job(port=29500, host="node1", addresses=("10.0.0.1",), scheduler="7", program="train.py", arguments="a")
+ELSEWHERE = {"host": "node3", "addresses": ("10.0.0.3",)}
+LOCAL = {"host": "", "addresses": ("172.16.0.1",), "local": True}
+
+TYPED = {  # what differs from JOB: what the node is before a first round, and after it
+    "nothing": ({}, SAME, SAME),
+    "the master's address": ({"host": ""}, SAME, SAME),
+    "another name of the master": ({"host": "head"}, SAME, SAME),
+    "its full name, which is not known yet": ({"host": "node1.example", "addresses": ()}, SAME, SAME),
+    "a pod with the same name has a new address": ({"addresses": ("10.0.0.8",)}, SAME, SAME),
+    "one job of the scheduler for each node": ({"scheduler": "8"}, SAME, SAME),
+    "node 0 calls itself localhost": (LOCAL, SAME, SAME),
+    "the same without a scheduler": ({**LOCAL, "scheduler": ""}, DOUBTFUL, DOUBTFUL),
+    "localhost in another job of the scheduler": ({**LOCAL, "scheduler": "8"}, LAUNCH, LAUNCH),
+    "unless that is the master": ({**LOCAL, "addresses": ("10.0.0.1",), "scheduler": "8"}, SAME, SAME),
+    "the same name in another cluster": ({"addresses": ("10.9.0.1",), "scheduler": "8"}, LAUNCH, LAUNCH),
+    "another master": (ELSEWHERE, LAUNCH, LAUNCH),
+    "another master by its address": ({**ELSEWHERE, "host": ""}, LAUNCH, LAUNCH),
+    "another master that is not known yet": ({"host": "node10", "addresses": ()}, LAUNCH, LAUNCH),
+    "another port": ({"port": 29501}, LAUNCH, LAUNCH),
+    "another program": ({"program": "eval.py"}, SAME, COMMAND),
+    "other arguments": ({"arguments": "b"}, SAME, COMMAND),
+    "RDZV_RUN_ID, and another master": ({**ELSEWHERE, "scheduler": "8", "named": True}, DOUBTFUL, DOUBTFUL),
+    "and other arguments too": ({**ELSEWHERE, "arguments": "b", "named": True}, COMMAND, COMMAND),
+}
+
+
+@pytest.mark.parametrize(("changes", "before", "after"), TYPED.values(), ids=TYPED)
+def test_what_was_typed(changes: dict, before: Kin, after: Kin):
+    own = replace(JOB, **changes)
+    assert (compare(own, JOB, has_begun=False), compare(own, JOB)) == (before, after)
+    assert compare(JOB, own) is after
+
+
+@pytest.mark.parametrize(
+    ("own", "job", "kin"),
+    [
+        pytest.param(Job(), JOB, SAME, id="no evidence"),
+        pytest.param(Job(command="a"), Job(command="b"), DOUBTFUL, id="an id of the user's, and another command"),
+        pytest.param(Job(tag="a/0"), Job(tag="a/1"), SAME, id="a default id, and a second srun"),
+        pytest.param(Job(tag="a/0"), Job(tag="b/0"), SAME, id="one srun with two commands"),
+        pytest.param(Job(tag="a/0"), Job(tag="b/1"), LAUNCH, id="neither in common"),
+        pytest.param(Job(tag="a/"), Job(tag="b/"), LOOSE, id="nodes that need each other"),
+        pytest.param(replace(JOB, tag="a/m/"), Job(tag="a/m/"), SAME, id="a job of 0.1.8"),
+        pytest.param(replace(JOB, tag="a/m/"), Job(tag="b/n/"), LOOSE, id="another job of 0.1.8"),
+    ],
+)
+def test_what_earlier_releases_know(own: Job, job: Job, kin: Kin):
+    assert compare(own, job) is kin
+
+
+def node(name: str, **changes: object) -> Record:
+    attrs = {ORIGIN_ATTRIBUTE: replace(JOB, **changes).origin}
+    return Record(node_id=name, seq=1, addr=name, pid=1, local_id=0, min_nodes=2, max_nodes=2, attrs=attrs)
+
+
+def round_of(*members: Record) -> Register:
+    rules = Rules(min_nodes=2, max_nodes=2, interval=1, ttl=3)
+    return Register(life="l", revision=1, write_id="w", rules=rules, origin=common_origin(members))
+
+
+def names(nodes: list[Record], last: Register | None = None, members: str = "") -> str:
+    return "".join(record.node_id for record in of_one_job(nodes, 2, last, set(members)))
+
+
+def test_a_first_round_goes_to_the_first_job_that_has_enough():
+    assert names([node("a"), node("x", port=1)]) == "a"
+    assert names([node("a"), node("x", port=1), node("y", port=1)]) == "xy"
+    assert names([node("l", **LOCAL), node("a"), node("x", **ELSEWHERE)]) == "la", "localhost joins no two masters"
+
+
+def test_a_job_stays_that_of_its_members_while_one_is_left():
+    last, early = round_of(node("a"), node("b")), [node("x", arguments="b"), node("y", arguments="b")]
+    assert names([*early, node("a"), node("c")], last, "ab") == "ac"
+    assert names(early, last, "ab") == "xy"
+
+
+@pytest.mark.parametrize("members", [[node("a"), node("b", arguments="b")], [node("a")]], ids=["differ", "alone"])
+def test_arguments_are_evidence_only_if_several_members_have_the_same(members: list[Record]):
+    assert compare(replace(JOB, arguments="c"), job_of(round_of(*members))) is SAME
+
+
+@pytest.mark.fuzz
+@given(st.text() | st.sampled_from(['{"port":"1"}', "[" * 9999, '{"port":1,"addresses":[1]}']))
+def test_any_origin_can_be_compared(origin: str):
+    record = Record(
+        node_id="a", seq=1, addr="a", pid=1, local_id=0, min_nodes=1, max_nodes=1, attrs={ORIGIN_ATTRIBUTE: origin}
+    )
+    assert compare(job_of(record), JOB) in Kin

@@ -1,0 +1,119 @@
+"""What ``rdzv show`` says of a run."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_engine.machine.overview import overview
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Bootstrap, Closed, Register
+from rdzv_engine.machine.report import Notice, Report, Stall
+from rdzv_engine.machine.rules import Rules
+from rdzv_engine.machine.standing import View
+
+RULES = Rules(min_nodes=2, max_nodes=3, interval=5.0, ttl=15.0)
+MEMBERS = {"a": 0, "b": 1, "c": 2}
+ENDED = Closed(by="a", outcome="failed", reason="its workers have failed", at="noon")
+BY_HAND = Closed(by="ann", outcome="closed", reason="wrong data", at="noon")
+
+
+def record(node_id: str, min_nodes: int = 2, max_nodes: int = 3, **more: object) -> Record:
+    about = {"seq": 1, "addr": f"gpu-{node_id}", "pid": 7, "local_id": 0}
+    return Record(node_id=node_id, min_nodes=min_nodes, max_nodes=max_nodes, **about, **more)
+
+
+def view(*records: Record, **more: object) -> View:
+    """The run is in round 4, if anything is said of that."""
+    register = None
+    if more:
+        register = Register(
+            life="l1", revision=9, write_id="w", rules=RULES, round=4, round_id="r4", world=len(MEMBERS), **more
+        )
+    return View(register=register, records=records, members=MEMBERS if register is not None else None)
+
+
+@pytest.mark.parametrize(
+    ("seen", "state", "sentence"),
+    [
+        (view(), "unknown", "No node has joined a run of this name."),
+        (
+            view(record("a", 1)),
+            "waiting",
+            "1 node is here: enough for a round, which starts when the last call is over.",
+        ),
+        (view(record("a")), "waiting", "It waits for 1 more: 1 of at least 2 nodes are here."),
+        (
+            view(record("a"), record("b"), record("x", 4, 4)),
+            "waiting",
+            "2 nodes are here: enough for a round, which starts when the last call is over. Not counted, because it "
+            "differs: --nnodes=4:4 on gpu-x.",
+        ),
+        (view(record("a"), record("b"), record("c"), reason=""), "running", "Round 4 runs on 3 nodes."),
+        (
+            view(record("a"), record("b"), record("x"), reason=""),
+            "running",
+            "Round 4 runs on 3 nodes. Not heard of any more: c. Waiting for a place: gpu-x.",
+        ),
+        (
+            view(
+                record("a"),
+                record("b", last_round=4),
+                notice=Notice(seconds=25, reason="gpu-c leaves"),
+                bootstrap=Bootstrap(addr="gpu-a", port=1),
+            ),
+            "running",
+            "Round 4 runs on 3 nodes. Not heard of any more: c. Waiting for a place: gpu-b. Its workers have 25 s to "
+            "save: gpu-c leaves.",
+        ),
+        (
+            view(record("a"), record("b", last_round=4), lost=1, reason="lost: gpu-c (rank 2)"),
+            "restarting",
+            "Round 4 restarts (lost: gpu-c (rank 2)). Still running: gpu-a.",
+        ),
+        (
+            view(record("b", last_round=4), lost=1, reason="lost: gpu-c (rank 2)"),
+            "restarting",
+            "Round 4 is over (lost: gpu-c (rank 2)). It waits for 1 more: 1 of at least 2 nodes are here.",
+        ),
+        (view(closed=ENDED), "closed", "The job ended at noon (failed): its workers have failed."),
+        (view(closed=BY_HAND), "closed", "The job ended at noon (by hand): wrong data."),
+        (
+            view(record("b"), record("x", after="l1"), closed=ENDED),
+            "closed",
+            "The job ended at noon (failed): its workers have failed. These have not left yet: gpu-b. It "
+            "starts again. It waits for 1 more: 1 of at least 2 nodes are here.",
+        ),
+    ],
+)
+def test_one_sentence_says_what_a_run_does_or_waits_for(seen: View, state: str, sentence: str):
+    told = overview(seen)
+    assert (told.state, told.sentence) == (state, sentence)
+
+
+def test_nodes_are_listed_by_rank_also_those_that_are_lost():
+    told = overview(view(record("x"), record("c", done=True), record("a"), reason=""))
+    assert [(node.rank, node.node_id, node.state) for node in told.nodes] == [
+        (0, "a", "running"),
+        (1, "b", "lost"),
+        (2, "c", "finished"),
+        (None, "x", "waiting"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("others", "bad", "trouble", "reason"),
+    [
+        ({"pace": 1.0}, {"pace": 2.0}, "slow", "its steps take 2.0 times the median"),
+        ({}, {"failure": "rank 1 exited"}, "failed", "rank 1 exited"),
+        (
+            {"stall": Stall(rank=0, step=8, seconds=9)},
+            {"stall": Stall(rank=1, step=7, seconds=9, state="stopped by a signal")},
+            "stalled",
+            "rank 1 stopped at step 7",
+        ),
+    ],
+)
+def test_only_the_bad_node_is_marked(others: dict, bad: dict, trouble: str, reason: str):
+    records = [record(name, report=Report(round=4, **(bad if name == "b" else others))) for name in MEMBERS]
+    told = overview(view(*records, reason=""))
+    assert [(node.trouble, node.reason) for node in told.nodes] == [("", ""), (trouble, reason), ("", "")]

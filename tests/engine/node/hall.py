@@ -1,0 +1,216 @@
+"""Real sessions on a store in memory and a clock of our own, driven by hand."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from rdzv_testing.memory import Change, MemoryBackend, MemoryStore
+
+from rdzv_core.api import Placed
+from rdzv_core.errors import (
+    RendezvousConnectionError,
+    RendezvousError,
+)
+from rdzv_core.events import (
+    Event,
+    RunClosed,
+)
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Bootstrap, Register
+from rdzv_engine.machine.rules import Policy, Rules
+from rdzv_engine.node.orders import (
+    Call,
+    Close,
+    Connect,
+    Connected,
+    FindDead,
+    Host,
+    Hosted,
+    Join,
+    Leave,
+    Nudge,
+    Place,
+    RosterSeen,
+    Sleep,
+    StateSeen,
+    WatchRoster,
+)
+from rdzv_engine.node.session import Session
+from rdzv_engine.node.settings import SessionSettings
+from rdzv_engine.wire import decode_register
+
+RUN = "job-7"
+
+
+class Hall:
+    """A store, a clock, and the sessions that meet there. Nothing moves but by ``settle`` and ``advance``."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.store = MemoryStore(now=self.monotonic, rng=Random(1))
+        self.back_door = MemoryBackend(self.store, RUN)
+        self.changes: set[Change] = set()
+        self.store.on_change(lambda _, change: self.changes.add(change))
+        self.nodes: list[Puppet] = []
+        self.pushes = True
+        self.history_ttl = 0.0
+        self.events: list[tuple[float, Event]] = []
+        """Of all nodes, in order, with their times."""
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def wall(self) -> str:
+        return "noon"
+
+    @property
+    def register(self) -> Register | None:
+        data = self.store.peek(RUN)
+        return None if data is None else decode_register(data)
+
+    def node(self, name: str, low: int = 1, high: int = 1, **settings: Any) -> Puppet:
+        node = Puppet(self, name, low, high, **settings)
+        self.nodes.append(node)
+        return node
+
+    def settle(self) -> None:
+        """Let everybody do what there is to do at this moment."""
+        for _ in range(10_000):
+            self._push()
+            due = [n for n in self.nodes if not n.over and (n.session.inbox or n.sleeps_until <= self.now)]
+            if not due:
+                return
+            due[0].go()
+        raise AssertionError("the sessions do not come to rest")
+
+    def _push(self) -> None:
+        changes, self.changes = self.changes, set()
+        if not self.pushes:
+            return
+        for node in self.nodes:
+            if node.cut or node.deaf or node.over:
+                continue
+            if Change.REGISTER in changes:
+                found = node.backend.get_state()
+                node.session.inbox.append(Nudge() if found is None else StateSeen(*found))
+            if Change.LEASE in changes:
+                node.session.inbox.append(Nudge())
+            if Change.ROSTER in changes and node.watches:
+                with suppress(RendezvousError):  # most nodes have another run key
+                    node.session.inbox.append(RosterSeen(node.backend.roster(), self.now))
+
+    def advance(self, seconds: float) -> None:
+        """Let time pass, from one waking to the next."""
+        until = self.now + seconds
+        self.settle()
+        while True:
+            wakings = [n.sleeps_until for n in self.nodes if not n.over]
+            expiry = self.store.next_expiry()
+            self.now = max(self.now, min([until, *wakings, *([expiry] if expiry is not None else [])]))
+            self.store.sweep()
+            self.settle()
+            if self.now >= until:
+                return
+
+
+class Puppet:
+    """A session on strings."""
+
+    def __init__(self, hall: Hall, name: str, low: int, high: int, **settings: Any) -> None:
+        self.hall = hall
+        self.backend = MemoryBackend(hall.store, RUN)
+        self.events: list[Event] = []
+        rules = Rules(min_nodes=low, max_nodes=high, interval=settings.pop("interval", 5.0), ttl=15.0)
+        policy = settings.pop("policy", Policy(last_call=1.0, regroup=0.5))
+        self.session = Session(
+            Record(node_id=name, seq=0, addr=f"host-{name}", pid=1, local_id=0, min_nodes=low, max_nodes=high),
+            SessionSettings(run_id=RUN, backend="memory", rules=rules, policy=policy, **settings),
+            clock=hall,
+            chance=Random(name),
+            emit=self._emit,
+        )
+        self.steps = self.session.run()
+        self.sleeps_until = hall.now
+        self.watches = self.cut = self.deaf = self.over = False
+        self.connect_error: Exception | None = None
+        self.connects = True
+        self.hosted: list[Host] = []
+        self.hosts = True
+        """Whether it opens a store when it is rank 0; otherwise it never comes to an end with that."""
+        self.dead: frozenset[str] = frozenset()
+        """What it finds to have died on its host."""
+        self.calls: list[Call] = []
+        self.before: Callable[[Call], None] = lambda call: None
+        """Called before each call of the backend; may change the world, or raise."""
+        self._answer: Any = None
+        self._error: RendezvousError | None = None
+
+    def _emit(self, event: Event) -> None:
+        self.events.append(event)
+        self.hall.events.append((self.hall.now, event))
+        if isinstance(event, RunClosed) and event.by == event.node_id and self.hall.history_ttl:
+            self.backend.remember(json.dumps(event.to_dict()).encode(), self.hall.history_ttl)
+
+    def go(self) -> None:
+        """Obey until it sleeps."""
+        while True:
+            try:
+                order = self.steps.throw(self._error) if self._error is not None else self.steps.send(self._answer)
+            except StopIteration:
+                self.over = True
+                return
+            self._answer = self._error = None
+            match order:
+                case Sleep(until):
+                    self.sleeps_until = float("inf") if until is None else until
+                    return
+                case Call():
+                    self.calls.append(order)
+                    try:
+                        self.before(order)
+                        if self.cut:
+                            raise RendezvousConnectionError("The cable is cut.")
+                        self._answer = getattr(self.backend, order.name)(*order.args, **order.kwargs)
+                    except RendezvousError as error:
+                        self._error = error
+                case FindDead():
+                    self._answer, self.dead = self.dead, frozenset()  # each is found once
+                case WatchRoster():
+                    self.watches = order.on
+                case Place():
+                    self._answer = Placed()
+                case Host(seat) if self.hosts:
+                    self.hosted.append(order)
+                    self.session.inbox.append(Hosted(seat.round_id, Bootstrap(addr="h", port=seat.round)))
+                case Connect(seat) if self.connects:
+                    self.session.inbox.append(Connected(seat.round_id, f"store of {seat.round_id}", self.connect_error))
+
+    def describe(self, **fields: Any) -> None:
+        """Change what its record says."""
+        self.session.presence.identity = replace(self.session.presence.identity, **fields)
+
+    def tell(self, message: Any) -> Any:
+        self.session.inbox.append(message)
+        return message
+
+    def join(self, timeout: float = 60.0) -> Future:
+        return self.tell(Join(timeout, Future())).promise
+
+    def close(self, only_own: bool = True) -> Future:
+        return self.tell(Close("success", "all is done", only_own, 5.0, Future())).promise
+
+    def leave(self) -> None:
+        self.tell(Leave("it is time", 2.0))
+
+    def count(self) -> Counter[str]:
+        """Calls by name since the last count."""
+        counted = Counter(call.name for call in self.calls)
+        self.calls.clear()
+        return counted

@@ -1,0 +1,213 @@
+"""What an extension declares or overrides is its own, also if the core takes the name or adds a parameter later."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from rdzv_testing.memory import MemoryBackend, MemoryStore
+
+from rdzv_core import DynamicRendezvousHandler, RendezvousHandlerRegistry, RendezvousParameters, open_handler
+from rdzv_core._old.options import BEFORE_BACKENDS, BEFORE_HOOKS
+from rdzv_core.discovery import Discovery
+from rdzv_core.discovery.extras import Installation
+from rdzv_core.hooks import Hooks
+from rdzv_core.options import HANDLER_OPTIONS, Option, OptionError, read_options
+from rdzv_core.options.reading import for_plugins
+from rdzv_engine.node.orders import Finish, Leave, WorkersStalled
+from rdzv_engine.runs import opening
+from tests.core.hooks.test_hooks import hooks_of, plugin
+
+DEFAULTS = dict(read_options(HANDLER_OPTIONS))
+NEWER = [name for name in DEFAULTS if name not in BEFORE_BACKENDS]
+NEWER_THAN_HOOKS = [name for name in NEWER if name not in BEFORE_HOOKS and name != "warm_workers"]
+DEPTH = Option(name="switch_depth", kind="integer", default=1, sentence="Levels.")
+
+
+def own(name: str, *aliases: str) -> Option:
+    return Option(name=name, aliases=aliases, kind="text", default="own", sentence="Of the extension.")
+
+
+@pytest.fixture
+def create() -> Iterator[Any]:
+    """Create a handler in memory. Returns it, and the values that its backend has got."""
+
+    def create(*options: Option, hooks=None, kind=DynamicRendezvousHandler, joins=True, **config: Any) -> Any:
+        backend, seen = MemoryBackend(MemoryStore(), "job"), {}
+
+        def connect(values):
+            seen.update(values)
+            return backend, None
+
+        registry = RendezvousHandlerRegistry(hooks=hooks)
+        registry.register(backend.name, lambda params: open_handler(params, connect, options=options, kind=kind))
+        params = RendezvousParameters(backend.name, "", "job", 1, 1, "127.0.0.1", **config)
+        params.joins = joins
+        handler = registry.create_handler(params)
+        stack.callback(handler.shutdown)
+        return handler, seen
+
+    with ExitStack() as stack:
+        yield create
+
+
+@pytest.mark.parametrize("name", NEWER)
+def test_an_option_of_a_backend_hides_a_newer_one_and_the_core_keeps_its_default(create, monkeypatch, name):
+    results = [create(own(name)), create(own(name), **{name: "typed"}), create(own("mine", name), **{name: "alias"})]
+    monkeypatch.setenv(f"RDZV_{name.upper()}", "variable")
+    results.append(create(own(name)))
+    assert [seen for _, seen in results] == [{name: "own"}, {name: "typed"}, {"mine": "alias"}, {name: "variable"}]
+    for handler, _ in results:
+        assert dict(handler.options) == DEFAULTS
+        assert handler.options.sources[name] == "default"
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_backend_that_reads_all_options_itself_gets_its_own(order):
+    groups = [HANDLER_OPTIONS, [own("drain_bad_nodes")]][::order]
+    values = read_options(*groups, config={"drain_bad_nodes": "typed"})
+    assert values["drain_bad_nodes"] == "typed"
+    assert dict(values.only(HANDLER_OPTIONS)) == DEFAULTS
+    handler = DynamicRendezvousHandler.with_options(values, MemoryBackend(MemoryStore(), "job"), "job", 1, 1)
+    assert dict(handler.options) == DEFAULTS
+
+
+@pytest.mark.parametrize("name", NEWER_THAN_HOOKS)
+def test_an_option_of_a_hook_plugin_hides_a_newer_one(create, name):
+    seen = []
+    site = plugin(rdzv_options=lambda: [own(name)], rdzv_node_attributes=lambda options: seen.append(options[name]))
+    handler, _ = create(hooks=hooks_of(site=site), **{name: "typed"})
+    assert seen == [for_plugins(handler.options)[name]] == ["typed"]
+    assert dict(handler.options) == DEFAULTS
+
+
+def test_a_value_for_a_backend_does_not_break_a_hook_plugin_with_the_same_option(create):
+    hooks = hooks_of(switch=plugin(rdzv_options=lambda: [DEPTH]))
+    assert create(own("switch_depth"), hooks=hooks, switch_depth="typed")[1] == {"switch_depth": "typed"}
+
+
+def test_a_hook_plugin_cannot_take_the_run_key(create):
+    handler, _ = create(hooks=hooks_of(site=plugin(rdzv_options=lambda: [own("run_key")])), run_key="k" * 32)
+    assert handler.options["run_key"] == "k" * 32
+
+
+def test_a_wrong_variable_of_a_plugin_stops_only_a_node(create, monkeypatch, caplog):
+    monkeypatch.setenv("RDZV_SWITCH_DEPTH", "deep")
+    hooks = hooks_of({"RDZV_SWITCH_DEPTH": "deep"}, switch=plugin(rdzv_options=lambda: [DEPTH]))
+    assert create(hooks=hooks, joins=False)[0].options["switch_depth"] == 1
+    assert "A node would fail" in caplog.text
+    with pytest.raises(OptionError, match="RDZV_SWITCH_DEPTH"):
+        create(hooks=hooks)
+    with pytest.raises(OptionError, match="close_timeout"):
+        create(hooks=hooks, joins=False, close_timeout="never")
+
+
+class OldHooks:
+    """The signatures of 0.1.5."""
+
+    def observers(self, run_id):
+        return super().observers(run_id)
+
+    def node_attributes(self):
+        return {**super().node_attributes(), "rack": "r1"}
+
+    def veto(self, run_id, node_id):
+        return f"{super().veto(run_id, node_id)}!"
+
+    def veto_round(self, run_id, node_id, joined):
+        return f"{super().veto_round(run_id, node_id, joined)}!"
+
+    def place(self, run_id, members, previous, deadline=30.0):
+        return super().place(run_id, members, previous, deadline)
+
+
+class NewHooks:
+    """The signatures of 0.1.8."""
+
+    def observers(self, run_id, config=None):
+        assert config
+        return super().observers(run_id, config)
+
+    def veto(self, run_id, node_id, *, options=None):
+        assert options["switch_depth"] == 3
+        return super().veto(run_id, node_id, options=options)
+
+
+@pytest.mark.parametrize("has_new_subclass", [False, True])
+def test_a_subclass_of_hooks_is_called_and_the_plugins_still_get_their_options(has_new_subclass):
+    placed = []
+    site = plugin(
+        rdzv_options=lambda: [DEPTH],
+        rdzv_node_attributes=lambda options: {"depth": str(options["switch_depth"])},
+        rdzv_before_join=lambda options: f"before {options['switch_depth']}",
+        rdzv_after_join=lambda options: f"after {options['switch_depth']}",
+        rdzv_place=lambda options: placed.append(options["switch_depth"]),
+    )
+    kind = type("Old", (OldHooks, Hooks), {})
+    kind = type("New", (NewHooks, kind), {}) if has_new_subclass else kind
+    hooks = kind(hooks_of(site=site)._discovery, environ={})
+    observers = hooks.observers("job", {"switch_depth": 3})
+    assert observers.attributes == {"depth": "3", "rack": "r1"}
+    assert (observers.before_join("job", "n"), observers.after_join("job", "n", None)) == ("before 3!", "after 3!")
+    observers.place([], {})
+    assert placed == [3]
+    assert hooks.node_attributes()["depth"] == "1"
+
+
+def test_a_subclass_of_hooks_may_have_a_value_named_options():
+    hooks = Hooks(hooks_of(site=plugin(rdzv_options=lambda: [DEPTH]))._discovery, environ={})
+    hooks.options = {"rack": "r1"}
+    assert hooks.observers("job").attributes == {}
+
+
+class OldHandler(DynamicRendezvousHandler):
+    """The oldest signature of each method."""
+
+    @classmethod
+    def with_options(cls, *args, store=None, endpoint=None, stores=None):
+        return super().with_options(*args, store=store, endpoint=endpoint, stores=stores)
+
+    def next_rendezvous(self):
+        return super().next_rendezvous()
+
+    def set_closed(self):
+        super().set_closed()
+
+    def end(self, outcome, reason, *, timeout=None):
+        return super().end(outcome, reason, timeout=timeout)
+
+    def leave(self, reason, timeout=2.0):
+        return super().leave(reason, timeout)
+
+    def post_leave(self, reason, timeout=2.0):
+        super().post_leave(f"{reason}!", timeout)
+
+    def finish(self):
+        super().finish()
+
+    def report_stall(self, stall):
+        super().report_stall(stall)
+
+
+@pytest.mark.needs_torch
+def test_a_subclass_of_the_handler_takes_the_calls_of_a_launcher(create, monkeypatch):
+    handler, _ = create(kind=OldHandler)
+    assert handler.next_rendezvous(30.0).world_size == 1
+    posted, post = [], handler._runner.post
+    monkeypatch.setattr(handler._runner, "post", lambda message: (posted.append(message), post(message)))
+    handler.report_stall(None, silent=True)
+    handler.finish(rejoins=True)
+    handler.set_closed("by hand")
+    assert handler.end("failed", "why", close=False, timeout=30.0, kind="preempted")
+    for message in (WorkersStalled(None, True), Finish(1, True), Leave("why!", 30.0, "preempted")):
+        assert message in posted
+
+
+@pytest.mark.parametrize("endpoint", ["./rdzv", "/shared/rdzv", "~/rdzv", "file:///shared/rdzv"])
+def test_a_path_names_the_plugin_that_is_missing(monkeypatch, endpoint):
+    monkeypatch.setattr(opening, "registry", RendezvousHandlerRegistry(Discovery(lambda group: [])))
+    monkeypatch.setattr(Installation, "read", lambda: Installation(plugins={"folder": "rdzv-folder"}))
+    with pytest.raises(ValueError, match=r"rdzv-core\[folder\]"):
+        opening.find_backend(endpoint)

@@ -1,0 +1,119 @@
+"""The history is written beside the session, and delays nobody."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+from rdzv_testing.conformance import Waiting, eventually
+from rdzv_testing.memory import MemoryBackend, MemoryStore
+
+from rdzv_core.backend import HISTORY_LENGTH
+from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.events import (
+    JoinGivenUp,
+    JoinVetoed,
+    NodeFailed,
+    NodeLeft,
+    RoundAwaited,
+    RoundCompleted,
+    RoundDecided,
+    RunClosed,
+)
+from rdzv_core.runs import Cost, read_account, read_history
+from rdzv_engine.runtime.history import History
+
+ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "memory", "at": "noon"}
+CLOSED = RunClosed(**ABOUT, by="n1", outcome="success", reason="done")
+
+
+@pytest.fixture(autouse=True)
+def _close_waits_for_the_writer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rdzv_engine.runtime.history.CLOSE_SECONDS", 60.0)
+
+
+@pytest.fixture
+def backend() -> MemoryBackend:
+    return MemoryBackend(MemoryStore(), "job-7")
+
+
+def test_what_concerns_the_run_is_written_by_the_node_that_it_concerns(backend: MemoryBackend):
+    history = History(backend, 60.0)
+    for event in (
+        RoundCompleted(**ABOUT, round=1, round_id="r", rank=0, world=2, waited=0.1),
+        RoundCompleted(**ABOUT, round=1, round_id="r", rank=1, world=2, waited=0.1),
+        NodeLeft(**ABOUT, reason="x"),
+        RunClosed(**ABOUT, by="n2", outcome="success", reason="done"),
+        CLOSED,
+    ):
+        history(event)
+    history.close()
+    assert [b'"rank": 0' in entry for entry in backend.history()] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("present", "error", "written"),
+    [
+        (("gpu-1", "gpu-2"), "RendezvousTimeoutError", ["2 of at least 3"]),
+        (("gpu-1", "gpu-2"), "RendezvousClosedError", []),  # the node that closed the run says so
+        ((), "RendezvousTimeoutError", []),  # another node leads
+    ],
+)
+def test_the_leader_writes_why_no_round_formed(present, error: str, written: list[str], backend: MemoryBackend):
+    history = History(backend, 60.0)
+    history(RoundAwaited(**ABOUT, min_nodes=3, here=2, present=present, others=(), patience=60.0))
+    history(JoinGivenUp(**ABOUT, error=error, reason="2 of at least 3", waited=60.0))
+    history.close()
+    assert [event.reason for event in read_history(backend)] == written
+
+
+def test_an_entry_waits_for_a_store_that_is_away(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rdzv_engine.runtime.history.RETRY_PAUSES", (0.0,) * 5)
+    remember, calls = backend.remember, []
+
+    def flaky(entry: bytes, keep: float) -> None:
+        calls.append(entry)
+        if len(calls) > 1:
+            remember(entry, keep)
+        if len(calls) < 3:
+            raise RendezvousConnectionError("No answer.")
+
+    backend.remember = flaky
+    history = History(backend, 60.0)
+    history(CLOSED)
+    eventually("it is stored twice", lambda: len(backend.history()) == 2)
+    history.close()
+    assert list(read_history(backend)) == [CLOSED]
+
+
+@pytest.mark.parametrize("vetoes", [0, 300])
+def test_the_totals_outlive_the_entries(backend: MemoryBackend, vetoes: int):
+    history = History(backend, 60.0)
+    for number in range(1, 301):
+        history(RoundDecided(**ABOUT, round=number, round_id=f"r{number}", world=1, reason="", idle=2.0))
+        history(NodeFailed(**ABOUT, round=number, host="gpu-7", reason="it failed"))
+    for number in range(vetoes):
+        history(JoinVetoed(**ABOUT, reason=f"it is unfit for the {number}th time"))
+    history.close()
+    account = read_account(backend.history())
+    assert account.causes == {"failure": Cost(faults=300, restarts=299, seconds=598.0)}
+    assert account.dropped + len(list(read_history(backend))) == 600 + vetoes
+    assert len(backend.history()) == HISTORY_LENGTH
+
+
+def test_the_history_of_a_long_round_is_kept(backend: MemoryBackend):
+    kept = []
+    backend.remember = lambda entry, keep: kept.append((entry, keep))
+    history = History(backend, 0.1)
+    history(CLOSED)
+    eventually("it is kept again", lambda: len(kept) > 2)
+    history.close()
+    assert kept[1] == (b"", 0.1)
+
+
+def test_a_store_that_hangs_does_not_hold_up_the_end(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rdzv_engine.runtime.history.CLOSE_SECONDS", 0.05)
+    backend.remember = lambda *_: threading.Event().wait()
+    history = History(backend, 60.0)
+    history(CLOSED)
+    Waiting(history.close).result(within=30)

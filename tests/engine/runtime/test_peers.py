@@ -1,0 +1,373 @@
+"""Connections between launchers: what shows that one has died, and what does not."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+
+import pytest
+from rdzv_testing.proxy import FaultProxy
+from rdzv_testing.suite import eventually
+
+from rdzv_core.kit.tcp_store import listen_everywhere
+from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.node.orders import Plea
+from rdzv_engine.runtime.peers import GOODBYE, Peers
+
+
+class Launcher:
+    """The connections of one node, and the deaths that it reports."""
+
+    def __init__(self, name: str, ports: range | None = None) -> None:
+        self.name = name
+        self.peers = Peers(name, ports)
+        self.reported: list[str] = []
+        self.silent: list[tuple[str, bool]] = []
+        self.heard: list[str] = []
+        self.pleas: list[tuple[str, Plea]] = []
+        self.news = b""
+        self.told: list[bytes] = []
+        self.peers.share_news(lambda: self.news, self.told.append)
+        self.peers.report_to(
+            self.reported.append,
+            lambda *said: self.silent.append(said),
+            self.heard.append,
+            lambda *said: self.pleas.append(said),
+        )
+
+    def joins(self, port: int, rank: int = 1, round: int = 1) -> None:
+        seat = Seat(life="l", round=round, round_id=f"r{round}", rank=rank, world=9)
+        self.peers.connect(seat, Bootstrap(addr="127.0.0.1", port=1, peer_port=port))
+
+    def meets(self, *names: str) -> None:
+        eventually(f"{self.name} is connected to {names}", lambda: {*self.peers._connected} == {*names})
+
+    def reports(self, *names: str) -> None:
+        eventually(f"{self.name} reports {names}", lambda: self.reported)
+        assert self.reported == [*names]
+
+
+@pytest.fixture
+def launcher() -> Iterator[Callable[..., Launcher]]:
+    with ExitStack() as stack:
+
+        def make(name: str, ports: range | None = None) -> Launcher:
+            made = Launcher(name, ports)
+            stack.callback(made.peers.close)
+            return made
+
+        yield make
+
+
+@pytest.fixture
+def rank_0(launcher) -> Launcher:
+    return launcher("rank 0")
+
+
+@pytest.fixture
+def way(rank_0) -> Iterator[FaultProxy]:
+    """The network between a member and rank 0."""
+    with FaultProxy("127.0.0.1", rank_0.peers.listen("127.0.0.1")) as proxy:
+        yield proxy
+
+
+def test_rank_0_reports_a_member_whose_connection_ends_and_is_not_made_again(launcher, rank_0, way):
+    member = launcher("a")
+    member.joins(way.port)
+    rank_0.meets("a")
+    member.meets("rank 0")  # with the greeting unread, the proxy would send a reset
+    way.refuse = True
+    way.cut(reset=False)
+    rank_0.reports("a")
+
+
+def test_the_members_report_rank_0_when_nobody_listens_there_any_more(launcher, rank_0, way):
+    first, fourth = launcher("a"), launcher("d")
+    first.joins(way.port, rank=1)
+    fourth.joins(way.port, rank=4)
+    rank_0.meets("a", "d")
+    for member in (first, fourth):
+        member.meets("rank 0")
+    way.die()
+    first.reports("rank 0")
+    eventually("rank 4 has given up", lambda: fourth.peers._to_rank_0.done())
+    assert fourth.reported == []
+
+
+def test_a_member_keeps_its_connection_to_the_same_rank_0_and_reports_by_its_new_rank(launcher, way):
+    member = launcher("a")
+    member.joins(way.port, rank=4)
+    member.meets("rank 0")
+    task = member.peers._to_rank_0
+    member.joins(way.port, rank=1, round=2)
+    assert member.peers._to_rank_0 is task
+    way.die()
+    member.reports("rank 0")
+    assert way.connections == 1
+
+
+def test_a_member_connects_to_a_new_rank_0_at_the_address_of_the_last(launcher, rank_0, way):
+    member, successor = launcher("a"), launcher("successor")
+    member.joins(way.port)
+    member.meets("rank 0")
+    rank_0.peers.close()
+    member.meets()
+    way.lead_to("127.0.0.1", successor.peers.listen("127.0.0.1"))
+    member.joins(way.port, round=2)
+    member.meets("successor")
+
+
+def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, monkeypatch):
+    monkeypatch.setattr("rdzv_engine.runtime.peers.ALONE_SECONDS", 3.0)  # for busy machines
+    one, other = launcher("a"), launcher("b")
+    one.joins(way.port)
+    rank_0.meets("a")
+    way.cut()
+    eventually("it has connected again", lambda: way.connections == 2)
+    rank_0.meets("a")
+    other.joins(rank_0.peers.listen("127.0.0.1"))
+    rank_0.meets("a", "b")
+    one.meets("rank 0")
+    way.refuse = True
+    way.cut(reset=False)
+    rank_0.reports("a")  # once
+    assert one.reported == []
+
+
+def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, monkeypatch):
+    monkeypatch.setattr("rdzv_engine.runtime.peers.RECONNECT_SECONDS", 3600.0)
+    monkeypatch.setattr("rdzv_engine.runtime.peers.ALONE_SECONDS", 0.0)
+    pauses, sleep = [], asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: sleep(pauses.append(seconds) or seconds))
+
+    def end_connection(name: bytes) -> None:
+        with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as connection:
+            connection.sendall(name + b"\n")
+            assert connection.recv(100) == b"rank 0  \n"
+
+    end_connection(b"alone")
+    rank_0.reports("alone")
+    end_connection(b"second")
+    eventually("it waits for the second", lambda: 3600.0 in pauses)
+    assert rank_0.reported == ["alone"]
+
+
+def test_a_connection_that_ends_while_it_is_made_is_made_again(launcher, rank_0, way, monkeypatch):
+    """Its other side has no address any more."""
+    known = asyncio.StreamWriter.get_extra_info
+    monkeypatch.setattr(
+        asyncio.StreamWriter, "get_extra_info", lambda writer, name: None if name == "peername" else known(writer, name)
+    )
+    launcher("a").joins(way.port)
+    rank_0.meets("a")
+    way.cut()
+    eventually("it has connected again", lambda: way.connections == 2)
+
+
+def test_the_end_of_an_old_connection_is_no_death_if_there_is_a_new_one(rank_0):
+    """A firewall may have cut the old one off for the member only."""
+    address = ("127.0.0.1", rank_0.peers.listen("127.0.0.1"))
+    with ExitStack() as stack:
+
+        def connect(name: str) -> tuple[socket.socket, asyncio.StreamWriter]:
+            before = rank_0.peers._connected.get(name)
+            connection = stack.enter_context(socket.create_connection(address, timeout=10))
+            connection.sendall(f"{name}\n".encode())
+            assert connection.recv(100) == b"rank 0  \n"
+            eventually(f"{name} is connected", lambda: rank_0.peers._connected.get(name) not in (None, before))
+            return connection, rank_0.peers._connected[name]
+
+        old, writer = connect("a")
+        connect("a")
+        killed, _ = connect("b")
+        old.close()
+        eventually("the end of the old connection was seen", writer.is_closing)
+        killed.close()
+        rank_0.reports("b")
+
+
+def test_who_says_goodbye_has_not_died(launcher, rank_0, way):
+    leaver, mover, killed = launcher("a"), launcher("b"), launcher("c")
+    for member in (leaver, mover, killed):
+        member.joins(way.port)
+    rank_0.meets("a", "b", "c")
+    next_rank_0 = launcher("next")
+    leaver.peers.close()
+    mover.joins(next_rank_0.peers.listen("127.0.0.1"), round=2)
+    next_rank_0.meets("b")
+    mover.joins(way.port)  # a thread of the last round that was late
+    rank_0.meets("c")
+    killed.meets("rank 0")
+    way.refuse = True
+    way.cut(reset=False)
+    rank_0.reports("c")
+
+
+def test_a_rank_0_that_says_goodbye_has_not_died(launcher, rank_0, way):
+    member = launcher("a")
+    member.joins(way.port)
+    member.meets("rank 0")
+    rank_0.peers.close()
+    eventually("it does not connect again", lambda: member.peers._to_rank_0.done())
+    assert member.reported == []
+
+
+def test_the_port_stays_the_same_and_is_one_of_those_allowed(launcher):
+    with listen_everywhere(0) as taken:
+        first = taken.getsockname()[1]
+        node = launcher("a", range(first, first + 20))
+        port = node.peers.listen("127.0.0.1")
+        assert first < port < first + 20
+        assert node.peers.listen("127.0.0.1") == port
+
+
+def test_a_child_that_was_forked_does_not_hide_a_death(launcher, rank_0):
+    member = launcher("a")
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    rank_0.meets("a")
+    reader, writer = os.pipe()
+    child = os.fork()
+    if child == 0:
+        os.close(writer)
+        os.read(reader, 1)  # lives as long as the test
+        os._exit(0)
+    try:
+        member.peers.close(left=False)
+        rank_0.reports("a")
+    finally:
+        os.close(writer)
+        os.waitpid(child, 0)
+
+
+def test_without_a_descriptor_left_a_round_goes_on_alone(launcher, monkeypatch: pytest.MonkeyPatch):
+    def refuse() -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    node = launcher("a")
+    with monkeypatch.context() as full:
+        full.setattr(asyncio, "new_event_loop", refuse)
+        assert node.peers.listen("127.0.0.1") == 0
+    assert node.peers.listen("127.0.0.1") > 0
+
+
+def test_nothing_begins_after_the_end(launcher):
+    node = launcher("a")
+    node.peers.close()
+    assert node.peers.listen("127.0.0.1") == 0
+
+
+def test_a_reset_is_a_suspicion_on_both_ends_until_the_connection_is_back(launcher, rank_0, way):
+    """A kernel that has given up after silence answers with a reset, though its launcher lives."""
+    member = launcher("a")
+    member.joins(way.port)
+    rank_0.meets("a")
+    member.meets("rank 0")
+    way.refuse = True
+    way.cut()
+    eventually("both suspect", lambda: rank_0.silent and member.silent)
+    way.refuse = False
+    eventually("both have heard", lambda: rank_0.heard and member.heard)
+    assert (rank_0.silent, rank_0.heard, rank_0.reported) == ([("a", True)], ["a"], [])
+    assert (member.silent, member.heard, member.reported) == ([("rank 0", False)], ["rank 0"], [])
+
+
+def test_a_plea_reaches_rank_0_and_is_no_goodbye(launcher, rank_0, way):
+    member = launcher("a")
+    to_say = []
+    member.peers.plead_with(lambda: to_say.pop() if to_say else None, 0.01)
+    member.joins(way.port)
+    member.meets("rank 0")
+    to_say += [Plea("r1", (1,))] * 2
+    eventually("both pleas have come", lambda: rank_0.pleas == [("a", Plea("r1", (1,)))] * 2)
+    way.refuse = True
+    way.cut(reset=False)
+    rank_0.reports("a")
+
+
+def test_an_older_release_gets_no_plea_because_it_would_take_it_for_a_goodbye(launcher, rank_0):
+    rank_0.peers.plead_with(lambda: Plea("r1", (0,)), 0.01)
+    port, member = rank_0.peers.listen("127.0.0.1"), launcher("a")
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
+        older.sendall(b"old\n")
+        rank_0.meets("old")
+        member.joins(port)
+        eventually("today's node has got pleas", lambda: len(member.pleas) > 1)
+        rank_0.peers.close()
+        assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
+
+
+def test_a_plea_is_answered_with_each_news_once_and_a_silent_member_gets_it_only_at_the_goodbye(launcher, rank_0):
+    cut_off, other = launcher("a"), launcher("b")
+    cut_off.peers.plead_with(lambda: Plea("r1", (1,)), 0.01)
+    for member in (cut_off, other):
+        member.joins(rank_0.peers.listen("127.0.0.1"))
+    rank_0.meets("a", "b")
+    for rank_0.news in (b"quiet", b"restart"):
+        eventually("it has heard", lambda: rank_0.news in cut_off.told)
+    rank_0.peers.close()
+    for member in (cut_off, other):
+        eventually("it has read the goodbye", member.peers._to_rank_0.done)
+    assert (cut_off.told, other.told, other.reported) == ([b"quiet", b"restart"], [b"restart"], [])
+
+
+def test_a_member_that_has_pleaded_hears_of_the_next_round_at_once(launcher, rank_0):
+    member, pleas, rank_0.news = launcher("a"), [], b"quiet"
+    member.peers.plead_with(lambda: pleas.pop() if pleas else None, 0.01)
+    member.joins(port := rank_0.peers.listen("127.0.0.1"))
+    member.meets("rank 0")
+    pleas.append(Plea("r1", (1,)))
+    eventually("it has heard", lambda: member.told)
+    rank_0.news = b"next"
+    rank_0.joins(port, rank=0, round=2)
+    eventually("it has heard again", lambda: member.told == [b"quiet", b"next"])
+
+
+def test_a_member_that_goes_to_another_rank_0_tells_the_last_one(launcher, rank_0):
+    member = launcher("a")
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    member.meets("rank 0")
+    member.news = b"next"
+    member.joins(launcher("next").peers.listen("127.0.0.1"), round=2)
+    eventually("it has heard", lambda: rank_0.told == [b"next"])
+
+
+def test_a_release_that_knows_only_pleas_gets_no_news(rank_0):
+    rank_0.news, port = b"restart", rank_0.peers.listen("127.0.0.1")
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
+        older.sendall(b"old \nplea r1 1\n")
+        eventually("its plea has come", lambda: rank_0.pleas)
+        rank_0.peers.close()
+        assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
+
+
+def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
+    for address in ("127.0.0.1", "127.0.0.2"):
+        with socket.create_connection((address, rank_0.peers.listen(address)), timeout=30) as connection:
+            assert connection.recv(100) == b"rank 0  \n"
+
+
+def test_few_files_are_left_to_the_store(rank_0, monkeypatch, caplog):
+    monkeypatch.setattr("rdzv_engine.runtime.peers.raise_file_limit", lambda: 1024)
+    assert [rank_0.peers.listen("127.0.0.1", 500) for _ in range(2)] == [0, 0]
+    assert caplog.text.count("it may have 1024 open files, and 500 nodes need 1564") == 1
+
+
+def test_a_lack_of_files_is_said_once_and_members_are_accepted_later(launcher, rank_0, monkeypatch, caplog):
+    port, accept = rank_0.peers.listen("127.0.0.1"), socket.socket.accept
+    errors = [OSError(errno.EMFILE, "Too many open files")] * 3
+
+    def accept_or_fail(listener: socket.socket):
+        if errors and listener.getsockname()[1] == port:
+            raise errors.pop()
+        return accept(listener)
+
+    monkeypatch.setattr(socket.socket, "accept", accept_or_fail)
+    monkeypatch.setattr("rdzv_engine.runtime.peers.ACCEPT_PAUSE", 0.01)
+    launcher("a").joins(port)
+    rank_0.meets("a")
+    assert caplog.text.count("Too many open files") == 1

@@ -1,0 +1,50 @@
+"""The register that one launcher sends to another: who believes it."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+import pytest
+from rdzv_testing.memory import MemoryBackend, MemoryStore
+
+from rdzv_engine.machine.register import Register
+from rdzv_engine.node.orders import Message, PeerTold
+from rdzv_engine.node.replica import Replica
+from rdzv_engine.runtime.clock import Clock
+from rdzv_engine.runtime.register_sharing import RegisterSharing
+from rdzv_engine.runtime.signed import SignedBackend
+from tests.engine.machine.script import rules
+
+REGISTER = Register(life="life", revision=3, write_id="w", rules=rules("1:2"), restart=True)
+
+
+def sharing(run: str, key: str, known: Register | None = None) -> tuple[RegisterSharing, list[Message]]:
+    replica, posted = Replica(Clock()), list[Message]()
+    replica.known = known
+    signer = SignedBackend(MemoryBackend(MemoryStore(), run), run, key) if key else None
+    return RegisterSharing(replica, signer, posted.append), posted
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver", "is_believed"),
+    [
+        (("job", ""), ("job", ""), True),
+        (("job", "key"), ("job", "key"), True),
+        (("job", ""), ("job", "key"), False),
+        (("job", "key"), ("job", ""), False),
+        (("job", "other"), ("job", "key"), False),
+        (("other", "key"), ("job", "key"), False),
+    ],
+)
+def test_only_the_key_of_the_run_counts(sender: tuple[str, str], receiver: tuple[str, str], is_believed: bool):
+    packed, (taker, posted) = sharing(*sender, REGISTER)[0].pack(), sharing(*receiver)
+    for _ in range(2):
+        taker.take(packed)
+    assert posted == [PeerTold(REGISTER)] * is_believed
+
+
+@pytest.mark.parametrize("packed", [b"a", b"\xff", b64encode(b"{}"), b64encode(b"\x80\x04 a pickle")])
+def test_what_is_no_register_is_ignored(packed: bytes):
+    taker, posted = sharing("job", "")
+    taker.take(packed)
+    assert posted == []

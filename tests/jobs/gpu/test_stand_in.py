@@ -1,0 +1,90 @@
+"""``make test-gpu`` without GPUs: its cases on the stand-in, and its report."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.gpu.cases import CASES, Case, Scene
+from tests.jobs.gpu.report import Result, anonymous, play, table
+from tests.jobs.test_warm import NO_PAUSES
+
+DETAILS = {
+    "kill-with-handler": "SIGKILL ended it",
+    "out-of-memory": "out-of-memory: [rank1]: torch.OutOfMemoryError: CUDA out of memory.",
+    "sleeping-loader": "rank 1 on 127.0.0.2",
+    "nccl-timeout": "rank 0 was killed by SIGABRT (Watchdog caught collective operation timeout",
+    "blocking-wait": "hang_timeout has ended the hang; rank 1 on 127.0.0.2",
+}
+"""What the report must say of the stand-in. A real card may differ in these and still be right."""
+
+
+@pytest.fixture(scope="module")
+def fork_server():
+    with ForkServer() as server:
+        yield server
+
+
+def command(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    words, root = [sys.executable, "-m", "tests.jobs.gpu", *arguments], Path(__file__).parents[3]
+    return subprocess.run(words, cwd=root, env=os.environ | environment, capture_output=True, text=True, timeout=500)
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("case", CASES[1:], ids=lambda case: case.name)
+def test_a_case_is_right(case, tmp_path, fork_server):
+    scene = Scene(tmp_path / "job", fork_server, stand_in=True)
+    if case.name == "warm-workers":
+        (tmp_path / "sitecustomize.py").write_text(NO_PAUSES)
+        path = os.pathsep.join(filter(None, [str(tmp_path), os.getenv("PYTHONPATH")]))
+        scene.job.environment = {**scene.job.environment, "PYTHONPATH": path}
+    result = play(case, scene)
+    assert result.is_right, f"{result.seen}\n{scene.job.story()}"
+    assert result.seconds > 0
+    if case.name in DETAILS:
+        assert DETAILS[case.name] in table("", [result])
+
+
+def test_each_detail_belongs_to_a_case():
+    assert DETAILS.keys() <= {case.name for case in CASES[1:]}
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(600)
+def test_the_command_plays_the_first_case_and_says_that_it_used_no_gpu():
+    done = command("--stand-in", "--only", CASES[0].name)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "No GPU was used" in done.stdout
+    assert f"| {CASES[0].name} | right |" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_without_gpus_the_command_says_so_and_fails():
+    done = command(CUDA_VISIBLE_DEVICES="")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "Nothing was tested. This needs two GPUs" in done.stderr
+
+
+def test_a_case_that_cannot_be_played_is_wrong(tmp_path):
+    case = Case(name="any", expected="it trains", play=lambda _: {}["step"])
+    report = table("", [play(case, Scene(tmp_path, ForkServer(), stand_in=True))])
+    assert "| any | WRONG | it trains | not completed: KeyError: 'step' |  |" in report
+
+
+def test_the_report_names_no_host(monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "gpu-7")
+    line = f"gpu-7:41:41 NCCL WARN gpu-7.lab.example<4711> 10.1.2.3:80 [fe80::1] {Path.home()}/train.py"
+    report = table("", [Result(case=CASES[0], seen=line, seconds=1.0, errors=[line])])
+    assert report.count("HOST:41:41 NCCL WARN HOST<4711> ADDRESS:80 [ADDRESS] ~/train.py") == 2
+    harmless = "127.0.0.2 at 17:40:34.2 in c10::Error, NCCL version 2.27.5"
+    assert anonymous(harmless) == harmless

@@ -1,0 +1,96 @@
+"""What SIGTERM does to a worker that asks for notices. The tests of Slurm's examples preempt whole jobs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from rdzv_launcher.worker.board import LauncherBoard, Sigterm
+
+START = """
+import ctypes, os, signal, sys, time
+from rdzv_core import worker
+from rdzv_launcher.worker import sigterm
+
+sigterm.PATIENCE = 0.0
+terminate = lambda: os.kill(os.getpid(), signal.SIGTERM)
+"""
+HANG = "lock = ctypes.create_string_buffer(64); [ctypes.CDLL(None).pthread_mutex_lock(lock) for _ in range(2)]"
+"""As a collective does, it lets no handler of Python run."""
+
+
+@pytest.fixture
+def board():
+    with closing(LauncherBoard("run", 1)) as board:
+        board.sigterm = Sigterm.IS_NOTICE
+        yield board
+
+
+@pytest.fixture
+def start():
+    started = []
+
+    def start(program):
+        environment = os.environ | {"RANK": "0", "TORCHELASTIC_RUN_ID": "run"}
+        command = [sys.executable, "-c", START + program]
+        started.append(subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
+def test_a_worker_lives_until_its_launcher_stops_it_even_if_it_hangs(board, start):
+    worker = start(f"worker.notice(); terminate(); terminate(); time.sleep(0.2); print('saved', flush=True); {HANG}")
+    assert worker.stdout.readline() == "saved\n"
+    board.sigterm = Sigterm.ENDS
+    assert worker.wait(60) == -signal.SIGTERM
+
+
+def test_a_signal_for_the_worker_alone_ends_it(board, start):
+    board.sigterm = Sigterm.MAY_BE_NOTICE
+    assert start(f"worker.notice(); terminate(); {HANG}").wait(60) == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("order", ["{}; worker.notice()", "worker.notice(); {}"])
+def test_the_programs_own_handler_counts(board, start, order):
+    program = order.format("signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))")
+    assert start(f"{program}; terminate()").wait(60) == 7
+
+
+def test_a_child_of_the_worker_can_be_terminated(board, start):
+    worker = start("worker.notice(); os.fork() or terminate(); print(os.waitstatus_to_exitcode(os.wait()[1]))")
+    assert worker.stdout.readline() == "-15\n"
+
+
+@pytest.mark.parametrize(("meaning", "status"), [(Sigterm.IS_NOTICE, 0), (Sigterm.MAY_BE_NOTICE, 7)])
+def test_a_trainers_handler_gets_only_a_signal_that_is_no_notice(board, start, meaning, status):
+    board.sigterm = meaning
+    program = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7)); sigterm.withhold_from_handler()"
+    assert start(f"{program}; terminate()").wait(60) == status
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_the_processes_of_a_dataloader_outlive_it_too_and_do_not_hold_up_the_exit(board, start):
+    program = """
+from torch.utils.data import DataLoader
+os.setsid()
+os.dup2(1, 2)
+signal.signal(signal.SIGTERM, lambda *_: None)
+loaders = [
+    DataLoader(range(10), num_workers=1, persistent_workers=True, worker_init_fn=first)
+    for first in (None, lambda _: worker.notice())
+]
+for batches in zip(*loaders):
+    os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")  # torch's handler tells its parent from a scheduler
+"""
+    worker = start(program)
+    assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", 0)

@@ -1,0 +1,114 @@
+"""The laws are seen to bite: each backend on the shelf is caught by the law that it breaks, and no law is idle."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import socket
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from rdzv_testing.conformance import CoordinationConformance, Power
+from rdzv_testing.memory import MemoryBackend, MemoryStore
+
+from rdzv_core import RendezvousHandler, RendezvousParameters, open_handler, rendezvous_handler_registry
+from tests.testing.conformance.broken import SHELF, Door
+
+TRIES = 10
+"""A flaw that shows for a moment passes unseen if this machine stands still at that moment."""
+
+
+class Laws(CoordinationConformance):
+    __test__ = False
+    powers = frozenset(Power)
+    # Short, since nearly every law here waits for what does not come. test_memory.py has the usual times.
+    ttl, notice, slack, deadline = 0.3, 0.5, 0.2, 1.0
+    forks = is_patient = True
+    late_notice = reconnect = 0.1
+
+
+def create_handler(kind: type[MemoryBackend], store: MemoryStore, params: RendezvousParameters) -> RendezvousHandler:
+    return open_handler(params, lambda _: (kind(store, params.run_id), None))
+
+
+def verdict(name: str, kind: type[MemoryBackend]) -> BaseException | None:
+    """How the law of this name fails on a backend; None if the backend keeps it."""
+    law = getattr(Laws(), name)
+    marks = [mark for mark in getattr(law, "pytestmark", ()) if mark.name == "parametrize"]
+    for case in [{mark.args[0]: value} for mark in marks for value in mark.args[1]] or [{}]:
+        store, opened = MemoryStore(), list[MemoryBackend]()
+
+        def open_backend(run_id: str, store: MemoryStore = store, opened: list[MemoryBackend] = opened) -> Any:
+            opened.append(kind(store, run_id))
+            return opened[-1]
+
+        fixtures: dict[str, Callable[[], Any]] = {
+            "run_id": lambda: "law",
+            "open_backend": lambda make=open_backend: make,
+            "backend": lambda make=open_backend: make("law"),
+            "other": lambda make=open_backend: make("law"),
+            "back_door": lambda store=store: getattr(kind, "door", Door)(store),
+            "endpoint": lambda: "memory",
+            "options": dict,
+        }
+        create = getattr(kind, "create", functools.partial(create_handler, kind))
+        rendezvous_handler_registry._creators["memory"] = functools.partial(create, store)
+        wanted = {name: fixtures[name]() for name in inspect.signature(law).parameters if name not in case}
+        try:
+            law(**wanted, **case)
+        except (Exception, pytest.fail.Exception) as failure:
+            return failure
+        finally:
+            for backend in opened:
+                MemoryBackend.close(backend)
+    return None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SHELF)
+def test_each_flaw_is_caught_by_its_law(name: str):
+    flaw = SHELF[name]
+    assert any(verdict(flaw.law, flaw.backend) for _ in range(TRIES)), f"{flaw.law} is green on {name}"
+
+
+@pytest.mark.parametrize(
+    "law",
+    [
+        "test_the_back_door_has_the_powers_that_it_declares",
+        "test_a_stale_token_never_wins_even_if_the_store_counts_again",
+        "test_an_unsure_write_says_so_or_finds_out",
+        "test_a_node_opens_no_more_connections_than_stated",
+        "test_a_slow_store_makes_calls_late_and_nothing_else",
+        "test_a_late_reader_does_not_see_the_dead",
+        "test_a_forgotten_connection_is_replaced_and_hides_no_node",
+        "test_a_new_reader_costs_no_more_in_an_old_run",
+        "test_pages_are_immutable",
+        "test_two_nodes_meet_at_the_endpoint",
+    ],
+)
+def test_the_shelf_breaks_nothing_by_itself(law: str):
+    assert verdict(law, MemoryBackend) is None
+
+
+FORK_LAWS = ("test_a_forked_child_has_its_own_connections", "test_a_forked_child_has_its_own_waits")
+
+
+@pytest.mark.parametrize("law", FORK_LAWS)
+@pytest.mark.parametrize("method", ["set_state", "close"])
+def test_a_child_that_uses_a_connection_of_its_parent_is_caught(law: str, method: str):
+    ours, theirs = socket.socketpair()
+
+    def use(self, *args):
+        ours.shutdown(socket.SHUT_RDWR) if method == "close" else ours.send(b"request")
+        return getattr(MemoryBackend, method)(self, *args)
+
+    with ours, theirs:
+        assert "has used a connection of its parent" in str(
+            verdict(law, type("Shares", (MemoryBackend,), {method: use}))
+        )
+
+
+def test_each_law_catches_something():
+    laws = {name for name in dir(CoordinationConformance) if name.startswith("test_")}
+    assert laws == {flaw.law for flaw in SHELF.values()} | set(FORK_LAWS)
