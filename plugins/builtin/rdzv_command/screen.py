@@ -8,8 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from rdzv_core.errors import visible
-from rdzv_core.runs import Account
-from rdzv_engine.machine.overview import NodeOverview, Overview
+from rdzv_core.runs import Account, NodeOverview, Overview
 
 MANY = 30
 """The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""

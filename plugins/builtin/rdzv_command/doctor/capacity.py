@@ -8,7 +8,7 @@ from rdzv_command.doctor.findings import warn_if
 from rdzv_core.backend import Finding
 from rdzv_core.kit.limits import MORE_FILES, files_of_rank_0, raise_file_limit, read_sysctl
 from rdzv_core.kit.tcp_store import BACKLOG
-from rdzv_engine.runtime.bootstrap import ports_of_stores
+from rdzv_engine.for_command import ports_of_stores
 
 SMALL_JOB = 16
 """Up to this many nodes, limits that are high enough are not listed."""

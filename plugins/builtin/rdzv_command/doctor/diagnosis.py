@@ -9,7 +9,7 @@ from rdzv_command.doctor.network import check_address, check_names, check_ports
 from rdzv_command.doctor.store import check_access, check_latency, check_round_trip, check_run_key, check_server
 from rdzv_core.backend import Finding
 from rdzv_core.errors import RendezvousError
-from rdzv_engine.runtime.handler import DynamicRendezvousHandler
+from rdzv_engine.for_command import DynamicRendezvousHandler
 
 
 def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None = None) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from rdzv_core.backend import Finding
-from rdzv_launcher.private_torch import assumptions
+from rdzv_launcher.for_command import assumptions
 
 
 def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:

@@ -14,8 +14,7 @@ from rdzv_core.backend import CoordinationBackend, Finding
 from rdzv_core.endpoint import Address, Endpoint, is_loopback
 from rdzv_core.errors import RendezvousError
 from rdzv_core.kit.dialling import ask_dns, dial
-from rdzv_engine.runtime.handler import DynamicRendezvousHandler
-from rdzv_engine.runtime.localhost import check_own_address, own_address
+from rdzv_engine.for_command import DynamicRendezvousHandler, check_own_address, own_address
 
 SLOW_DNS = 0.5
 """Seconds from which a look-up is too slow."""

@@ -21,8 +21,7 @@ import msgspec
 from rdzv_core.backend import CoordinationBackend, Finding
 from rdzv_core.errors import RendezvousError, RendezvousStateError, RendezvousTimeoutError
 from rdzv_core.kit.tcp_store import listen
-from rdzv_engine.runtime.localhost import check_own_address
-from rdzv_engine.runtime.reach import PROBE_SECONDS, explain
+from rdzv_engine.for_command import PROBE_SECONDS, check_own_address, explain
 
 MOST_PORTS = 32
 """Of a longer range, the first ports are tested: a job takes the first free ones."""

@@ -162,10 +162,10 @@ def is_of_gloo(line: str) -> bool:
     return "gloo/transport" in line
 
 
-def judge_status(status: int) -> Evidence:
-    """Judge a worker that has left only its exit status, or minus the signal that ended it."""
+def judge_status(status: int, last_error: str = "") -> Evidence:
+    """Judge a worker that has left its exit status, or minus its signal, and after an abort its ``last_error``."""
     if status in ABORT_STATUSES:
-        return Evidence.ABORTED
+        return judge_abort(last_error)
     is_vague = status in (_PIPE, _TERM) or (status > 0 and status not in _FATAL_IN_SHELL)
     return Evidence.UNEXPLAINED if is_vague else Evidence.OWN_ERROR
 

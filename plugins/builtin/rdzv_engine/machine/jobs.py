@@ -14,7 +14,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta, Struct, structs
 
-from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, ORIGIN_ATTRIBUTE, Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.standing import View
@@ -48,6 +48,25 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Checksums of the numbers that ``arguments`` leaves out, with commas. That of a recent time is empty."""
     named: bool = False
     """The user has given the run id to this job, so its nodes may have typed different masters."""
+
+    def trimmed(self) -> Job:
+        """Without what is too long to be stored."""
+        host, program = self.host[:LONGEST_NAME], self.program[:LONGEST_NAME]
+        return structs.replace(self, host=host, program=program, addresses=self.addresses[:MOST_ADDRESSES])
+
+    def attributes(self, *, fails_at_loss: bool) -> dict[str, str]:
+        """The attributes that a node of this job has in its record."""
+        attributes = {
+            COMMAND_ATTRIBUTE: self.command,
+            JOB_ATTRIBUTE: self.tag,
+            ORIGIN_ATTRIBUTE: self.origin,
+            ONCE_ATTRIBUTE: "1" if fails_at_loss else "",
+        }
+        return {name: value for name, value in attributes.items() if value}
+
+    def needs_other_run_than(self, other: Job) -> bool:
+        """Whether the two were launched apart, and only happen to have one id."""
+        return compare(self, other) is Kin.OTHER_LAUNCH
 
     @property
     def master(self) -> str:

@@ -31,6 +31,29 @@ class News(Struct, frozen=True, kw_only=True):
     outcome: str | None = None
     """How this node's job has ended; None while that is open. See ``DynamicRendezvousHandler.outcome``."""
 
+    @property
+    def lacks_nodes(self) -> bool:
+        """Too few nodes are here for the next round."""
+        return self.outlook is Outlook.SHORT
+
+    @property
+    def is_failing(self) -> bool:
+        """A member has failed with no restart left."""
+        return self.outlook is Outlook.FAILING
+
+    def closed_error(self, run_id: str, closed_ttl: float) -> RendezvousClosedError:
+        """Return the error for a node whose job has ended."""
+        if (closed := self.closed) is None:
+            return RendezvousClosedError(f"Run '{run_id}' has ended.")
+        how = "" if closed.by_hand else f" ({closed.outcome})"
+        end = f"Run '{run_id}' was closed at {closed.at}{how}: {closed.reason}."
+        if self.outcome == "no progress":
+            return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
+        remedy = "To run the job again, start torchrun again on all nodes."
+        if closed.by_hand:
+            remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."
+        return RendezvousClosedError(f"{end} {remedy}")
+
 
 class Trouble(NamedTuple):
     """Why a round could not start, or had to restart."""
@@ -45,16 +68,3 @@ def must_leave_unfit(news: News, unanswered: float, ttl: float) -> bool:
     ``unanswered`` is the time in which the leader could have answered. One of an older release never does.
     """
     return news.is_over or news.unfit is Unfit.FEW or (news.unfit is None and unanswered > 2 * ttl)
-
-
-def closed_error(run_id: str, closed: Closed, outcome: str | None, closed_ttl: float) -> RendezvousClosedError:
-    """Return the error for a node that finds its run closed."""
-    end = (
-        f"Run '{run_id}' was closed at {closed.at}{'' if closed.by_hand else f' ({closed.outcome})'}: {closed.reason}."
-    )
-    if outcome == "no progress":
-        return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
-    remedy = "To run the job again, start torchrun again on all nodes."
-    if closed.by_hand:
-        remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."
-    return RendezvousClosedError(f"{end} {remedy}")

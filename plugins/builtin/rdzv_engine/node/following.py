@@ -56,7 +56,7 @@ from rdzv_engine.machine.follow import (
     follow,
     may_have_missed_end,
 )
-from rdzv_engine.machine.news import News, Trouble, closed_error
+from rdzv_engine.machine.news import News, Trouble
 from rdzv_engine.machine.reach import ip_versions, no_connection
 from rdzv_engine.machine.register import Bootstrap, Closed, DrainKind, Register, Restart, rewritten
 from rdzv_engine.machine.report import Notice
@@ -641,7 +641,7 @@ class Follower:
             )
             self.fail(RendezvousGracefulExitError(text))
         else:
-            self.fail(closed_error(run, closed, outcome, self._settings.closed_ttl))
+            self.fail(self.news.closed_error(run, self._settings.closed_ttl))
 
     # --- data that the store has lost --------------------------------------------------------------------
 

@@ -58,7 +58,7 @@ def find_backend(endpoint: str) -> str:
     """
     scheme, is_url, _ = endpoint.partition("://")
     if is_url and scheme.lower() != FILE:
-        return registry.backend_of(scheme.lower())
+        return name_in_registry(registry.backend_of(scheme.lower()))
     if is_url and FILE in registry.names():  # a backend of that name keeps its URLs
         return FILE
     if not is_url and not PATH.match(endpoint):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from rdzv_core.api import Observers, RendezvousInfo
 from rdzv_core.errors import RendezvousTimeoutError, see
 from rdzv_core.events import Event, NodeSpare
-from rdzv_engine.for_launcher import DynamicRendezvousHandler, Restart, Trouble
+from rdzv_engine.for_launcher import DynamicRendezvousHandler, Restart
 from rdzv_launcher.barriers.arrival import Shared, all_arrive
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -42,7 +42,8 @@ class Joining:
         patience = 2 * handler.options["bootstrap_timeout"]
         limit = handler.settings.timeout.join.total_seconds()
         deadline = self._clock() + limit
-        cause = Trouble("a member did not come. Check the firewall between the nodes, and their logs")
+        cause = "a member did not come. Check the firewall between the nodes, and their logs"
+        kind: Restart | None = None
         info = handler.next_rendezvous()
         while True:
             if self._was_spare.is_set():  # a spare waits without a limit
@@ -52,18 +53,18 @@ class Joining:
             if world == 1 or all_arrive(info.store, world, lambda: handler.round_is_current, seconds, shared()):
                 return info
             # A member that cannot connect ends up as lost, which says less.
-            if cause.kind is not Restart.UNREACHABLE and handler.trouble.text:
-                cause = handler.trouble
+            if kind is not Restart.UNREACHABLE and handler.trouble.text:
+                cause, kind = handler.trouble
             if (left := deadline - self._clock()) <= 0:
                 break
             logger.warning("Not all members reached the store of the round: joining the next one.")
             try:
                 info = handler.next_rendezvous(left)
             except RendezvousTimeoutError as error:
-                cause = cause if cause.kind is Restart.UNREACHABLE else Trouble(error.message)
+                cause = cause if kind is Restart.UNREACHABLE else error.message
                 break
         raise RendezvousTimeoutError(
             f"In {limit:.0f} s, run '{handler.get_run_id()}' had no round in which all members reached the store of "
-            f"rank 0: {cause.text.removesuffix(see('It waits')).rstrip('. ')}. {see('It waits')}",
+            f"rank 0: {cause.removesuffix(see('It waits')).rstrip('. ')}. {see('It waits')}",
             story=handler.story,
         )

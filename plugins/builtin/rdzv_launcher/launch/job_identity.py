@@ -16,17 +16,13 @@ from typing import Any
 from msgspec import structs
 
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.runs import open_run
 from rdzv_engine.for_launcher import (
-    LONGEST_NAME,
-    MOST_ADDRESSES,
     DynamicRendezvousHandler,
     Job,
-    Kin,
-    compare,
     read_jobs,
     slurm,
 )
-from rdzv_engine.runs.opening import open_run
 from rdzv_launcher.launch.master import Master
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -44,12 +40,12 @@ def typed_job(master: Master, scheduler: str, *, is_named: bool) -> Job:
     """Return what is known of a job under ``RDZV_OVERRIDE`` before torch has made its agent."""
     return Job(
         port=master.port,
-        host=master.name[:LONGEST_NAME],
-        addresses=master.addresses[:MOST_ADDRESSES],
+        host=master.name,
+        addresses=master.addresses,
         local=master.is_local,
         scheduler=scheduler and _checksum(scheduler),
         named=is_named,
-    )
+    ).trimmed()
 
 
 def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, master: str, *, has_default_id: bool) -> Job:
@@ -70,8 +66,9 @@ def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, maste
     name, arguments = spec.get_entrypoint_name(), [word for word in spec.args if isinstance(word, str)]
     if name.startswith("python") or name == "run_script_path":
         name = next((os.path.basename(word) for word in arguments if not word.startswith("-")), name)
-    name = name.encode("ascii", "replace").decode()[:LONGEST_NAME]
-    return structs.replace(with_arguments(typed, arguments, time.time()), command=command, tag=tag, program=name)
+    name = name.encode("ascii", "replace").decode()
+    job = with_arguments(typed, arguments, time.time())
+    return structs.replace(job, command=command, tag=tag, program=name).trimmed()
 
 
 def with_arguments(job: Job, arguments: Sequence[str], now: float) -> Job:
@@ -102,7 +99,7 @@ def find_run(backend: str, endpoint: str, run_ids: Sequence[str], own: Job) -> s
         return run_ids[0]
     jobs = {run_id: _jobs_in(backend, endpoint, run_id) for run_id in run_ids}
     for run_id in reversed(run_ids):
-        if any(compare(own, job) is not Kin.OTHER_LAUNCH for job in jobs[run_id]):
+        if not all(map(own.needs_other_run_than, jobs[run_id])):
             return run_id
     return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
 

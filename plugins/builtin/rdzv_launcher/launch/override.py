@@ -19,8 +19,7 @@ from rdzv_core.options import HANDLER_OPTIONS, OptionError, environment_name
 from rdzv_core.options.reading import OF_TORCHS_BACKENDS
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean, is_on, read_duration, show, unexpanded
-from rdzv_engine.for_launcher import Job
-from rdzv_engine.runs.opening import find_backend, name_in_registry
+from rdzv_engine.for_launcher import Job, find_backend
 from rdzv_launcher.launch.arguments import DEFAULT_RUN_ID
 from rdzv_launcher.launch.job_identity import typed_job
 from rdzv_launcher.launch.master import Master, means_this_machine
@@ -220,7 +219,7 @@ def _read_store(endpoint: str) -> tuple[str, str]:
             f"Installed backends: {', '.join(registry.names()) or 'none'}."
         )
         raise OptionError([text])
-    return name_in_registry(backend), endpoint
+    return backend, endpoint
 
 
 def _choose_run_id(

@@ -11,10 +11,6 @@ from rdzv_core.api import Observers
 from rdzv_core.events import Event, EventSink, RoundAwaited
 from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_engine.for_launcher import (
-    COMMAND_ATTRIBUTE,
-    JOB_ATTRIBUTE,
-    ONCE_ATTRIBUTE,
-    ORIGIN_ATTRIBUTE,
     DynamicRendezvousHandler,
     Job,
     Relay,
@@ -51,13 +47,8 @@ def prepare_launch(
     job = complete_job(override.job if override else Job(), spec, handler, master, has_default_id=has_default_id)
     # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
     restarts = spec.max_restarts if override is None else override.max_restarts
-    attributes = {
-        COMMAND_ATTRIBUTE: job.command,
-        JOB_ATTRIBUTE: job.tag,
-        ORIGIN_ATTRIBUTE: job.origin,
-        ONCE_ATTRIBUTE: "1" if settings.min_nodes == settings.max_nodes and restarts == 0 else "",
-    }
-    handler.observe(Observers(attributes={name: value for name, value in attributes.items() if value}))
+    fails_at_loss = settings.min_nodes == settings.max_nodes and restarts == 0
+    handler.observe(Observers(attributes=job.attributes(fails_at_loss=fails_at_loss)))
     if has_default_id and (override is None or override.master.is_local):
         handler.observe(Observers(events=warn_of_idle_spare))
     return relay

@@ -25,7 +25,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rdzv_core.errors import RendezvousError
-from rdzv_engine.for_launcher import News, Outlook, Restart
+from rdzv_engine.for_launcher import News, Restart
 from rdzv_launcher.rules.status import LauncherResult, exit_status, result_after
 
 LONGEST_SAVE = 300.0
@@ -246,7 +246,7 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
     if _is_needed_again(news) and limits.can_restart:
         # While no round can form, stay done: a silent member may come back, and finish too.
         since = now if state.patient_since is None else state.patient_since
-        rejoin_at = since + limits.exit_timeout if news.outlook is Outlook.SHORT else now
+        rejoin_at = since + limits.exit_timeout if news.lacks_nodes else now
         if now >= rejoin_at:
             return _terminate(state, facts, limits.kill_timeout)
         state = replace(state, patient_since=since)
@@ -268,7 +268,7 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
 def _is_needed_again(news: News) -> bool:
     """The round restarts for good. The leader takes a restart for a new node back when it sees a member done."""
     is_for_newcomer = news.restart is Restart.ADMISSION and news.is_planned
-    return news.restart is not None and not is_for_newcomer and news.outlook is not Outlook.FAILING
+    return news.restart is not None and not is_for_newcomer and not news.is_failing
 
 
 # --- a notice runs -------------------------------------------------------------------------------------------
@@ -316,7 +316,7 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
         return _terminate(state, facts, limits.kill_timeout if has_lost_peer else limits.shutdown_timeout)
     since = facts.now if state.patient_since is None else state.patient_since
     wait = Wait(until=since)
-    if is_ending or (news.outlook is Outlook.SHORT and facts.sigterm_at is None and facts.has_ranks):
+    if is_ending or (news.lacks_nodes and facts.sigterm_at is None and facts.has_ranks):
         wait = _let_exit(since, facts, limits, is_ending=is_ending)
     elif news.restart is Restart.FAILURE and state.work is Work.RUNNING and not facts.has_error:
         wait = Wait(until=since + limits.evidence_timeout)
@@ -327,7 +327,7 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
 
 def _awaits_verdict(state: State, facts: Facts) -> bool:
     """This node or another has failed with no restart left, and the leader has not closed the run yet."""
-    return state.is_final or facts.news.outlook is Outlook.FAILING
+    return state.is_final or facts.news.is_failing
 
 
 def _let_exit(since: float, facts: Facts, limits: Limits, *, is_ending: bool) -> Wait:
@@ -386,7 +386,7 @@ def _after_stop(state: State, facts: Facts, limits: Limits) -> Step:
         return state, Rejoin()
     if not state.has_reported_stop:
         return replace(state, has_reported_stop=True), ReportStop()
-    if news.outlook is Outlook.FAILING:
+    if news.is_failing:
         return state, Wait()
     if now < (until := ended_at + limits.verdict_timeout):
         return state, Wait(until=until)

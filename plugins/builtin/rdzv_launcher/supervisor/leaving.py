@@ -11,7 +11,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousVetoError
 from rdzv_core.events import LeaveKind
 from rdzv_core.text import some
-from rdzv_engine.for_launcher import DynamicRendezvousHandler, WorkerFailure, closed_error
+from rdzv_engine.for_launcher import DynamicRendezvousHandler, WorkerFailure
 from rdzv_launcher.log import log_of
 from rdzv_launcher.private_torch import agent
 from rdzv_launcher.private_torch.torch_errors import ending_with, last_line, log_last_line, with_last_line
@@ -127,10 +127,10 @@ class Leaving:
     def _after_outcome(self, order: Exit, unfinished: str) -> BaseException:
         """Say why the launcher exits, and then leave: the line that sums up is the last."""
         run, news = self._handler.get_run_id(), self._handler.news
-        if unfinished or news.closed is None:
-            error = RendezvousClosedError(f"{unfinished}: {news.reason}." if unfinished else f"Run '{run}' has ended.")
+        if unfinished:
+            error = RendezvousClosedError(f"{unfinished}: {news.reason}.")
         else:
-            error = closed_error(run, news.closed, news.outcome, self._handler.options["closed_ttl"])
+            error = news.closed_error(run, self._handler.options["closed_ttl"])
         ending = ending_with(order.status, error, last_line(self._handler))
         self.leave(None, order.ending.value)
         return ending

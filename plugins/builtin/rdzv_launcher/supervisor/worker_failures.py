@@ -10,11 +10,9 @@ from pathlib import Path
 
 from rdzv_core.text import mask_secrets
 from rdzv_engine.for_launcher import (
-    ABORT_STATUSES,
     Evidence,
     Raised,
     WorkerFailure,
-    judge_abort,
     judge_exception,
     judge_status,
 )
@@ -60,8 +58,8 @@ def describe_failure(
         evidence, line = judge_exception(chain)
     elif status is None:
         evidence, line = Evidence.UNEXPLAINED, ""
-    elif status in ABORT_STATUSES and stderr is not None:
-        evidence = judge_abort(line := stderr.last_error())
+    elif judge_status(status) is Evidence.ABORTED and stderr is not None:
+        evidence = judge_status(status, line := stderr.last_error())
     elif status == 1 and records_exceptions:  # the program may have caught an exception, and printed it itself
         evidence, line = Evidence.HIDDEN, ""
     else:

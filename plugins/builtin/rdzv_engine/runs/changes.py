@@ -1,0 +1,71 @@
+"""What a person can ask of a running job: a restart, and that a host stays out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from rdzv_core.backend import CoordinationBackend
+from rdzv_engine.machine.overview import NodeOverview, Overview, overview
+from rdzv_engine.machine.record import common_minor
+from rdzv_engine.machine.register import MOST_NAMES, Exclusion, Register
+from rdzv_engine.machine.report import Notice
+from rdzv_engine.machine.verdicts import room_to_drain
+from rdzv_engine.runs.present import read_view, rewrite
+
+
+def restart(backend: CoordinationBackend, seen: Overview, reason: str) -> None:
+    """Tell the members to restart, unless they do so already, or the run has ended."""
+    rewrite(backend, lambda now: None if now.disturbed or now.closed else _restarting(now, seen, reason))
+
+
+def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice: float | None) -> None:
+    """Keep a host or a node out. With a ``notice``, all workers first get so many seconds to save.
+
+    Raises:
+        ValueError: The list of such names is full, or a node is too old for a notice.
+    """
+
+    def change(register: Register) -> dict[str, Any]:
+        view = read_view(backend)  # a spare may have become a member
+        others = room_to_drain(replace(register, drained=_drained_except(register, name)), view)
+        if others is None:
+            raise ValueError(f"Run '{run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
+        changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason)}}
+        seen = overview(view)
+        member = next((node for node in nodes_named(name, seen.nodes) if node.state == "running"), None)
+        if member is None:
+            return changes
+        why = f"{member.host} leaves: {reason}"
+        if not notice or register.disturbed:
+            return changes | _restarting(register, seen, why)
+        if common_minor(view.records) < 1:
+            raise ValueError(
+                f"Run '{run}' has nodes of an older version, which cannot pass a notice on. Omit --notice."
+            )
+        if register.notice is not None:  # the workers are saving already
+            return changes
+        return changes | {"notice": Notice(seconds=notice, reason=why), "reason": why}
+
+    rewrite(backend, lambda now: None if now.closed else change(now))
+
+
+def undo_drain(backend: CoordinationBackend, *names: str) -> None:
+    """Let these hosts or nodes join again."""
+    rewrite(backend, lambda now: {"drained": _drained_except(now, *names)})
+
+
+def nodes_named(name: str, nodes: Iterable[NodeOverview]) -> list[NodeOverview]:
+    """Return the nodes on a host, or the one with this id."""
+    return [node for node in nodes if name and name in (node.host, node.node_id)]
+
+
+def _restarting(register: Register, seen: Overview, reason: str) -> dict[str, Any]:
+    all_at_work = all(node.state == "running" for node in seen.nodes if node.rank is not None)
+    planned = register.planned or (all_at_work and not register.disturbed)
+    return {"restart": True, "planned": planned, "reason": reason}
+
+
+def _drained_except(register: Register, *names: str) -> dict[str, Exclusion]:
+    return {name: why for name, why in register.drained.items() if name not in names}
