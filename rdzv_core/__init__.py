@@ -51,7 +51,7 @@ if TYPE_CHECKING:
         get_rendezvous_handler,
         rendezvous_handler_registry,
     )
-    from rdzv_engine.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
+    from rdzv_engine.runtime.creation import DynamicRendezvousHandler, create_handler, open_handler
 
 __version__ = "0.1.12"
 
@@ -100,9 +100,9 @@ _ELSEWHERE = {
     "rendezvous_handler_registry": ".registry",
     "KeyValueBackend": ".kit.key_value",
     "RegisterCoordination": ".kit.register_coordination",
-    "DynamicRendezvousHandler": "rdzv_engine.runtime.handler",
-    "create_handler": "rdzv_engine.runtime.handler",
-    "open_handler": "rdzv_engine.runtime.handler",
+    "DynamicRendezvousHandler": "rdzv_engine.runtime.creation",
+    "create_handler": "rdzv_engine.runtime.creation",
+    "open_handler": "rdzv_engine.runtime.creation",
 }
 
 

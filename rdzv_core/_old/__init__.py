@@ -52,6 +52,7 @@ RENAMED = {
     "rdzv_engine.node.lists": "rdzv_engine.node.node_lists",
     "rdzv_engine.node.vouching": "rdzv_engine.node.cut_off_members",
     "rdzv_engine.runtime.courier": "rdzv_engine.runtime.register_sharing",
+    "rdzv_engine.runtime.handler": "rdzv_engine.runtime.creation",
     "rdzv_engine.runtime.occupants": "rdzv_engine.runs.live_jobs",
     "rdzv_launcher.moving": "rdzv_launcher.run_switching",
     "rdzv_launcher.watchers.first_line": "rdzv_launcher.watchers.restart_warning",

@@ -31,7 +31,7 @@ PARTS = (
     ("core.command", "core.torchrun", "core.worker"),
     ("core",),  # rdzv_core itself gathers names from the others
 )
-"""A module imports from its own line and from earlier ones. A name lacks its ``rdzv_``, and includes all that is below it."""
+"""A module imports from its own line and from earlier ones. A name, without ``rdzv_``, includes all below it."""
 
 WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal", "select", "queue"}
 PURE = {

@@ -164,7 +164,7 @@ class Laws:
         """A node asks for a write of the register."""
         session = node.session
         closes_own = None
-        request = next(iter(session.requests), None)
+        request = next(iter(session.requests.pending), None)
         if isinstance(request, Close) and request.only_own:
             seat = session.follower.stage.member_of
             closes_own = seat.round_id if seat is not None else ""
@@ -741,8 +741,8 @@ class Laws:
             self._not_past(node, "waits for a round", max(joining.due(now), node.resumed_at) + grace)
         if session.leaving is not None:
             self._not_past(node, "tries to leave", session.leave_by + SLACK)
-        if session.requests:
-            self._not_past(node, "tries to close", min(session.requests.values()) + 4 * SLACK)
+        if session.requests.pending:
+            self._not_past(node, "tries to close", min(session.requests.pending.values()) + 4 * SLACK)
 
     def _not_past(self, node: Node, what: str, deadline: float) -> None:
         late = node.clock.monotonic() - max(deadline, node.resumed_at + SLACK)

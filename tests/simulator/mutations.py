@@ -21,16 +21,18 @@ from rdzv_engine.machine import follow as following
 from rdzv_engine.machine import outcome, verdicts
 from rdzv_engine.machine.register import Register
 from rdzv_engine.node import following as acting
-from rdzv_engine.node import leading, lease, newcomer
+from rdzv_engine.node import leading, lease, newcomer, restoring
 from rdzv_engine.node import workers as engine_workers
 from rdzv_engine.node.contact import Contact
 from rdzv_engine.node.cut_off_members import CutOffMembers
 from rdzv_engine.node.following import Follower
+from rdzv_engine.node.join_timeout import JoinTimeout
 from rdzv_engine.node.leading import Tenure
 from rdzv_engine.node.lease import Lease
 from rdzv_engine.node.losses import Losses
 from rdzv_engine.node.presence import Presence
 from rdzv_engine.node.replica import Replica
+from rdzv_engine.node.requests import Requests
 from rdzv_engine.node.session import Session
 from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.node.stage import Joining
@@ -111,8 +113,8 @@ class RevivesTheDead(MemoryBackend):
         )
 
 
-def _never_seated(self: Session) -> Iterator[Any]:
-    yield from self.replica.read()
+def _never_seated(self: JoinTimeout) -> Iterator[Any]:
+    yield from self._replica.read()
     return False
 
 
@@ -272,7 +274,7 @@ MUTATIONS = {
     "newcomers of a moment count": Mutation(
         rule="7",
         says="a newcomer counts only when it is steady",
-        changes=lambda: (without(deciding, "_waiting", ("[r for r in newcomers if r.steady]", "newcomers")),),
+        changes=lambda: (without(deciding, "_waiting", ("r.steady and ", "")),),
         kinds=("flapping",),
         laws=frozenset({"calm"}),
     ),
@@ -303,7 +305,7 @@ MUTATIONS = {
     "shutdown closes whatever round it is": Mutation(
         rule="9",
         says="shutdown() closes only the round that the node last returned from",
-        changes=lambda: (without(Session, "_owns", ("return seat is not None and", "return True or")),),
+        changes=lambda: (without(Requests, "_owns", ("return seat is not None and", "return True or")),),
         kinds=("late shutdown",),
         laws=frozenset({"I5"}),
     ),
@@ -312,10 +314,10 @@ MUTATIONS = {
         says="shutdown() looks at each attempt whether the register still names its round",
         changes=lambda: (
             without(
-                Session,
+                Requests,
                 "_close",
                 ("if close.only_own and not self._owns(register):", "if close.only_own and not owns:"),
-                ("    while True:\n", "    owns = self._owns(self.replica.stored)\n    while True:\n"),
+                ("    while True:\n", "    owns = self._owns(self._replica.stored)\n    while True:\n"),
             ),
         ),
         kinds=("lost race of a shutdown",),
@@ -331,7 +333,7 @@ MUTATIONS = {
     "a join that times out does not look again": Mutation(
         rule="9",
         says="a join timeout withdraws, then looks once more",
-        changes=lambda: (constant(Session, "_find_seat", _never_seated),),
+        changes=lambda: (constant(JoinTimeout, "_find_seat", _never_seated),),
         kinds=("too few",),
         laws=frozenset({"I7"}),
         within=2000,
@@ -529,7 +531,7 @@ MUTATIONS = {
     "a missing register is lost data": Mutation(
         rule="10",
         says="a node looks for the end of its job in the history before it writes its register again",
-        changes=lambda: (constant(acting, "may_have_missed_end", lambda *_: False),),
+        changes=lambda: (constant(restoring, "may_have_missed_end", lambda *_: False),),
         kinds=("back after the end",),
         laws=frozenset({"I5"}),
     ),

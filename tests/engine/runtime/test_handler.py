@@ -12,6 +12,7 @@ import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryRegister, MemoryStore
 from rdzv_testing.suite import Waiting, eventually
 
+from rdzv_core import DynamicRendezvousHandler, create_handler, open_handler
 from rdzv_core.api import RendezvousParameters, RendezvousTimeout
 from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.errors import RendezvousError
@@ -19,7 +20,6 @@ from rdzv_core.kit.register_coordination import RegisterCoordination
 from rdzv_core.options import Option, OptionError
 from rdzv_engine.node.reporter import LENGTH, Reporter
 from rdzv_engine.runtime.clock import Clock
-from rdzv_engine.runtime.handler import DynamicRendezvousHandler, create_handler, open_handler
 from rdzv_engine.wire import decode_record
 from tests.engine.runtime.party import RUN, SOON, Stores
 

@@ -210,7 +210,7 @@ def test_an_observer_without_an_opinion_leaves_the_ranks_to_an_earlier_one(party
 
 @pytest.mark.parametrize("then", ["passes", "lasts", "is closed"])
 def test_members_wait_for_a_fault_that_all_have(party: Party, monkeypatch, caplog, then):
-    monkeypatch.setattr("rdzv_engine.runtime.handler.RECHECK_SECONDS", 0.01)
+    monkeypatch.setattr("rdzv_engine.runtime.join_checks.RECHECK_SECONDS", 0.01)
     fault: list[str] = []
     checked = Observers(before_join=lambda *_: next(iter(fault), None))
     *guests, newcomer = (party.guest(2, 2, observers=checked) for _ in range(3))

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from rdzv_testing.memory import MemoryBackend, MemoryStore, _Lease, _Pages
 
+from rdzv_core import open_handler
 from rdzv_core.backend import Roster
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
-from rdzv_engine.runtime.handler import open_handler
 
 Flawed = TypeVar("Flawed", bound=type)
 

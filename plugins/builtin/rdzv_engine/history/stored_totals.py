@@ -1,6 +1,6 @@
 """Keeps the totals of a job, although a backend keeps only the last entries of its history.
 
-From time to time a node adds an entry with the totals so far. A reader takes the last one, and adds what has come since.
+Now and then a node adds an entry with the totals so far. A reader takes the last one, and adds what has come since.
 """
 
 from __future__ import annotations

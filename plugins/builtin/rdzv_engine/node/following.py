@@ -20,16 +20,13 @@ from rdzv_core.errors import (
 )
 from rdzv_core.events import (
     CommandDiffers,
-    HostKeptOut,
     JoinGivenUp,
     NewsRelayed,
     NodeDrained,
     NodeSpare,
     NodeSuperseded,
     RankAssigned,
-    RegisterRepublished,
     RoundCompleted,
-    RoundDisturbed,
     RoundGivenUp,
     RoundPaused,
     RunBeginsAnew,
@@ -54,22 +51,22 @@ from rdzv_engine.machine.follow import (
     Superseded,
     Wait,
     follow,
-    may_have_missed_end,
 )
 from rdzv_engine.machine.news import News, Trouble
-from rdzv_engine.machine.reach import ip_versions, no_connection
-from rdzv_engine.machine.register import Bootstrap, Closed, DrainKind, Register, Restart, rewritten
+from rdzv_engine.machine.reach import no_connection
+from rdzv_engine.machine.register import Bootstrap, DrainKind, Restart, rewritten
 from rdzv_engine.machine.report import Notice
 from rdzv_engine.node.clock import Clock
+from rdzv_engine.node.hosting import Hosting
 from rdzv_engine.node.leading import word
 from rdzv_engine.node.lease import Lease
+from rdzv_engine.node.member_events import MemberEvents
 from rdzv_engine.node.newcomer import Newcomer
-from rdzv_engine.node.node_lists import publish, read_end, read_page, read_roster, readable_records
+from rdzv_engine.node.node_lists import read_page
 from rdzv_engine.node.orders import (
     Connect,
     Connected,
     Finish,
-    Host,
     Hosted,
     Join,
     Joined,
@@ -82,6 +79,7 @@ from rdzv_engine.node.orders import (
 from rdzv_engine.node.presence import Presence
 from rdzv_engine.node.replica import GRACE, Replica
 from rdzv_engine.node.reporter import Reporter
+from rdzv_engine.node.restoring import Restorer
 from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.node.stage import Joining, Stage
 from rdzv_engine.node.workers import Workers, storable
@@ -121,21 +119,15 @@ class Follower:
         self._has_seen_loss = False
         """That round has lost a member."""
         self.workers = Workers(clock, reporter)
-        self._loss_untold = ""
-        """The last round that this node has entered, until it has logged a lost member of it."""
         self._fatal: RendezvousError | None = None
         """Why this node can never connect to rank 0. The join fails when the others have been told."""
-        self._drained_names: frozenset[str] = frozenset()
-        self._versions: frozenset[int] = frozenset()
         self._paused_round = ""
         self.paused_until = 0.0
         """When the last pause between two rounds ends."""
         self._page = PageLookup()
-        self._recorded_end: Closed | None = None
-        self._history_read_for = -1
-        """``Replica.changes`` when this node last looked for its end in the history."""
-        self._hosted: Hosted | None = None
-        """The store that this node opens as rank 0. It has no address until it is open."""
+        self._hosting = Hosting(replica, chance, reporter)
+        self._restorer = Restorer(settings, replica=replica, lease=lease, chance=chance, reporter=reporter)
+        self._events = MemberEvents(reporter)
 
     # --- what users ask for ------------------------------------------------------------------------------
 
@@ -145,7 +137,8 @@ class Follower:
         now = self._clock.monotonic()
         joining = Joining(promise=join.promise, since=now, deadline=now + join.timeout)
         self.stage = self.workers.end(self.stage).joins(joining)
-        self.news, self._hosted = News(), None
+        self.news = News()
+        self._hosting.forget()
         self.obey_own_notice()
 
     @property
@@ -232,7 +225,7 @@ class Follower:
         if self._fatal is not None:
             yield from self._report_and_fail(self._fatal)
         for _ in range(16):
-            yield from self._look_for_end()
+            yield from self._restorer.look_for_end()
             self._note_new_round()
             if self._replica.is_read and self.newcomer.see(self._presence.identity, self._replica.stored):
                 self._replica.remember(own=True)
@@ -240,7 +233,7 @@ class Follower:
             if isinstance(answer, Seated | Completed):
                 self.newcomer.belongs(answer.seat.life)
             is_outside = isinstance(answer, Republish | Mismatch) or self.newcomer.may_be_next_job
-            if not is_outside and self._recorded_end is None:
+            if not is_outside and self._restorer.recorded_end is None:
                 self._replica.remember()
             if not (yield from self._act(answer)):
                 return
@@ -261,34 +254,18 @@ class Follower:
             case Ended():
                 self._ended(answer)
 
-    def _look_for_end(self) -> Steps[None]:
-        """A missing register is no proof that data was lost: the history outlasts a closed one (rule 10)."""
-        replica = self._replica
-        is_new = self._recorded_end is None and self._history_read_for != replica.changes
-        if is_new and replica.known is not None and may_have_missed_end(replica.stored, replica.known):
-            self._recorded_end = yield from read_end(replica.known.life)
-            self._history_read_for = replica.changes
-
     def _note_new_round(self) -> None:
         """Begin anew if the register names another round than before."""
         stored, stage = self._replica.stored, self.stage
         if stored is None:
             return
-        if stored.drained or self._drained_names:
-            self._tell_drained(stored)
+        self._events.tell_drained(stored, self._presence.identity.addr)
         if self._entered and (stored.lost if stored.round == self._entered else stored.follows_loss):
             self._has_seen_loss |= stored.round <= self._entered + 1
         if stored.round_id != self._page.round_id:
             self._page = PageLookup(round_id=stored.round_id, since=self._clock.monotonic())
         if stage.join is not None and stage.seat is not None and stage.seat.round_id != stored.round_id:
             self.stage = stage.loses_seat()
-
-    def _tell_drained(self, register: Register) -> None:
-        for name, exclusion in register.drained.items():
-            is_own = name in (self._node_id, self._presence.identity.addr)
-            if name not in self._drained_names and not is_own and register.closed is None:
-                self._reporter.tell(HostKeptOut, round=register.round, host=name, reason=exclusion.reason)
-        self._drained_names = frozenset(register.drained)
 
     def _ask(self) -> Answer:
         stage = self.stage
@@ -302,7 +279,7 @@ class Follower:
             joining=stage.join is not None,
             may_be_next_job=self.newcomer.may_be_next_job,
             bootstrap_timeout=self._settings.bootstrap_timeout,
-            recorded_end=self._recorded_end,
+            recorded_end=self._restorer.recorded_end,
         )
         return follow(me, self._replica.stored, self._replica.known, self._page, self._clock.monotonic())
 
@@ -326,10 +303,10 @@ class Follower:
                 return True
             case Stay():
                 self._stay(answer)
-                yield from self._publish_pages_again()
+                yield from self._restorer.publish_pages_again()
             case Superseded():
                 self._superseded(answer)
-                yield from self._publish_pages_again()
+                yield from self._restorer.publish_pages_again()
             case Drained():
                 self._drained(answer)
             case Ended():
@@ -337,7 +314,8 @@ class Follower:
             case BeginAnew():
                 self._begin_anew(answer)
             case Republish():
-                return (yield from self._republish(answer))
+                yield from self._restorer.republish(answer)
+                return True
             case Mismatch():
                 self._reporter.note(answer.why)
                 yield from self._is_refused()
@@ -386,7 +364,7 @@ class Follower:
                 if self.newcomer.has_run is False:
                     self._reporter.tell(CommandDiffers, round=self._replica.stored.round)
         self._reporter.note(answer.why)
-        self._tell_restart(is_news=False)
+        self._events.tell_restart(self._replica.stored, self.stage.report, is_news=False)
         if steady_at is not None and now >= steady_at:
             self.stage = self.stage.becomes_steady()
 
@@ -450,25 +428,9 @@ class Follower:
 
     def _sit_down(self, answer: Seated) -> Steps[bool]:
         """Returns True if this node has published its store."""
-        seat, hosted = answer.seat, self._hosted
         self._take_seat(answer)
         self._answer_rollcall()
-        if seat.rank != 0:
-            return False
-        if hosted is None or hosted.round_id != seat.round_id:
-            versions = yield from self._ip_versions()
-            self._hosted = Hosted(seat.round_id, None)
-            yield Host(seat, versions)
-        elif hosted.address is not None:
-            return (yield from self._publish_bootstrap(hosted.address))
-        return False
-
-    def _ip_versions(self) -> Steps[frozenset[int]]:
-        """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
-        assert self._replica.stored is not None
-        if self._replica.stored.trouble is Restart.UNREACHABLE:
-            self._versions = ip_versions(readable_records((yield from read_roster())))
-        return self._versions if len(self._versions) > 1 else frozenset()
+        return answer.seat.rank == 0 and (yield from self._hosting.host(answer.seat))
 
     def _take_seat(self, answer: Seated | Completed, address: Bootstrap | None = None) -> None:
         seat = answer.seat
@@ -479,20 +441,8 @@ class Follower:
 
     def hosted(self, message: Hosted) -> None:
         """Rank 0's store is open, or could not be opened."""
-        if self._hosted is None or message.round_id != self._hosted.round_id or self.stage.join is None:
-            return
-        if message.error is not None:
-            self.fail(_as_rendezvous_error(message.error))
-        else:
-            self._hosted = message
-
-    def _publish_bootstrap(self, address: Bootstrap) -> Steps[bool]:
-        assert self._replica.stored is not None
-        if not (yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))):
-            self._replica.read_soon(GRACE)
-            return False
-        self._reporter.note(f"as rank 0 published the store at {address.addr}:{address.port}")
-        return True
+        if self.stage.join is not None and (error := self._hosting.take(message)) is not None:
+            self.fail(_as_rendezvous_error(error))
 
     def _connect(self, answer: Completed) -> Steps[None]:
         if self.stage.address is None:
@@ -514,7 +464,8 @@ class Follower:
                 self._fatal = _as_rendezvous_error(message.error)
             return
         self.stage = self.stage.enters()
-        self._loss_untold, self.newcomer.has_run = seat.round_id, True
+        self.newcomer.has_run = True
+        self._events.entered(seat.round_id)
         follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, seat.round, False
         waited = self._clock.monotonic() - joining.since
         place = {"round": seat.round, "round_id": seat.round_id, "rank": seat.rank, "world": seat.world}
@@ -538,7 +489,7 @@ class Follower:
     def _give_up(self, number: int, why: str) -> None:
         self.stage = self.stage.gives_up(number)
         register = self._replica.stored
-        self._hosted = None
+        self._hosting.forget()
         self.last_trouble = Trouble(why, register.trouble if register and register.disturbed else None)
         self._reporter.note(f"gives up round {number}: {why}")
         self._reporter.tell(RoundGivenUp, round=number, reason=why)
@@ -551,7 +502,7 @@ class Follower:
         is_news = bool(answer.waiting and not self.waiting)
         if is_news:
             self.last_trouble = Trouble(answer.why, register.trouble)
-        self._tell_restart(is_news=is_news)
+        self._events.tell_restart(self._replica.stored, self.stage.report, is_news=is_news)
         self.workers.read_notice(register)
         if answer.waiting or self.stage.done or not self.workers.are_out_of_time:  # else its own notice stops it
             self.news = News(
@@ -565,24 +516,6 @@ class Follower:
             )
         self._answer_rollcall()
         self._reporter.note(answer.why)
-
-    def _tell_restart(self, *, is_news: bool) -> None:
-        """Log why the round restarts. Workers often fail before a loss is known: then log that too, once."""
-        register = self._replica.stored
-        if register is None:
-            return
-        if register.lost and not register.restart and register.round_id == self._loss_untold:
-            self._loss_untold, is_news = "", True
-        if is_news:
-            kind, report = register.restart_kind, self.stage.report
-            self._reporter.tell(
-                RoundDisturbed,
-                round=register.round,
-                reason=register.reason,
-                outlook=register.outlook.value,
-                cause=kind.name.lower() if kind else "",
-                standstill=report.still_seconds if kind is Restart.STALL and report.round == register.round else 0.0,
-            )
 
     def _answer_rollcall(self) -> None:
         stored = self._replica.stored
@@ -642,30 +575,6 @@ class Follower:
             self.fail(RendezvousGracefulExitError(text))
         else:
             self.fail(self.news.closed_error(run, self._settings.closed_ttl))
-
-    # --- data that the store has lost --------------------------------------------------------------------
-
-    def _publish_pages_again(self) -> Steps[None]:
-        """Publish the pages once more if the leader misses them and this node, which once led, holds them."""
-        register, members = self._replica.stored, self._lease.members
-        if self._lease.tenure is not None or register is None or members is None or not register.rollcall:
-            return
-        if members.round_id == register.round_id:
-            yield from publish(members, self._settings.keep)
-            self._lease.forget_members()  # only once: rollcall stays set until the round ends
-            self._reporter.note(f"published the members of round {register.round} again, as the former leader")
-
-    def _republish(self, answer: Republish) -> Steps[bool]:
-        known, members = self._replica.known, self._lease.members
-        assert known is not None
-        if members is not None and members.round_id == known.round_id:
-            yield from publish(members, self._settings.keep)
-        self._reporter.note(f"{answer.why}; writing it again")
-        stored = self._replica.stored  # nodes of older releases go by the revision alone
-        revision = max(known.revision, stored.revision + 1 if stored and stored.life == known.life else 0)
-        if (yield from self._replica.write(replace(known, revision=revision, write_id=word(self._chance)))):
-            self._reporter.tell(RegisterRepublished, revision=known.revision)
-        return True
 
 
 def _as_rendezvous_error(error: Exception) -> RendezvousError:

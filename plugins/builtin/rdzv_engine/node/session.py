@@ -14,7 +14,8 @@ Each fact has one owner, and only the owner changes it:
 * :mod:`~rdzv_engine.node.losses`: other nodes that have died, or may have
 * :mod:`~rdzv_engine.node.cut_off_members`: other nodes that live, but cannot reach the store
 * :mod:`~rdzv_engine.node.workers`: what this node reports of its workers, and their notices
-* :class:`Session`: what users have asked for
+* :mod:`~rdzv_engine.node.requests`: what users have asked for, besides a round
+* :class:`Session`: whether this node leaves
 """
 
 from __future__ import annotations
@@ -29,21 +30,19 @@ from rdzv_core.errors import (
     RendezvousConnectionError,
     RendezvousError,
     RendezvousStateError,
-    RendezvousTimeoutError,
     see,
 )
 from rdzv_core.events import EventSink, NodeJoining, NodeLeft, StoreBack, StoreLost
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Closed, Register, closing, page_count, rewritten
 from rdzv_engine.machine.report import Notice
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.contact import FIRST_RETRY, SLOWEST_RETRY, Contact
 from rdzv_engine.node.cut_off_members import CutOffMembers
 from rdzv_engine.node.following import Follower
-from rdzv_engine.node.leading import word
+from rdzv_engine.node.join_timeout import JoinTimeout
+from rdzv_engine.node.last_node import note_if_last
 from rdzv_engine.node.lease import Lease
 from rdzv_engine.node.losses import Losses
-from rdzv_engine.node.node_lists import read_page, read_view
 from rdzv_engine.node.orders import (
     Abandon,
     Call,
@@ -73,24 +72,18 @@ from rdzv_engine.node.orders import (
     WorkersStalled,
     ask,
     reject,
-    resolve,
 )
 from rdzv_engine.node.other_key import OtherKey
 from rdzv_engine.node.presence import Presence
 from rdzv_engine.node.replica import GRACE, Replica
 from rdzv_engine.node.reporter import Reporter
+from rdzv_engine.node.requests import Requests
 from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.node.trace import Trace
 from rdzv_engine.node.waiting import WaitReports
 
-NAMED_WORLD = 256
-"""Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
-
 CONNECTING = 1.0
 """Seconds for which a keep-alive may wait while a node connects to rank 0's store."""
-
-LAST = "last-"
-"""Begins the ``write_id`` of the node that checks whether all members have left."""
 
 
 class Session:
@@ -125,8 +118,15 @@ class Session:
         self.cut_off_members = CutOffMembers(settings, self.contact)
         self.inbox: deque[Message] = deque()
         """Messages, oldest first. Appending is atomic; the driver is to be woken after it."""
-        self.requests: dict[Close | Look, float] = {}
-        """What users wait for, besides a round, oldest first; and until when."""
+        self.requests = Requests(
+            settings,
+            replica=self.replica,
+            presence=self.presence,
+            follower=self.follower,
+            clock=clock,
+            chance=chance,
+            reporter=self.reporter,
+        )
         self.leaving: Leave | None = None
         """The request that this node leaves, if there is one."""
         self.leave_by = 0.0
@@ -135,8 +135,6 @@ class Session:
         """This node has withdrawn, and the store knows."""
         self.failure: RendezvousError | None = None
         """What the next call of a user is to raise: the store was away for too long, or this session has broken."""
-        self._has_closed = False
-        """This node has closed the run, and sets how long the closed register is kept."""
         self._waiting = WaitReports(
             settings,
             follower=self.follower,
@@ -144,6 +142,17 @@ class Session:
             lease=self.lease,
             clock=clock,
             reporter=self.reporter,
+        )
+        self._join_timeout = JoinTimeout(
+            settings,
+            replica=self.replica,
+            presence=self.presence,
+            follower=self.follower,
+            contact=self.contact,
+            waiting=self._waiting,
+            reporter=self.reporter,
+            be_present=self._be_present,
+            withdraw=self._withdraw,
         )
         self._other_key: OtherKey | None = None
         """Set while this node waits for a job with another run key to end."""
@@ -175,7 +184,7 @@ class Session:
                 yield from self._sleep()
         gone = RendezvousClosedError(f"This node has left run '{self._settings.run_id}'.")
         self.follower.fail(gone)
-        self._fail_requests(gone)
+        self.requests.fail(gone)
 
     def _probe(self) -> Steps[None]:
         """In a long outage, read first: a keep-alive might renew the lease of a node that hears nothing (rule 11).
@@ -246,12 +255,10 @@ class Session:
         if self.replica.is_due:
             yield from self.replica.read()
         yield from self.follower.react()
-        for request in [*self.requests]:
-            yield from self._answer(request)
-            del self.requests[request]
+        yield from self.requests.answer_all()
         joining, now = self.follower.stage.join, self._clock.monotonic()
         if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
-            yield from self._run_out_of_time()
+            yield from self._join_timeout.give_up()
         if self.lease.is_due(self.replica) and self._clock.monotonic() >= self._keep_alive_at:
             yield from self._be_present()  # on a slow store, the record would not outlast the decision
         if self.lease.is_due(self.replica):
@@ -309,7 +316,7 @@ class Session:
                     self.leave_by = now + message.timeout
                     self.contact.retry_at_once(now)
                 case Close() | Look():
-                    self.requests[message] = now + message.timeout
+                    self.requests.pending[message] = now + message.timeout
                 case Finish():
                     self.follower.finish(message)
                 case Nudge():
@@ -420,7 +427,7 @@ class Session:
         end = known.closed if known is not None and (stored is None or stored.life == known.life) else None
         yield from self.presence.withdraw(None if end is None else self._settings.keep_after(end))
         self.contact.break_off()
-        self._has_closed = False
+        self.requests.has_closed = False
 
     def _leave(self, leave: Leave) -> Steps[None]:
         """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
@@ -431,36 +438,13 @@ class Session:
             yield from self.lease.resign(self.replica, fit=self._is_fit())
             if self._is_closed:
                 yield from self.follower.react()  # its last decision may belong in the history
-        if self.presence.is_there or self._has_closed:
+        if self.presence.is_there or self.requests.has_closed:
             yield from self._withdraw()
-            with suppress(RendezvousError):
-                yield from self._note_if_last()
+            if self.replica.known is not None and not self._is_closed:
+                with suppress(RendezvousError):
+                    yield from note_if_last(self.replica, self.presence, self._chance, self._settings.keep)
         self.reporter.tell(NodeLeft, reason=leave.reason, kind=leave.kind)
         self._is_over = self.has_withdrawn = True
-
-    def _note_if_last(self) -> Steps[None]:
-        """The last node writes that all members have left: the register outlasts their tombstones (rule 9)."""
-        if self.replica.known is None or self._is_closed or (yield from ask(CoordinationBackend.count)):
-            return
-        yield from self.replica.read()
-        register = self.replica.stored
-        if register is None or register.closed is not None or register.lost == register.world:
-            return
-        if page_count(register.world) > 1:
-            # Nodes that leave together all count nobody. A write chooses the one that reads the pages.
-            chosen = rewritten(register, LAST + word(self._chance))
-            if register.write_id.startswith(LAST) or not (yield from self._write_as_last(chosen)):
-                return
-            register = chosen
-        view = yield from read_view(register)
-        if len(view.withdrawn.intersection(view.gone)) == register.world:
-            left = rewritten(register, word(self._chance), lost=register.world, reason="all members have left")
-            yield from self._write_as_last(left)
-
-    def _write_as_last(self, register: Register) -> Steps[bool]:
-        if is_written := (yield from self.replica.write(register)):
-            yield from self.presence.withdraw(self._settings.keep)  # no keep-alive gives it a time to live
-        return is_written
 
     @property
     def _is_closed(self) -> bool:
@@ -487,48 +471,6 @@ class Session:
         if seats or (self._is_closed and self.replica.stored is not before):
             yield from self.follower.react()
 
-    # --- what users ask for ------------------------------------------------------------------------------
-
-    def _answer(self, message: Close | Look) -> Steps[None]:
-        if isinstance(message, Look):
-            yield from self.replica.read()
-            stored = self.replica.stored
-            resolve(message.promise, stored is not None and stored.closed is not None)
-        else:
-            yield from self._close(message)
-
-    def _close(self, close: Close) -> Steps[None]:
-        """Close the run, by compare-and-set from what is stored at each attempt (rule 9)."""
-        while True:
-            if not self.replica.is_read:
-                yield from self.replica.read()
-            register = self.replica.stored
-            if close.only_own and not self._owns(register):
-                self.reporter.note("does not close the run: it is in another round, or another life, by now")
-                resolve(close.promise, False)
-                return
-            if register is not None and register.closed is not None and (close.only_own or register.closed.by_hand):
-                yield from self.follower.react()  # before this node goes, it tells its own watchers too
-                resolve(close.promise, True)
-                return
-            if (yield from self.replica.write(self._closed(register, close))):
-                self.replica.remember(own=True)
-                self._has_closed = True
-                if not self.presence.is_there:  # no keep-alive will give the register a time to live
-                    yield from self.presence.withdraw(self._settings.closed_ttl)
-
-    def _owns(self, register: Register | None) -> bool:
-        seat = self.follower.stage.member_of
-        return seat is not None and register is not None and register.round_id == seat.round_id
-
-    def _closed(self, register: Register | None, close: Close) -> Register:
-        reason = f"{close.reason} (host {self.presence.identity.addr})" if close.outcome == "failed" else close.reason
-        closed = Closed(by=self.reporter.node_id, outcome=close.outcome, reason=reason, at=self._clock.wall())
-        if register is None:
-            first = Register(life=word(self._chance), revision=0, write_id="", rules=self._settings.rules)
-            register = self.replica.known or first
-        return closing(register, word(self._chance), closed)
-
     # --- a register with another run key -------------------------------------------------------------------
 
     def _waits_for_other_key(self) -> bool:
@@ -554,50 +496,6 @@ class Session:
         self._other_key = None
         self.replica.read_soon()
         return True
-
-    # --- a join that runs out of time ----------------------------------------------------------------------
-
-    def _run_out_of_time(self) -> Steps[None]:
-        """Look, withdraw, look once more, and only then give up (rule 9).
-
-        The first look spares the others a member that seems to leave; only the second one can be relied on.
-        On a slow store the record must outlast these calls, because the node may have a seat.
-        """
-        if self.follower.newcomer.is_kept_out:
-            raise self.follower.newcomer.refusal()
-        register = self.replica.stored
-        calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
-        can_name = calls * self.contact.delay < self.presence.interval
-        view = yield from read_view(register, largest=NAMED_WORLD if can_name else 0)
-        yield from self._stay_present()
-        if (yield from self._find_seat()):
-            return
-        if self.presence.is_there:
-            yield from self._withdraw()
-        if not (yield from self._find_seat()):
-            text = yield from self._waiting.explain_timeout(view)
-            self.follower.fail(RendezvousTimeoutError(f"{text}{self.contact.slowness} {see('It waits')}"))
-
-    def _find_seat(self) -> Steps[bool]:
-        """Look whether a round lists this node by now; if so, give it the time to go into it."""
-        yield from self.replica.read()
-        register = self.replica.stored
-        if register is None or register.closed is not None or register.lost:
-            return False
-        if register.round <= self.follower.stage.last_round or self.follower.stage.report.attempts:
-            return False
-        page = yield from read_page(register, self.reporter.node_id)
-        if page is None or self.reporter.node_id not in page.ranks:
-            return False
-        self.reporter.note("was seated at the last moment; goes on")
-        self.follower.extend(self._settings.bootstrap_timeout)
-        yield from self._stay_present()
-        yield from self.follower.react()
-        return True
-
-    def _stay_present(self) -> Steps[None]:
-        if self.presence.is_there:
-            yield from self._be_present()
 
     # --- what goes wrong ---------------------------------------------------------------------------------
 
@@ -651,9 +549,7 @@ class Session:
             joining = self.follower.stage.join
             if joining is not None and now >= joining.due(now):
                 self.follower.fail(self._unreachable(now - joining.since))
-            for request in [request for request, deadline in self.requests.items() if now >= deadline]:
-                del self.requests[request]
-                reject(request.promise, self.reporter.sign(self._unreachable(now - since)))
+            self.requests.fail(self._unreachable(now - since), due_by=now)
         if self.leaving is not None and now >= self.leave_by and not self._is_over:
             self.reporter.note("left without being able to say so: the store does not answer")
             self._is_over = True
@@ -667,12 +563,7 @@ class Session:
 
     def _fail_all(self, error: RendezvousError) -> None:
         self.follower.fail(error)
-        self._fail_requests(error)
-
-    def _fail_requests(self, error: RendezvousError) -> None:
-        for request in self.requests:
-            reject(request.promise, self.reporter.sign(error))
-        self.requests.clear()
+        self.requests.fail(error)
 
     def handle_fault(self, error: BaseException, package: str = "rdzv_core") -> None:
         """Tell everybody who waits of a fault in a package's code; :meth:`run` may be begun anew after a while.

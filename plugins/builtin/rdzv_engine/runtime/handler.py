@@ -10,12 +10,9 @@ import atexit
 import logging
 import math
 import os
-import socket
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -23,29 +20,23 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from rdzv_core._old.overrides import Extensible, gained
 from rdzv_core.api import (
     Candidate,
-    JoinedRound,
     Observers,
     Placed,
     PlacementHook,
     RendezvousHandler,
     RendezvousInfo,
-    RendezvousParameters,
     RendezvousSettings,
     RendezvousStoreInfo,
     RendezvousTimeout,
     read_run_id,
 )
 from rdzv_core.backend import CoordinationBackend, RendezvousBackend
-from rdzv_core.discovery.extras import name_release
 from rdzv_core.endpoint import Endpoint, read_local_addr
-from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
-from rdzv_core.events import Event, JoinVetoed, LeaveKind, ProgressResumed
+from rdzv_core.errors import RendezvousError, RendezvousTimeoutError
+from rdzv_core.events import Event, LeaveKind, ProgressResumed
 from rdzv_core.options import (
     HANDLER_OPTIONS,
-    Option,
     OptionValues,
-    describe,
-    doubts,
     join_timeout_of,
     read_options,
 )
@@ -53,13 +44,10 @@ from rdzv_core.options.handler import ttl_of
 from rdzv_core.options.option import LONGEST
 from rdzv_core.options.reading import for_handler, set_for_launcher
 from rdzv_core.text import mask_secrets
-from rdzv_engine.machine.news import News, Trouble, must_leave_unfit
-from rdzv_engine.machine.register import Unfit
+from rdzv_engine.machine.news import News, Trouble
 from rdzv_engine.machine.report import Notice, Stall, Standstill
-from rdzv_engine.node.contact import REMINDER
 from rdzv_engine.node.orders import (
     Abandon,
-    CheckFailed,
     Close,
     Finish,
     Join,
@@ -76,9 +64,9 @@ from rdzv_engine.node.orders import (
     WorkersStalled,
 )
 from rdzv_engine.node.workers import Deadline, storable
-from rdzv_engine.runtime import slurm
 from rdzv_engine.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_engine.runtime.building import build_runner
+from rdzv_engine.runtime.join_checks import JoinChecks
 from rdzv_engine.runtime.promises import Reply
 from rdzv_engine.runtime.runner import Runner
 from rdzv_engine.runtime.signed import SignedBackend
@@ -87,7 +75,7 @@ from rdzv_engine.wire import read_failure
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-__all__ = ["DynamicRendezvousHandler", "create_handler", "open_handler"]
+__all__ = ["DynamicRendezvousHandler"]
 
 logger = logging.getLogger("rdzv_core.dynamic")
 
@@ -98,11 +86,6 @@ LEAVE_SECONDS = 2.0
 
 FINISH_PAUSE = 0.01
 """Seconds between two looks at what the session knows of the end."""
-
-RECHECK_SECONDS = 2.0
-"""Seconds after which a node that waits asks its hooks again."""
-
-SHARED_FAULT = "Most hosts fail their checks, so this one stays, and waits up to %.0f s for that to pass: %s."
 
 SLACK_SECONDS = 5.0
 """Seconds beyond a deadline after which the session itself must be stuck."""
@@ -136,8 +119,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._settings = settings
         self.endpoint = endpoint
         self.options = options
-        self._before_join: list[Callable[[str, str], str | None]] = []
-        self._after_join: list[Callable[[str, str, JoinedRound], str | None]] = []
+        self._checks = JoinChecks(runner, ttl_of(options))
         self._placements: tuple[PlacementHook, ...] = ()
         self.round = 0
         self.follows_loss = False
@@ -283,10 +265,10 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             said = "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone."
             logger.warning(said, self.get_run_id(), self._unfollowed.pop(0))
         limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
-        self._ask_before_joining(limit)
+        self._checks.before_join(limit, self.is_closed)
         try:
             joined: Joined = self._ask(partial(Join, limit))
-            self._ask_after_joining(joined)
+            self._checks.after_join(joined, lambda: self.round_is_current)
         except RendezvousTimeoutError as error:
             if isinstance(self.backend, SignedBackend) and self.backend.doubt:
                 raise self._session.reporter.sign(RendezvousTimeoutError(f"{error} {self.backend.doubt}")) from None
@@ -339,10 +321,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         if observers.events is not None:
             self._session.reporter.also_tell(observers.events)
         self._session.presence.describe(observers.attributes)
-        if observers.before_join is not None:
-            self._before_join.append(observers.before_join)
-        if observers.after_join is not None:
-            self._after_join.append(observers.after_join)
+        self._checks.add(observers)
         if observers.place is not None:
             self._placements = (observers.place, *self._placements)
             self._runner.ask_for_ranks(partial(_first_opinion, self._placements))
@@ -564,179 +543,9 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             time.sleep(FINISH_PAUSE)
         return self._session.follower.may_depart
 
-    def _ask_before_joining(self, limit: float) -> None:
-        veto = self._find_veto()
-        if veto is not None:
-            is_member = self._session.follower.stage.member_of is not None and self._runner.is_running
-            veto = self._outwait(veto, limit) if is_member else self._wait_with_members(veto, limit)
-        self._obey_veto(veto)
-
-    def _find_veto(self) -> str | None:
-        vetoes = (check(self._settings.run_id, self.node_id) for check in self._before_join)
-        return next((mask_secrets(str(veto)) for veto in vetoes if veto is not None), None)
-
-    def _wait_with_members(self, veto: str | None, limit: float) -> str | None:
-        """For a new node: wait while most members fail their checks too. Return the veto if it must leave."""
-        deadline, remind_at = time.monotonic() + limit, 0.0
-        while veto is not None and (now := time.monotonic()) < deadline:
-            is_shared = False
-            with suppress(RendezvousError):
-                stored = None if self.is_closed() else self._session.replica.stored
-                is_shared = stored is not None and stored.unfit is Unfit.MOST
-            if not is_shared:
-                return self._find_veto() if remind_at else veto  # the fault may have passed just now
-            if now >= remind_at:
-                remind_at = now + REMINDER
-                logger.warning(SHARED_FAULT, deadline - now, veto)
-            time.sleep(RECHECK_SECONDS)
-            veto = self._find_veto()
-        return veto
-
-    def _outwait(self, veto: str | None, limit: float) -> str | None:
-        """Wait while other members may have the same fault (rule 21). Return the veto if this node must leave."""
-        session = self._session
-        began = asked_at = checked_at = remind_at = time.monotonic()
-        self._runner.post(CheckFailed(str(veto)))
-        while veto is not None:
-            now, news = time.monotonic(), self.news
-            if news.closed is not None or session.follower.workers.own_notice is not None:
-                return None  # the join fails at once, and says why
-            if session.failure is not None:
-                raise session.failure
-            if news.unfit is not None or session.contact.outage_since is not None:
-                asked_at = now
-            is_shared, left = news.unfit is Unfit.MOST, began + limit - now
-            if is_shared and left <= 0:
-                self.abandon()
-                text = f"Most hosts of run '{self.get_run_id()}' have failed their checks for {limit:.0f} s"
-                raise session.reporter.sign(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
-            if left <= 0 or not self._runner.is_running or must_leave_unfit(news, now - asked_at, ttl_of(self.options)):
-                return veto
-            if is_shared and now >= remind_at:
-                remind_at = now + REMINDER
-                logger.warning(SHARED_FAULT, left, veto)
-            if now >= checked_at + RECHECK_SECONDS:
-                veto, checked_at = self._find_veto(), time.monotonic()
-            else:
-                time.sleep(FINISH_PAUSE)
-        return None
-
-    def _ask_after_joining(self, joined: Joined) -> None:
-        report = self._session.follower.stage.report
-        shown = JoinedRound(
-            store=joined.store,
-            rank=joined.seat.rank,
-            world=joined.seat.world,
-            addr=self.local_addr,
-            follows_failure=bool(report.failure or report.stall),
-            is_current=lambda: self.round_is_current,
-            was_spare=joined.was_spare,
-        )
-        for check in self._after_join:
-            self._obey_veto(check(self._settings.run_id, self.node_id, shown))
-
-    def _obey_veto(self, veto: str | None) -> None:
-        if veto is None:
-            return
-        veto, reporter = mask_secrets(str(veto)), self._session.reporter
-        self._runner.start()  # so that leaving completes the history, which lists this node
-        self.abandon()  # so that the others do not wait for it
-        addr = socket.gethostname()
-        with suppress(RendezvousError):
-            addr = self.local_addr or self._runner.stores.locate()
-        reporter.tell(JoinVetoed, reason=veto, addr=addr)
-        raise reporter.sign(RendezvousVetoError(f"This node may not join run '{self._settings.run_id}': {veto}"))
-
 
 def _first_opinion(hooks: Sequence[PlacementHook], members: Sequence[Candidate], ranks: Mapping[str, int]) -> Placed:
     return next((placed for hook in hooks if (placed := hook(members, ranks)) != Placed()), Placed())
-
-
-Handler = TypeVar("Handler", bound=DynamicRendezvousHandler)
-
-
-def open_handler(
-    params: RendezvousParameters,
-    connect: Callable[[OptionValues], tuple[RendezvousBackend, Endpoint | None]],
-    *,
-    options: Sequence[Option] = (),
-    store: Any = None,
-    kind: type[Handler] = DynamicRendezvousHandler,  # type: ignore[assignment]
-    defaults: Mapping[str, Any] | None = None,
-    node_id: str | None = None,
-    location: str = "",
-) -> Handler:
-    """Make the handler of a backend from the parameters that a launcher collected. Every plugin's creator calls it.
-
-    Args:
-        params: Run, numbers of nodes, local address, and options.
-        connect: Gets the values of the backend's options. Returns the backend, and the endpoint of its store, by which
-            this node finds its own address; None if the store has no address.
-        options: The backend's options, besides those of every handler. Each hides a newer one of the same name.
-        store: See :meth:`DynamicRendezvousHandler.from_backend`.
-        kind: The class of the handler.
-        defaults: Values for options of the handler that the user has not set, such as ``rank_hint``.
-        node_id: The id of this node: 1 to 64 ASCII letters, digits, ``.``, ``_`` or ``-``. It must be new for each
-            handler. None for a random one.
-        location: Where a store without an address is, such as a path, for the first line of the log. It has no secret.
-
-    Raises:
-        OptionError: An option is unknown, or its value is wrong; names all of them.
-        ValueError: A number is out of range, or ``node_id`` is not valid.
-    """
-    known = dict(defaults or {})
-    if slurm.numbers_all_nodes(os.environ, params.run_id, params.max_nodes):
-        known.setdefault("placement", "hint")
-    common = [
-        replace(option, default=known[option.name]) if option.name in known else option for option in HANDLER_OPTIONS
-    ]
-    values = read_options(common, options, config=params.config, environ=os.environ)
-    backend, endpoint = connect(values.only(options))
-    place = endpoint or location
-    about = f"run '{params.run_id}', backend '{backend.name}'{f' at {place}' if place else ''}"
-    if params.joins and logger.isEnabledFor(logging.INFO):  # the version is read from a file
-        logger.info("%s: %s, %s.", name_release(), about, describe(values))
-    for doubt in (*values.warnings, *doubts(values), *_doubts_on_reach(params, endpoint)):
-        logger.warning("run '%s': %s", params.run_id, doubt)
-    return kind.with_options(
-        values.only([option for option in values.options if option not in options]),
-        backend,
-        params.run_id,
-        params.min_nodes,
-        params.max_nodes,
-        params.local_addr,
-        store=store,
-        endpoint=endpoint,
-        node_id=node_id,
-    )
-
-
-def create_handler(
-    store: Any,
-    backend: RendezvousBackend,
-    params: RendezvousParameters,
-    *,
-    backend_options: Sequence[Option] | None = None,
-    endpoint: Endpoint | None = None,
-    kind: type[DynamicRendezvousHandler] = DynamicRendezvousHandler,
-) -> DynamicRendezvousHandler:
-    """Make a handler over a backend that is there already, as torch's function of this name does.
-
-    ``backend_options`` replaces the ``options`` of the backend's class; see :func:`open_handler`.
-    """
-    options = getattr(backend, "options", ()) if backend_options is None else backend_options
-    return open_handler(params, lambda _: (backend, endpoint), options=options, store=store, kind=kind)
-
-
-def _doubts_on_reach(params: RendezvousParameters, endpoint: Endpoint | None) -> list[str]:
-    """Warn if the endpoint is a loopback address, which nodes on other machines cannot reach."""
-    if params.max_nodes == 1 or params.local_addr or endpoint is None or not endpoint.is_loopback:
-        return []
-    return [
-        f"the endpoint '{endpoint}' is on this machine, so nodes on other machines do not meet this one, or look for "
-        f"rank 0 at their own 127.0.0.1. If there are any, give all nodes one endpoint that all can reach, and "
-        f"--local-addr where a tunnel leads to it."
-    ]
 
 
 # --- the end of the process -----------------------------------------------------------------------------------

@@ -1,0 +1,67 @@
+"""Rank 0's part in a new round: it opens the round's store, and publishes the address (rule 14)."""
+
+from __future__ import annotations
+
+from random import Random
+
+from rdzv_engine.machine.follow import (
+    Seat,
+)
+from rdzv_engine.machine.reach import ip_versions
+from rdzv_engine.machine.register import Bootstrap, Restart, rewritten
+from rdzv_engine.node.leading import word
+from rdzv_engine.node.node_lists import read_roster, readable_records
+from rdzv_engine.node.orders import (
+    Host,
+    Hosted,
+    Steps,
+)
+from rdzv_engine.node.replica import GRACE, Replica
+from rdzv_engine.node.reporter import Reporter
+
+
+class Hosting:
+    """Knows the store that this node opens as rank 0."""
+
+    def __init__(self, replica: Replica, chance: Random, reporter: Reporter) -> None:
+        self._replica, self._chance, self._reporter = replica, chance, reporter
+        self._hosted: Hosted | None = None
+        """It has no address until it is open."""
+        self._versions: frozenset[int] = frozenset()
+
+    def forget(self) -> None:
+        """This node is back at the barrier."""
+        self._hosted = None
+
+    def take(self, message: Hosted) -> Exception | None:
+        """A store is open, or could not be opened. Returns the error if the store is still wanted."""
+        if self._hosted is None or message.round_id != self._hosted.round_id:
+            return None
+        self._hosted = message
+        return message.error
+
+    def host(self, seat: Seat) -> Steps[bool]:
+        """Take the next step. Returns True if that has published the address."""
+        hosted = self._hosted
+        if hosted is None or hosted.round_id != seat.round_id:
+            versions = yield from self._ip_versions()
+            self._hosted = Hosted(seat.round_id, None)
+            yield Host(seat, versions)
+        elif hosted.address is not None:
+            return (yield from self._publish_bootstrap(hosted.address))
+        return False
+
+    def _ip_versions(self) -> Steps[frozenset[int]]:
+        """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
+        assert self._replica.stored is not None
+        if self._replica.stored.trouble is Restart.UNREACHABLE:
+            self._versions = ip_versions(readable_records((yield from read_roster())))
+        return self._versions if len(self._versions) > 1 else frozenset()
+
+    def _publish_bootstrap(self, address: Bootstrap) -> Steps[bool]:
+        assert self._replica.stored is not None
+        if not (yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))):
+            self._replica.read_soon(GRACE)
+            return False
+        self._reporter.note(f"as rank 0 published the store at {address.addr}:{address.port}")
+        return True
