@@ -52,7 +52,7 @@ def install(commit: str, folder: Path) -> Release:
     sources = folder / "sources"
     run("git", "archive", "--prefix=sources/", f"--output={folder}/sources.tar", commit, cwd=ROOT)
     run("tar", "-xf", "sources.tar", cwd=folder)
-    python = _make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
+    python = make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
     run(python, "-m", "pip", "install", *offline, sources, *sources.glob("plugins/rdzv_*"), cwd=folder)
     assert str(folder) in run(python, "-c", "import rdzv_core; print(rdzv_core.__file__)", cwd=folder)
@@ -64,10 +64,10 @@ def upgrade_core(release: Release, folder: Path) -> Release:
     ours = tuple(package.name for package in PACKAGES)
     kept = [path for path in release.python.parents[1].glob("lib/*/site-packages/*") if not path.name.startswith(ours)]
     core = *PACKAGES, ROOT / "rdzv_core_torchrun.py", *SITE.glob("rdzv_core-*.dist-info")
-    return Release(sources=release.sources, python=_make_environment(folder, [*kept, *core]))
+    return Release(sources=release.sources, python=make_environment(folder, [*kept, *core]))
 
 
-def _make_environment(folder: Path, libraries: list[Path]) -> Path:
+def make_environment(folder: Path, libraries: list[Path]) -> Path:
     run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=folder)
     site = next(folder.glob("venv/lib/*/site-packages"))
     for library in libraries:

@@ -7,11 +7,13 @@ import shutil
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 
 import pytest
 from rdzv_redis import RedisServer
 
+import rdzv_core
 from tests.compat.releases import LATEST
 from tests.dist.outside import ROOT, lend_torch, run
 
@@ -25,7 +27,7 @@ def code_by_heading(page: str) -> dict[str, list[str]]:
 
 
 WAYS = {heading: "".join(code) for heading, code in code_by_heading("docs/install.md").items() if code}
-IN_CI = {("From git", "pip"), ("Without network access", "uv pip")}
+IN_CI = {("From git", "pip", "nothing"), ("Without network access", "uv pip", "nothing")}
 
 
 @pytest.fixture
@@ -61,15 +63,17 @@ def test_other_pages_install_in_one_of_these_ways(page):
 @pytest.mark.needs_history
 @pytest.mark.needs_torch
 @pytest.mark.parametrize(
-    ("way", "pip"),
+    ("way", "pip", "over"),
     [
-        pytest.param(way, pip, marks=pytest.mark.slow if (way, pip) in IN_CI else pytest.mark.exhaustive)
-        for way in WAYS
-        for pip in ("pip", "uv pip")
+        pytest.param(*case, marks=pytest.mark.slow if case in IN_CI else pytest.mark.exhaustive)
+        for case in product(WAYS, ("pip", "uv pip"), ("nothing", LATEST))
     ],
 )
-def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path):
-    commands = WAYS[way]
+def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, over, tmp_path):
+    commands, install = WAYS[way], f"{pip} install"
+    if over == LATEST:  # built in the same clone, which keeps what that leaves in build/
+        shell(f"cd rdzv-core; git checkout -q {LATEST}; {install} . ./plugins/rdzv_redis; git checkout -q -")
+        install += " --upgrade"
     if way == "From a clone":
         commands = f"cd rdzv-core\n{commands}"
     elif way == "In requirements.txt":
@@ -79,9 +83,12 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, tmp_path)
         commands = f"mkdir mine; echo '{project}' >mine/pyproject.toml; pip install ./mine"
     elif way == "Without network access":
         commands = f"cd rdzv-core\n{commands}test -z \"$(find dist -name 'torch*')\"\n"
-        shell(commands.replace("redis", "etcd").replace("pip install", f"{pip} install") + "rm -r dist")  # has an sdist
-    shell(commands.replace("pip install", f"{pip} install"))
+        shell(commands.replace("redis", "etcd").replace("pip install", install) + "rm -r dist")  # has an sdist
+    shell(commands.replace("pip install", install))
     shutil.rmtree(tmp_path / "rdzv-core")
+    versions = "import rdzv_core, rdzv_redis; print(rdzv_core.__version__, rdzv_redis.__version__)"
+    assert shell(f"python -c '{versions}'").split() == [rdzv_core.__version__] * 2
+    assert not [*tmp_path.glob("venv/lib/*/site-packages/rdzv_core/dynamic/*.py")]
 
     with RedisServer() as server:
         options = f"--nnodes=2 --rdzv-backend=redis --rdzv-endpoint={server.endpoint} --rdzv-id=installed"
@@ -127,12 +134,3 @@ def test_the_example_of_two_nodes_trains(shell, tmp_path):
 @pytest.mark.needs_torch
 def test_uv_finds_the_plugin_of_an_extra_in_a_clone(shell):
     assert "rdzv-etcd @ file:" in shell('cd rdzv-core; uv pip install ".[etcd]"; uv pip freeze')
-
-
-@pytest.mark.exhaustive
-@pytest.mark.needs_history
-@pytest.mark.needs_torch
-def test_pip_upgrades_the_last_release(shell):
-    shell(WAYS["From git"].replace("URL", f"URL@{LATEST}"))
-    shell(WAYS["From git"].replace("install", "install --upgrade"))
-    assert shell("pip freeze").count(run("git", "rev-parse", "HEAD").strip()) == 2

@@ -16,7 +16,6 @@ import pytest
 from rdzv_core.discovery import HOOKS, Discovery, Offer, PluginError
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.hooks import Hooks, JoinedRound, Member, hookimpl
-from rdzv_engine.machine.record import Record
 
 SOON = 30.0
 """Seconds within which what must happen has happened, also on a busy machine."""
@@ -60,9 +59,11 @@ def plugin(**functions: Any) -> Plugin:
     return Plugin(functions)
 
 
-def record(node_id: str, **values: Any) -> Record:
-    about = {"addr": "192.0.2.1", "pid": 1, "local_id": 0, "seq": 1, "min_nodes": 1, "max_nodes": 4}
-    return Record(node_id=node_id, **{**about, **values})
+def record(node_id: str, **values: Any) -> SimpleNamespace:
+    """A ``Candidate``."""
+    return SimpleNamespace(
+        node_id=node_id, **{"addr": "192.0.2.1", "attrs": {}, "domain": "", "rank_hint": None} | values
+    )
 
 
 OURS = ("rdzv_core.hooks", "rdzv_core.discovery")

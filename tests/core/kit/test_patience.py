@@ -13,17 +13,8 @@ from rdzv_testing.conformance import eventually
 
 from rdzv_core.kit.dialling import dial
 from rdzv_core.kit.patience import Connector, Patience, insisting, waiting_until
-from rdzv_engine.node.contact import SLOWEST_RETRY
 
 LONG = 60.0
-
-
-@pytest.mark.parametrize("interval", [2.0, 5.0, 60.0])
-def test_a_node_leaves_a_dead_server_before_it_counts_as_dead_itself(interval):
-    patience = Patience(2.0)
-    patience.ttl = ttl = 3 * interval
-    assert interval + patience.silence + SLOWEST_RETRY < ttl, "its record expires"
-    assert patience.reconnect + SLOWEST_RETRY < ttl, "a leader that was lucky is informed before this node is back"
 
 
 def test_a_slow_answer_extends_the_limits_and_fast_ones_take_that_back():

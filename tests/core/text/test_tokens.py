@@ -6,7 +6,6 @@ import pytest
 
 from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.text import mask_secrets
-from rdzv_engine.node.workers import storable
 
 SECRET = "Zq8xW3vT1rLm"
 
@@ -76,11 +75,6 @@ def test_a_token_of_a_known_form_needs_no_name(start: str):
 )
 def test_an_ordinary_error_stays(text: str):
     assert mask_secrets(text) == text
-
-
-def test_a_text_is_masked_before_it_is_cut_for_the_store():
-    for size in range(20, 60):
-        assert SECRET[:3] not in storable(f"cannot reach s://ann:{SECRET}@db, Bearer\n{SECRET}", size)
 
 
 def test_a_path_may_look_like_a_token():

@@ -1,0 +1,112 @@
+"""The core without its built-in plugins, and what their move must not break: old editable installs, and types."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts.project_files import project_files
+from tests.compat.releases import SITE, make_environment
+from tests.dist.outside import ROOT, run
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("built-in"), pytest.mark.timeout(600)]
+
+LAST_WITH_ONE_PACKAGE = "57c7267"
+OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation")
+
+
+def copy_tree(tree: Path) -> None:
+    for name in project_files():
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tree / name)
+
+
+def without_the_core(folder: Path) -> Path:
+    """Return a Python that has all other libraries and plugins of the tests."""
+    return make_environment(folder, [path for path in SITE.iterdir() if "rdzv_core" not in path.name])
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory) -> tuple[Path, Path]:
+    """A checkout without ``plugins/builtin``, and the Python that has it installed."""
+    folder = tmp_path_factory.mktemp("alone")
+    copy_tree(tree := folder / "tree")
+    run(python := without_the_core(folder), "-m", "pip", "install", *OFFLINE, "-e", tree, cwd=folder)
+    shutil.rmtree(tree / "plugins" / "builtin")
+    return tree, python
+
+
+def test_the_tests_of_the_core_pass_without_the_built_in_plugins(alone):
+    tree, python = alone
+    said = run(python, "-m", "pytest", "-q", "tests/core", "-m", "not slow and not alone and not exhaustive", cwd=tree)
+    assert int(re.findall(r"(\d+) passed", said)[-1]) > 500
+
+
+TORCHRUN = "-m torch.distributed.run --rdzv-id=job {} --no-python touch started"
+
+
+@pytest.mark.needs_torch
+@pytest.mark.parametrize(
+    ("words", "variables", "part"),
+    [
+        (["-c", "from rdzv_core import open_handler"], {}, "rdzv_engine"),
+        (["-c", "from rdzv_core import worker"], {}, "rdzv_launcher"),
+        (["-c", "from rdzv_core.command import main"], {}, "rdzv_command"),
+        (TORCHRUN.format("--rdzv-backend=folder --rdzv-endpoint=./rdzv").split(), {}, "rdzv_launcher"),
+        (TORCHRUN.format("--standalone").split(), {"RDZV_OVERRIDE": "c10d", "RDZV_MAX_RESTARTS": "1"}, "rdzv_launcher"),
+    ],
+)
+def test_a_missing_part_is_named_and_no_worker_starts(alone, tmp_path, words, variables, part):
+    done = subprocess.run([alone[1], *words], cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert f"No module named '{part}'" in done.stderr.splitlines()[-1]
+    assert not (tmp_path / "started").exists()
+
+
+@pytest.mark.needs_history
+@pytest.mark.needs_torch
+def test_an_editable_install_of_one_package_works_after_git_pull(tmp_path):
+    run("git", "archive", "--prefix=tree/", f"--output={tmp_path}/old.tar", LAST_WITH_ONE_PACKAGE)
+    run("tar", "-xf", "old.tar", cwd=tmp_path)
+    run(python := without_the_core(tmp_path), "-m", "pip", "install", *OFFLINE, "-e", "tree", cwd=tmp_path)
+    for path in tmp_path.glob("tree/rdzv_core/**/*.py"):  # the folders stay, as with their __pycache__
+        path.unlink()
+    copy_tree(tmp_path / "tree")
+
+    assert "doctor" in run(python.with_name("rdzv"), "--help", cwd=tmp_path)
+    (tmp_path / "train.py").write_text("import sys; print(sys.modules['rdzv_launcher.worker'].__file__)")
+    torchrun = python, "-m", "torch.distributed.run", "--standalone", "train.py"
+    assert run(*torchrun, cwd=tmp_path, RDZV_OVERRIDE="c10d", RDZV_HANG_TIMEOUT="5m").startswith(str(tmp_path))
+
+
+MISTAKES = """
+rdzv_core.open_handler()
+rdzv_core.DynamicRendezvousHandler.from_backend()
+worker.progress("first")
+worker.no_such_name
+rdzv_core.worker.lightning.RendezvousCallback(no_such_option=1)
+rdzv_core.worker.huggingface.RendezvousCallback(no_such_option=1)
+rdzv_core.runs.look("store")
+rdzv_core.command.main(1)
+rdzv_core.command.doctor.diagnose()
+rdzv_core.torchrun.entry.create_handler_for_torchrun()
+"""
+
+
+def test_mypy_sees_the_types_of_the_installed_wheel(tmp_path):
+    copy_tree(tmp_path / "tree")
+    python = make_environment(tmp_path, [])
+    run(sys.executable, "-m", "pip", "install", *OFFLINE, "--target", *tmp_path.glob("venv/lib/*/*"), tmp_path / "tree")
+    modules = sorted(set(re.findall(r"^(rdzv_core[a-z.]*)\.\w+\(", MISTAKES, flags=re.MULTILINE)))
+    (tmp_path / "train.py").write_text(f"import {', '.join(modules)}; from rdzv_core import worker{MISTAKES}")
+    mypy = [sys.executable, "-m", "mypy", "--strict", f"--python-executable={python}", "train.py"]
+    said = subprocess.run(mypy, cwd=tmp_path, capture_output=True, text=True).stdout
+    found = {int(line) for line in re.findall(r"^train.py:(\d+): error", said, flags=re.MULTILINE)}
+    assert found == set(range(2, MISTAKES.count("\n") + 1)), said
+    assert said.count("has no attribute") == 1, said
