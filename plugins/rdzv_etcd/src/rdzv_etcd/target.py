@@ -17,6 +17,7 @@ from rdzv_core.text import show
 from .gateway import Cluster, EtcdError
 from .options import ETCD_OPTIONS, LONGEST_CALL
 
+_SCHEMES = ("http", "https", "etcd", "etcd-v2", "etcd-v3")
 _DEFAULT_PORT = 2379
 _FILES = ("password_file", "ca_cert", "ssl_cert", "ssl_cert_key")
 _TLS = ("ca_cert", "ssl_cert", "ssl_cert_key")
@@ -56,9 +57,7 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
     Raises:
         ValueError: Endpoint, an option or a file is invalid. The message shows no password.
     """
-    where = parse_endpoint(
-        endpoint, default_port=_DEFAULT_PORT, schemes=("http", "https", "etcd"), allow_list=True, allow_empty=True
-    )
+    where = parse_endpoint(endpoint, default_port=_DEFAULT_PORT, schemes=_SCHEMES, allow_list=True, allow_empty=True)
     if where.path not in ("", "/"):
         raise ValueError(
             f"The rendezvous endpoint {mask_endpoint(endpoint or '')!r} has a path, which etcd does not use. Set a "
