@@ -52,7 +52,7 @@ def install(commit: str, folder: Path) -> Release:
     sources = folder / "sources"
     run("git", "archive", "--prefix=sources/", f"--output={folder}/sources.tar", commit, cwd=ROOT)
     run("tar", "-xf", "sources.tar", cwd=folder)
-    python = make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
+    python = make_plain_environment(folder)
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
     run(python, "-m", "pip", "install", *offline, sources, *sources.glob("plugins/rdzv_*"), cwd=folder)
     assert str(folder) in run(python, "-c", "import rdzv_core; print(rdzv_core.__file__)", cwd=folder)
@@ -65,6 +65,11 @@ def upgrade_core(release: Release, folder: Path) -> Release:
     kept = [path for path in release.python.parents[1].glob("lib/*/site-packages/*") if not path.name.startswith(ours)]
     core = *PACKAGES, ROOT / "rdzv_core_torchrun.py", *SITE.glob("rdzv_core-*.dist-info")
     return Release(sources=release.sources, python=make_environment(folder, [*kept, *core]))
+
+
+def make_plain_environment(folder: Path) -> Path:
+    """A Python that sees torch and the libraries of the tests, and nothing of ours."""
+    return make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
 
 
 def make_environment(folder: Path, libraries: list[Path]) -> Path:

@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 HOST = "RDZV_TEST_HOST"
 """An environment variable: the host to start on, as ``NETWORK_NAMESPACE:HOSTS_FILE:NAME``; see lan.py."""
@@ -106,10 +106,12 @@ class ForkServer:
         """Wait until the server has imported torch."""
         self.ask(ready=True)
 
-    def start(self, arguments: Sequence[str], environment: Mapping[str, str], log: Path) -> Fork:
-        """Start a launcher with the arguments of ``torchrun``."""
+    def start(
+        self, arguments: Sequence[str], environment: Mapping[str, str], log: Path, script: Path | str = ""
+    ) -> Fork:
+        """Start a launcher with the arguments of ``torchrun``, or else a Python ``script``."""
         log.touch()
-        return Fork(self, self.ask(arguments=arguments, environment=environment, log=str(log)))
+        return Fork(self, self.ask(arguments=arguments, environment=environment, log=str(log), script=str(script)))
 
     def ask(self, **request: Any) -> Any:
         """Send a request and wait for its answer."""
@@ -167,7 +169,18 @@ def serve() -> dict[str, Any] | None:
     return None
 
 
-def become_torchrun(arguments: list[str], environment: dict[str, str], log: str) -> None:
+def run_script(path: str) -> NoReturn:
+    """Exit without tearing torch down, which would take most of a short script's time."""
+    status = 0
+    try:
+        runpy.run_path(path, run_name="__main__")
+    except SystemExit as end:
+        status = int(end.code or 0)
+    sys.stdout.flush()
+    os._exit(status)
+
+
+def become_torchrun(arguments: list[str], environment: dict[str, str], log: str, script: str = "") -> None:
     """Do what happens between the start of a command and its first line."""
     os.setsid()
     begin_like_a_command()
@@ -187,6 +200,8 @@ def become_torchrun(arguments: list[str], environment: dict[str, str], log: str)
         with suppress(ImportError):
             importlib.import_module("sitecustomize")
     sys.argv[1:] = arguments
+    if script:
+        run_script(script)
     runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
 
 
@@ -196,7 +211,8 @@ if __name__ == "__main__":
     # launcher that logs an exception.
     for name in ("torch.distributed.elastic.multiprocessing", "torch._dynamo"):
         importlib.import_module(name)
-    from rdzv_core import DynamicRendezvousHandler  # noqa: F401 - by its public name, which each release has
+    with suppress(ModuleNotFoundError):  # plain torch
+        from rdzv_core import DynamicRendezvousHandler  # noqa: F401 - by its public name, which each release has
 
     for name in PRELOADED:
         with suppress(ImportError):

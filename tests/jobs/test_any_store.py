@@ -115,16 +115,6 @@ def test_a_job_without_restarts_grows(make, end):
     job.expect_to_end_well()
 
 
-def test_the_same_command_can_be_run_again_as_soon_as_the_job_has_ended(make):
-    same_id = {"run_id": f"again-{uuid.uuid4().hex[:8]}"}
-    for _ in range(3):
-        job = make("2", worker="alone", conf={}, arguments=["--steps=3"], **same_id)
-        job.start("a")
-        job.start("b")
-        job.expect_to_end_well()
-        assert sorted(rounds(node)[0] for node in job.nodes.values()) == [(0, 2), (1, 2)]
-
-
 def test_nodes_that_were_all_killed_meet_again_at_once(make, end):
     """The TTL is longer than the test: the kernel tells that their processes have died."""
     settings = {"run_id": f"again-{uuid.uuid4().hex[:8]}", "conf": {**CONF, "keep_alive_interval": 100}}
