@@ -134,8 +134,16 @@ class TlsBackDoor(RedisBackDoor):
         self.proxy.cut()
 
 
+MAY_NOT_LIST = dict.fromkeys(
+    ["test_the_runs_of_a_store_are_listed_or_none", "test_the_runs_with_a_history_are_listed_or_none"],
+    "the user of a job has no right to SCAN",
+)
+
+
 @pytest.mark.slow
 class TestBehindTlsAsGuardedUser(RedisLaws):
+    weaknesses = MAY_NOT_LIST
+
     @pytest.fixture
     def server(self, guarded_redis):
         return guarded_redis
@@ -192,6 +200,7 @@ class Proxies:
 @pytest.mark.slow
 class TestBehindSentinels(RedisLaws):
     client = redis.Redis
+    weaknesses = MAY_NOT_LIST
 
     @pytest.fixture
     def servers(self, sentinels):

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from rdzv_testing.memory import MemoryBackend, MemoryStore, _Lease, _Pages
 
 from rdzv_core import open_handler
-from rdzv_core.backend import Roster
+from rdzv_core.backend import Finding, Roster
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 
 Flawed = TypeVar("Flawed", bound=type)
@@ -983,3 +983,17 @@ class RemembersNoRun(MemoryBackend):
 class EmptyExpiresNow(MemoryBackend):
     def expires_in(self):
         return super().expires_in() or 0.0
+
+
+@breaks("test_a_store_that_works_can_be_examined")
+class FailsAfterItsFirstFinding(MemoryBackend):
+    def examine(self, nodes):
+        yield Finding(level="ok", check="server", text="It answers.")
+        raise RendezvousConnectionError("unknown command")
+
+
+@breaks("test_a_node_that_has_left_deletes_nothing_that_is_needed")
+class LastNodeDeletesTheRun(MemoryBackend):
+    def after_leaving(self):
+        if not self.count():
+            self.forget()

@@ -13,6 +13,8 @@ from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
 from rdzv_core import RendezvousHandler, RendezvousParameters, open_handler, rendezvous_handler_registry
+from rdzv_core.backend import CoordinationBackend
+from rdzv_core.errors import RendezvousConnectionError
 from tests.testing.conformance.broken import SHELF, Door
 
 TRIES = 10
@@ -89,6 +91,35 @@ def test_each_flaw_is_caught_by_its_law(name: str):
 )
 def test_the_shelf_breaks_nothing_by_itself(law: str):
     assert verdict(law, MemoryBackend) is None
+
+
+LAW_OF = {
+    "after_leaving": "test_a_node_that_has_left_deletes_nothing_that_is_needed",
+    "count": "test_the_live_nodes_are_counted",
+    "examine": "test_a_store_that_works_can_be_examined",
+    "expires_in": "test_an_empty_register_has_no_expiry",
+    "history": "test_the_history_is_kept_in_order_or_not_at_all",
+    "remember": "test_the_history_is_kept_in_order_or_not_at_all",
+    "remembered_runs": "test_the_runs_with_a_history_are_listed_or_none",
+    "runs": "test_the_runs_of_a_store_are_listed_or_none",
+    "set_state_for": "test_a_new_round_wakes_rank_0_and_its_write_wakes_all",
+}
+OPTIONAL = {name for name in vars(CoordinationBackend) if name[0] != "_"} - CoordinationBackend.__abstractmethods__
+
+
+@pytest.mark.parametrize("method", sorted(OPTIONAL))
+def test_no_optional_method_passes_by_raising(method: str):
+    def refuse(*_):
+        raise error
+
+    error = RendezvousConnectionError("refused", permanent=True)
+    assert verdict(LAW_OF[method], type("Raises", (MemoryBackend,), {method: refuse})) is error
+
+
+@pytest.mark.parametrize("method", sorted(OPTIONAL - {"count", "set_state_for"}))  # their defaults do the work
+def test_the_law_of_a_missing_method_is_skipped(method: str):
+    with pytest.raises(pytest.skip.Exception, match=r"Lacks \w+ no"):
+        verdict(LAW_OF[method], type("Lacks", (MemoryBackend,), {method: getattr(CoordinationBackend, method)}))
 
 
 FORK_LAWS = ("test_a_forked_child_has_its_own_connections", "test_a_forked_child_has_its_own_waits")

@@ -671,6 +671,8 @@ class CoordinationConformance(RegisterConformance):
         assert kept in ((), entries)
         backend.forget()
         assert backend.history() == ()
+        if not kept:
+            pytest.skip(f"{type(backend).__name__} keeps no history()")
 
     def test_the_live_nodes_are_counted(self, open_backend: MakeBackend, run_id: str) -> None:
         """``count()`` counts the nodes of this run that were announced and have not withdrawn."""
@@ -684,23 +686,23 @@ class CoordinationConformance(RegisterConformance):
         assert open_backend(run_id).count() == 2
 
     def test_the_runs_of_a_store_are_listed_or_none(self, open_backend: MakeBackend, run_id: str) -> None:
-        """Each run with a node or a register is listed, or ``runs()`` returns None, or the user may not list them."""
+        """Each run with a node or a register is listed, or ``runs()`` returns None."""
         other = f"{run_id}/2"
         open_backend(run_id).announce("n1", 1, b"", LONG)
         open_backend(other).set_state(b"state")
-        found = None
-        with contextlib.suppress(RendezvousConnectionError):
-            found = open_backend(run_id).runs()
-        if found is not None:
-            assert {run_id, other} <= {*found}
-            assert list(found) == sorted(found)
+        backend = open_backend(run_id)
+        if (found := backend.runs()) is None:
+            pytest.skip(f"{type(backend).__name__} has no runs()")
+        assert {run_id, other} <= {*found}
+        assert list(found) == sorted(found)
 
     def test_the_runs_with_a_history_are_listed_or_none(self, backend: CoordinationBackend, run_id: str) -> None:
-        """A run that has only a history is among ``remembered_runs()``, if the backend and the user can list them."""
+        """A run that has only a history is among ``remembered_runs()``, or that returns None."""
         backend.remember(b"entry", LONG)
-        with contextlib.suppress(RendezvousConnectionError):
-            found = backend.remembered_runs()
-            assert found is None or (run_id in found and list(found) == sorted(found))
+        if (found := backend.remembered_runs()) is None:
+            pytest.skip(f"{type(backend).__name__} has no remembered_runs()")
+        assert run_id in found
+        assert list(found) == sorted(found)
 
     def test_an_empty_register_has_no_expiry(self, backend: CoordinationBackend) -> None:
         """``expires_in()`` is None for an empty register, and otherwise None or a time that has not passed."""
@@ -708,6 +710,28 @@ class CoordinationConformance(RegisterConformance):
         written(backend.set_state(b"state"))
         seconds = backend.expires_in()
         assert seconds is None or seconds > 0
+        _skip_if_inherited(backend, "expires_in")
+
+    def test_a_store_that_works_can_be_examined(self, backend: CoordinationBackend) -> None:
+        """``examine()`` returns findings, and raises no error."""
+        _skip_if_inherited(backend, "examine")
+        backend.get_state()
+        assert {finding.level for finding in backend.examine(2)} <= {"ok", "warning", "failure"}
+
+    def test_a_node_that_has_left_deletes_nothing_that_is_needed(self, open_backend: MakeBackend, run_id: str) -> None:
+        """``after_leaving()`` keeps the register, the history and the records of others, and raises no error."""
+        first, last = open_backend(run_id), open_backend(run_id)
+        _skip_if_inherited(first, "after_leaving")
+        first.announce("n1", 1, b"", LONG)
+        last.announce("n2", 1, b"", LONG)
+        token = written(first.set_state(b"state"))[1]
+        first.remember(b"entry", LONG)
+        history = first.history()
+        for node, node_id, keep, others in ((first, "n1", None, ["n2"]), (last, "n2", LONG, [])):
+            node.withdraw(node_id, 2, LONG, keep=keep)
+            node.after_leaving()
+            reader = open_backend(run_id)
+            assert (reader.get_state(), reader.history(), ids(read(reader))) == ((b"state", token), history, others)
 
     # --- failures
 
@@ -956,6 +980,11 @@ class _Model:
     def _newer(self, node_id: str, seq: int) -> bool:
         stored = self.live.get(node_id, (-1, b""))[0]
         return max(stored, self.withdrawn.get(node_id, -1)) > seq
+
+
+def _skip_if_inherited(backend: CoordinationBackend, method: str) -> None:
+    if getattr(type(backend), method, None) is getattr(CoordinationBackend, method):
+        pytest.skip(f"{type(backend).__name__} has no {method}()")
 
 
 def read(backend: CoordinationBackend) -> Roster:
