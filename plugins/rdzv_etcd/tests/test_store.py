@@ -10,7 +10,7 @@ from functools import partial
 
 import etcd
 import pytest
-from rdzv_etcd import create_rdzv_handler
+from rdzv_etcd import create_backend, create_rdzv_handler
 from rdzv_etcd.gateway import Gateway, seconds_of
 from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.access import clients_of
@@ -230,6 +230,19 @@ def test_values_that_are_too_large_together_are_split(etcd35):
     with pytest.raises(dist.DistNetworkError, match="--max-request-bytes"):
         store.set("a", b"x" * 2_200_000)
     store.close()
+
+
+def test_a_store_with_the_v2_api_has_torchs_client_and_prefix(etcd35, run_id):
+    backend, made = create_backend(RendezvousParameters("etcd-v2", etcd35.endpoint, run_id, 1, 1, read_timeout=5))
+    with closing(backend), closing(made), closing(by_v3(etcd35)) as of_v3:
+        assert (made.client.read_timeout, made.prefix) == (5, "/torch/elastic/store/")
+        store = EtcdStore(made.client, f"/{uuid.uuid4().hex}/")
+        assert store.client is made.client
+        store.set("key", "value")
+        store.client.delete(store.prefix, recursive=True)
+        assert not store.check(["key"])
+        assert not hasattr(of_v3, "client")
+        of_v3.client = "of a subclass"
 
 
 # --- the store of the deprecated handler

@@ -11,7 +11,7 @@ import re
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from time import monotonic
 from typing import Any
 
@@ -63,6 +63,19 @@ class EtcdStore(ServerStore):
         super().__init__(timeout or DEFAULT_TIMEOUT)
         self._keys = keys
         self._closed = threading.Event()
+        self._given_client, self._given_prefix = etcd_client, etcd_store_prefix
+
+    @cached_property  # a subclass may assign it, as with torch
+    def client(self) -> Any:
+        """The client of python-etcd; with several members, that of the first. A store with the v3 API has none."""
+        if isinstance(self._given_client, Gateway):
+            raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
+        return self._given_client[0] if isinstance(self._given_client, list) else self._given_client
+
+    @cached_property
+    def prefix(self) -> str:
+        """The prefix of all keys, with a slash at its end."""
+        return self._given_prefix.rstrip("/") + "/"
 
     @classmethod
     def connect(
