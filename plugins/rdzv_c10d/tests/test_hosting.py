@@ -432,8 +432,11 @@ def parameters(endpoint: str, max_nodes: int = 2, **options) -> RendezvousParame
     return RendezvousParameters("c10d", endpoint, "run", 1, max_nodes, **options)
 
 
-def test_create_backend_returns_backend_and_store(here):
-    backend, store = create_backend(parameters(here, read_timeout=30))
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_create_backend_returns_backend_and_store(host):
+    here = f"{host}:{free_port()}"
+    backend, store = create_backend(parameters(here, max_nodes=1, read_timeout=30))
+    assert f"{store.host}:{store.port}" == here
     assert backend.name == "c10d"
     assert store.timeout.total_seconds() == 30
     assert backend.set_state(b"state")[2]

@@ -33,6 +33,16 @@ def parameters(**config: object) -> RendezvousParameters:
     return RendezvousParameters("memory", "", RUN, 1, 2, None, **config)
 
 
+def test_the_settings_have_the_callers_timeout_unless_an_option_changes_it(backend: MemoryBackend):
+    timeout = RendezvousTimeout(join=timedelta(seconds=7))
+    same, changed = (
+        DynamicRendezvousHandler.from_backend(RUN, None, backend, 1, 2, timeout=timeout, options=options).settings
+        for options in ({}, {"join_timeout": 9})
+    )
+    assert same.timeout is timeout
+    assert changed.timeout.join == timedelta(seconds=9)
+
+
 def test_a_handler_knows_what_it_was_told(backend: MemoryBackend):
     handler = DynamicRendezvousHandler.from_backend(
         RUN, None, backend, 2, 4, "host-a", RendezvousTimeout(join=timedelta(seconds=7)), 1.5, 4

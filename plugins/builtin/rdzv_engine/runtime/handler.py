@@ -13,6 +13,7 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -173,9 +174,12 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         values = read_options(HANDLER_OPTIONS, config={**given, **(options or {})}, environ=os.environ)
         for doubt in values.warnings:
             logger.warning("run '%s': %s", run_id, doubt)
-        return cls.with_options(
+        handler = cls.with_options(
             values, backend, run_id, min_nodes, max_nodes, local_addr, store=store, endpoint=endpoint, stores=stores
         )
+        if timeout is not None and timeout == handler._settings.timeout:  # torch keeps the caller's object
+            handler._settings = replace(handler._settings, timeout=timeout)
+        return handler
 
     @classmethod
     @gained("node_id")

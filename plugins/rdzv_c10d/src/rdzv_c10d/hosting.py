@@ -106,8 +106,10 @@ class EndpointSource(Source):
         """Whether this process hosts the store."""
         return self._hosted is not None and self._hosted.server is not None
 
-    def open(self) -> tuple[Any, ClientSocket | None]:
+    def open(self, *, keeps_localhost: bool = False) -> tuple[Any, ClientSocket | None]:
         """Connect a client; hosts the store first if this process should.
+
+        The host reaches its store by an IP address. With ``keeps_localhost`` it uses that name, if the endpoint does.
 
         Raises:
             RendezvousConnectionError: No store can be reached. ``permanent`` if this node must host it and cannot.
@@ -121,7 +123,7 @@ class EndpointSource(Source):
                 else:
                     self._find_in_list()
             address, hosted = self._address, self._hosted
-        host = hosted.own_host if hosted else address.host
+        host = hosted.own_host if hosted and not (keeps_localhost and address.host == "localhost") else address.host
         try:
             client, client_socket = create_with_socket(lambda: self._client(host, address.port))
             if len(self.target.addresses) > 1:
@@ -412,7 +414,7 @@ def connect(source: EndpointSource, timeout: float) -> Any:
     backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
     while True:
         try:
-            store, _ = source.open()
+            store, _ = source.open(keeps_localhost=True)  # the caller sees it in ``store.host``
             store.set_timeout(timedelta(seconds=timeout))
             return store
         except (RendezvousConnectionError, RuntimeError) as error:

@@ -68,9 +68,9 @@ class EtcdStore(ServerStore):
     @cached_property  # a subclass may assign it, as with torch
     def client(self) -> Any:
         """The client of python-etcd; with several members, that of the first. A store with the v3 API has none."""
-        if isinstance(self._given_client, Gateway):
-            raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
-        return self._given_client[0] if isinstance(self._given_client, list) else self._given_client
+        if not isinstance(client := self._given_client, Gateway):
+            return client[0] if isinstance(client, list) else client
+        raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
 
     @cached_property
     def prefix(self) -> str:
