@@ -11,6 +11,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 
 import rdzv_core
@@ -27,6 +28,7 @@ def code_by_heading(page: str) -> dict[str, list[str]]:
 
 
 WAYS = {heading: "".join(code) for heading, code in code_by_heading("docs/install.md").items() if code}
+ONE_LINE = WAYS.pop("From git, with uv")
 IN_CI = {("From git", "pip", "nothing"), ("Without network access", "uv pip", "nothing")}
 
 
@@ -92,6 +94,24 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, over, tmp
 
     with RedisServer() as server:
         options = f"--nnodes=2 --rdzv-backend=redis --rdzv-endpoint={server.endpoint} --rdzv-id=installed"
+        assert on_two_nodes(shell, f"torchrun {options} --no-python printenv RANK") == ["0\n", "1\n"]
+
+
+def test_the_readme_has_the_one_line_for_uv():
+    assert f"$ {ONE_LINE}" in (ROOT / "README.md").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.needs_history
+@pytest.mark.needs_torch
+def test_two_launchers_meet_after_the_one_line_for_uv(shell, tmp_path):
+    commit = shell("git -C rdzv-core rev-parse HEAD").strip()
+    installed = re.findall(r"^(rdzv-\w+)(?: @ git\S+@(\w+))?", shell(f"{ONE_LINE}uv pip freeze"), flags=re.MULTILINE)
+    assert installed == [("rdzv-core", commit), ("rdzv-etcd", commit)]
+    shutil.rmtree(tmp_path / "rdzv-core")
+
+    with EtcdServer() as server:
+        options = f"--nnodes=2 --rdzv-backend=etcd-v3 --rdzv-endpoint={server.endpoint} --rdzv-id=installed"
         assert on_two_nodes(shell, f"torchrun {options} --no-python printenv RANK") == ["0\n", "1\n"]
 
 
