@@ -25,7 +25,13 @@ LEFT_OUT = re.compile(
     )$""",
     re.VERBOSE,
 )
-RACE_OF_TWO = re.compile(r"^\.first\.ended\..*\.nodes|\.account\.0\.(causes|hosts|lost_seconds)")
+RACE_OF_TWO = re.compile(
+    r"""\.(
+    account\.0\.(causes | hosts | lost_seconds)
+    | first\.ended\..*\.nodes | round_decided\.1\.left  # k8s forgets the members if one knows that it is the last
+    )""",
+    re.VERBOSE,
+)
 """When two nodes fail or leave together, these depend on whether one has seen the other do so."""
 
 
