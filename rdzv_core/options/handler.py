@@ -242,7 +242,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
         sentence="The job ends on all nodes after so many rounds that failed, stalled or lost a node, and reached no "
-        "new step. Without `worker.progress()`, rounds of less than a minute count. 0: never.",
+        "new step. Without `worker.progress()`, rounds of less than a minute count. 0: never. The default outlasts "
+        "a fault of two minutes. If the option is not set, five such rounds in a row that hang end any job.",
     ),
     _seconds("failure_window", 3600.0, "For how much time of training a failure counts against its host."),
     Option(

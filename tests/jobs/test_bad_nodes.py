@@ -73,7 +73,6 @@ def test_a_hang_ends_and_costs_no_restart(make, end, fault):
     wait_for_history(job, "rank 2 on 127.0.0.3 is " + ("stopped by a signal" if fault == "stopped" else "in main"))
     wait_for_history(job, "2 ranks wait in all_reduce (resume.py:")
     assert "in all_reduce\n" in job.nodes["a"].log()
-    assert "set max_rounds_without_progress" in bad.log()
     assert "Unable to shutdown" not in bad.log(), "torch has waited for the worker"
     end.touch()
     job.expect_to_end_well()

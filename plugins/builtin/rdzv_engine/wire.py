@@ -160,6 +160,7 @@ class _Ledger(_Form):
     streak: _Count = 0
     suspect: _Text = ""
     tried: _Line = ""
+    hangs: _Count = 0
 
 
 class _Register(_Form):

@@ -47,7 +47,7 @@ def test_the_store_does_not_answer(reader):
 
 
 def test_it_restarts_again_and_again(reader):
-    command = f"{TORCHRUN} --max-restarts=100 --rdzv-conf=drain_bad_nodes=true bug.py"
+    command = f"{TORCHRUN} --max-restarts=100 --rdzv-conf=max_rounds_without_progress=5 bug.py"
     reader.play("Log", f"$ {command}")
     reader.follow(PAGE, "It restarts again and again")
     reader.play("Log", "$ echo $?\n70")

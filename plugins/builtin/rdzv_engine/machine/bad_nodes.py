@@ -12,7 +12,7 @@ from statistics import median
 from rdzv_engine.machine.causes import Cause, failure_cause, stall_cause
 from rdzv_engine.machine.hangs import read_counts
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Drain, Failure, Ledger, Register, Unfit
+from rdzv_engine.machine.register import Drain, Failure, Ledger, Register, Restart, Unfit
 from rdzv_engine.machine.report import shortened
 from rdzv_engine.machine.rules import Policy
 from rdzv_engine.machine.standing import Standing, View
@@ -139,13 +139,15 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     """Add the round that has ended to the ledger."""
     ledger = _aged(register, view, policy)
     if cause is None:
-        return ledger
+        return replace(ledger, hangs=0)
     failure = Failure(name=name_of(cause.node, view) if cause.node else "", reason=shortened(cause.reason, KEPT_TEXT))
     has_come_back = cause.node is None and bool(cause.symptom)
+    is_futile = not _got_further(register, view, policy)
     return replace(
         ledger,
         failures=(*ledger.failures, failure)[-KEPT_FAILURES:],
-        futile=ledger.futile + (not _got_further(register, view, policy)),
+        futile=ledger.futile + is_futile,
+        hangs=ledger.hangs + 1 if is_futile and register.restart_kind is Restart.STALL else 0,
         streak=ledger.streak + bool(allowed_restarts(view)),
         suspect=failure.name or ledger.suspect,
         drain=replace(ledger.drain, age=0.0) if ledger.drain and has_come_back else ledger.drain,

@@ -159,6 +159,8 @@ class Ledger:
     """The name that was blamed last, however long ago."""
     tried: str = ""
     """The last error that may be the program's, and for which a host was drained when no restart was left."""
+    hangs: int = 0
+    """How many rounds in a row have hung without progress."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from rdzv_core.api import check_nodes
 from rdzv_core.options.handler import PLACEMENTS, RESTARTS
 
+HUNG_ROUNDS = 5
+"""With a timeout for hangs: the default of :attr:`Policy.max_hung_rounds`."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
@@ -57,6 +60,10 @@ class Policy:
     failure_window: float = 3600.0
     max_futile_rounds: int = 0
     """Failed rounds without progress after which the run is closed; 0 for never."""
+    outlasts_outages: bool = False
+    """That limit waits until a fault has lasted for two minutes."""
+    max_hung_rounds: int = 0
+    """Rounds in a row that hang without progress, after which the run is closed; 0 for never."""
     drain_stragglers: bool = False
 
     def __post_init__(self) -> None:

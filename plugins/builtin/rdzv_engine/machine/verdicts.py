@@ -1,4 +1,4 @@
-"""What a leader does about bad nodes and notices (rules 17 to 19, and 21). ``fitness`` finds them."""
+"""What a leader does about bad nodes and notices (rules 17 to 19, and 21). ``bad_nodes`` finds them."""
 
 from __future__ import annotations
 
@@ -40,6 +40,9 @@ SLOW_PATIENCE = 180.0
 
 FIRST_PAUSE, LONGEST_PAUSE = 2, 60
 """Seconds between two rounds that fail without progress. Each pause is twice as long as the last."""
+
+OUTAGE, OUTAGE_STREAK = 120.0, 8
+"""The default limit outlasts a fault of so many seconds. The pauses between so many failures add up to that."""
 
 RECOVERY = 30.0
 """Seconds for the last hosts to pass their checks, when a fault of most hosts has ended for the others."""
@@ -156,13 +159,25 @@ def settle_round(register: Register, view: View, candidates: Sequence[Record], p
         return register
     cause = cause_of_end(view, policy) or cause_of_loss(view)
     ledger = next_ledger(register, view, cause, policy)
-    if not (policy.max_node_failures or policy.max_futile_rounds):  # keep only what the pauses need
-        old = register.ledger or Ledger()
+    if not (policy.max_node_failures or policy.max_futile_rounds or policy.max_hung_rounds):
+        old = register.ledger or Ledger()  # keep only what the pauses need
         ledger = replace(old, streak=ledger.streak, step=ledger.step if ledger.streak else None)
         return replace(register, ledger=ledger if ledger != Ledger() else None)
     drained = cause and _drain_cause(cause, replace(register, ledger=ledger), view, candidates, policy)
-    gave_up = cause is not None and 0 < policy.max_futile_rounds <= ledger.futile
+    gave_up = cause is not None and _gets_nowhere(ledger, policy)
     return drained or replace(register, ledger=replace(ledger, gave_up=gave_up) if ledger != Ledger() else None)
+
+
+def _gets_nowhere(ledger: Ledger, policy: Policy) -> bool:
+    if 0 < policy.max_hung_rounds <= ledger.hangs:
+        return True
+    if not 0 < policy.max_futile_rounds <= ledger.futile:
+        return False
+    if not policy.outlasts_outages or ledger.streak >= OUTAGE_STREAK:
+        return True
+    # Losses and hangs get no pauses. They are counted apart, so they take none from the failures either.
+    recent = sum(failure.age < OUTAGE for failure in ledger.failures)
+    return ledger.futile - ledger.streak >= policy.max_futile_rounds and ledger.futile > recent
 
 
 def _drain_cause(
@@ -185,10 +200,12 @@ def _drain_cause(
     if not _can_do_without(node, candidates, register, policy):
         return None
     exclusion = Exclusion(reason=f"it has ended {rounds}; last, {ledger.failures[-1].reason}", kind=DrainKind.FAILURES)
+    most = max(0, (policy.max_futile_rounds or policy.max_hung_rounds) - count)  # time to find a second bad host
     ledger = replace(
         ledger,
         failures=others,  # after `rdzv drain --undo` it starts at zero
-        futile=min(ledger.futile, max(0, policy.max_futile_rounds - count)),  # time to find a second bad host
+        futile=min(ledger.futile, most),
+        hangs=min(ledger.hangs, most),
         streak=0,
         suspect="",
         drain=drain,

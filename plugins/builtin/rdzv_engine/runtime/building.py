@@ -19,7 +19,7 @@ from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL
 from rdzv_core.kit.store_tls import StoreTLS, run_key
 from rdzv_core.options import OptionError, OptionValues, ttl_of
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.rules import Policy, Rules
+from rdzv_engine.machine.rules import HUNG_ROUNDS, Policy, Rules
 from rdzv_engine.node.session import Session
 from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.runtime import slurm
@@ -148,6 +148,8 @@ def _choose_node_id(given: str | None, backend: str) -> str:
 def _session_settings(
     run_id: str, backend: str, min_nodes: int, max_nodes: int, values: OptionValues
 ) -> SessionSettings:
+    has_default_limit = values.sources["max_rounds_without_progress"] == "default"
+    limits_hangs = has_default_limit and (values["hang_timeout"] or values["stall_timeout"])
     return SessionSettings(
         run_id=run_id,
         backend=backend,
@@ -164,6 +166,8 @@ def _session_settings(
             max_node_failures=values["max_node_failures"],
             failure_window=values["failure_window"],
             max_futile_rounds=values["max_rounds_without_progress"],
+            outlasts_outages=has_default_limit,
+            max_hung_rounds=max(HUNG_ROUNDS, values["max_node_failures"]) if limits_hangs else 0,
             drain_stragglers=values["drain_stragglers"],
         ),
         bootstrap_timeout=values["bootstrap_timeout"],

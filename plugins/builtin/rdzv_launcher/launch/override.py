@@ -76,7 +76,7 @@ class Override:
         """Say how to end the job in place of a restart; nothing if it is set to. ``restarts`` is the typed number."""
         if self.parameters.max_nodes == 1:
             crash = f"To end the job at a crash instead, set {MAX_RESTARTS}=0."
-            hang = "After a hang it always restarts; RDZV_MAX_ROUNDS_WITHOUT_PROGRESS ends one that gets no further."
+            hang = "After a hang it restarts, by default until five rounds in a row have got no further."
             has_restarts = restarts if self.max_restarts is None else self.max_restarts
             has_timeout = options["hang_timeout"] or options["stall_timeout"]
             if not has_timeout:

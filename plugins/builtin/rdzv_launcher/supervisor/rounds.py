@@ -11,7 +11,6 @@ from typing import Any
 from torch.distributed.elastic.agent.server import RunResult, WorkerState
 
 from rdzv_core.api import RendezvousInfo
-from rdzv_core.errors import see
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Restart, WorkerFailure, WorkersEnded
 from rdzv_launcher.barriers.departure import await_all_told
 from rdzv_launcher.barriers.store import AgentStore
@@ -55,8 +54,7 @@ class Rounds:
         self._store: AgentStore | None = None
         """C++ keeps no reference to it."""
         self._monitor: Monitor | None = None
-        self._free: set[str] = set()
-        """The causes of which the log has said that they cost no restart."""
+        self._has_said_loss_is_free = False
 
     @property
     def state_of_workers(self) -> str | None:
@@ -122,8 +120,6 @@ class Rounds:
         """Before the next join: report how the workers have ended."""
         if self._monitor is not None and not self.is_steered and (failure := agents_failure()):
             self._handler.report_workers(WorkersEnded(None, failure))
-        if self._handler.news.restart is Restart.STALL:
-            self._say_it_is_free(logging.WARNING, "A hang", "always hangs")
         self._forget_round()
 
     def close(self) -> None:
@@ -156,12 +152,13 @@ class Rounds:
         if supervision is not None:
             supervision.close()
 
-    def _say_it_is_free(self, level: int, cause: str, job: str) -> None:
-        if not self._handler.options["max_rounds_without_progress"] and cause not in self._free:
-            self._free.add(cause)
-            text = "%s costs none of --max-restarts. To end a job that %s, set max_rounds_without_progress.%s"
-            entry = f" {see('It restarts again and again')}" if level >= logging.WARNING else ""
-            logger.log(level, text, cause, job, entry)
+    def _say_loss_is_free(self) -> None:
+        if not self._handler.options["max_rounds_without_progress"] and not self._has_said_loss_is_free:
+            self._has_said_loss_is_free = True
+            logger.info(
+                "The loss of a node costs none of --max-restarts. To end a job that only loses nodes, set "
+                "max_rounds_without_progress."
+            )
 
 
 class SteeredRounds(Rounds):
@@ -237,7 +234,7 @@ class SteeredRounds(Rounds):
             most = self.agent.get_worker_group().spec.max_restarts
             logger.info("This node has used %d of its %d restarts.", most - self.agent._remaining_restarts, most)
         elif self._handler.follows_loss and not self._was_requested:
-            self._say_it_is_free(logging.INFO, "The loss of a node", "only loses nodes")
+            self._say_loss_is_free()
 
 
 def agents_failure() -> WorkerFailure | None:
