@@ -8,6 +8,7 @@ import re
 import sys
 from dataclasses import replace
 from functools import partial
+from textwrap import dedent
 
 import pytest
 from rdzv_testing.suite import eventually
@@ -70,7 +71,7 @@ def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
     job = run(deed, f"--wait={wait}")
     job.expect_to_end_well()
     ((host, reason),) = stalls(job)
-    assert host == "127.0.0.3"
+    assert host == ("" if deed == "keeps_the_lock" else "127.0.0.3"), "a rank that holds the GIL may only be waiting"
     assert reason.startswith(f"rank 2 on 127.0.0.3 is {place}")
     assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == (deed == "waits_for_its_loader")
 
@@ -126,6 +127,56 @@ def test_a_rank_that_exits_right_after_its_long_work_leaves_no_hang_behind(run, 
     job.expect_to_end_well()
     assert not stalls(job)
     assert "Restarting" not in logs(job)
+
+
+BEGINS = """
+import datetime, os, sys, time, torch, torch.distributed as dist
+rank = int(os.environ["RANK"])
+"""
+FORKS = "--run-path", "--start-method=fork"
+
+
+def launch_program(tmp_path, conf, program, *options):
+    (tmp_path / "train.py").write_text(BEGINS + dedent(program))
+    return launch(tmp_path, "job", conf, *options, str(tmp_path / "train.py"), workers=2, GLOO_SOCKET_IFNAME="lo")
+
+
+def test_a_job_that_always_hangs_ends(tmp_path):
+    """Rank 1 waits as in Lightning's ``prepare_data()``."""
+    program = """
+        dist.init_process_group("gloo", timeout=datetime.timedelta(hours=3))
+        barrier = dist.new_group().monitored_barrier
+        if rank == 0:
+            time.sleep(3600)
+        barrier()
+    """
+    status, log = launch_program(tmp_path, "hang_timeout=2", program, *FORKS)
+    assert status == 70, log
+    assert "5 rounds have failed without progress" in log
+    assert log.count("raised the timeout of its process group") == 1
+    assert len(re.findall("WARNING Round . has stalled", log)) == 5
+    assert "worker/watch.py" not in log
+
+
+def test_with_no_restart_left_a_worker_that_only_waits_gets_no_time(tmp_path):
+    program = "assert rank == 0; dist.init_process_group('gloo')"
+    status, log = launch_program(tmp_path, "hang_timeout=1h,exit_timeout=1h", program, *FORKS)
+    assert status == 1, log
+
+
+@pytest.mark.exhaustive
+def test_a_wrapper_with_torch_does_not_restart_the_program_that_it_hides(tmp_path):
+    program = """
+        if os.fork():
+            sys.exit(os.wait()[1])
+        dist.init_process_group("gloo")
+        for _ in range(200):
+            dist.barrier()
+            time.sleep(0.1)
+        os._exit(0)
+    """
+    status, log = launch_program(tmp_path, "hang_timeout=4,stall_timeout=10", program, *FORKS)
+    assert (status, "has stalled" in log, "does not see the program" in log) == (0, False, True), log
 
 
 # --- how it gets into a worker -------------------------------------------------------------------------------

@@ -14,11 +14,21 @@ from tests.launcher.puppets import SHELL, await_end, await_state, end
 pytestmark = pytest.mark.usefixtures("orphans")
 
 
-@pytest.fixture(params=["the kernel's lists", "no lists"])
+@pytest.fixture(params=["the kernel's lists", "no lists", "lists with threads"])
 def either_kernel(request, monkeypatch):
     if request.param == "no lists":
-        monkeypatch.setattr(processes, "_kernel_lists_children", lambda: False)
+        monkeypatch.setattr(processes, "kernel_lists_children", lambda: False)
         monkeypatch.delattr(processes, "_listed_children")
+    elif request.param == "lists with threads":
+        read = processes.read
+
+        def read_as_gvisor(path: str) -> bytes:
+            if not path.endswith("/children"):
+                return read(path)
+            children = map(int, read(path).split())
+            return b" ".join(b"%d" % one for child in children for one in processes.list_numbers(f"{child}/task"))
+
+        monkeypatch.setattr(processes, "read", read_as_gvisor)
 
 
 def found(first: int) -> Family:
@@ -63,7 +73,7 @@ def test_a_function_in_the_session_of_its_launcher_gets_none_of_the_other_childr
 
 
 def test_a_look_reads_nothing_of_other_processes(puppet, monkeypatch):
-    if not processes._kernel_lists_children():
+    if not processes.kernel_lists_children():
         pytest.skip("this kernel has no lists of children")
     worker, read, paths = puppet(), processes.read, []
     puppet().fork()
@@ -130,3 +140,10 @@ def test_any_name_of_a_process_can_be_read(puppet):
     worker = puppet()
     worker.do(r"with open('/proc/self/comm', 'wb') as file: file.write(b'a) Z (\xff')")
     assert processes.stat(worker.pid)[:3] == ("a) Z (\ufffd", "S", os.getpid())
+
+
+@pytest.mark.usefixtures("either_kernel")
+def test_a_thread_is_no_member(puppet):
+    worker = puppet(*SHELL)
+    worker.do("import _thread; _thread.start_new_thread(wait, ())")
+    assert set(found(worker.process.pid).members) == {worker.process.pid, worker.pid}

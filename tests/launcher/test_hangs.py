@@ -76,6 +76,7 @@ def test_the_time_of_a_worker_that_has_never_moved_counts_from_its_start():
         pytest.param(still(awaited=Awaited.LOADER), Position(rank=0, loads=True, begun=COUNTS), id="a DataLoader"),
         pytest.param(Signs(), Position(rank=0, begun={FIRST_GROUP: 0}), id="before the first group"),
         pytest.param(Signs(awaited=Awaited.PEERS), Position(rank=0, waits=True, begun={FIRST_GROUP: 1}), id="in it"),
+        pytest.param(still(is_mute=True), Position(rank=0, where="a call that holds the GIL", mute=True), id="mute"),
         pytest.param(still(ended=2), Position(rank=0, exited=True, begun=COUNTS), id="exited"),
     ],
 )
@@ -92,6 +93,8 @@ def test_where_a_worker_is(signs, position):
         ("wrote", "process 7 writes"),
         ("sent", "process 7 sends"),
         ("unknown", "its launcher cannot watch it"),
+        ("unmeasured", "this system does not show all its I/O"),
+        ("debugged", "it is in a debugger"),
         ("paused_until", "it has announced a pause"),
     ],
 )
@@ -140,6 +143,7 @@ def test_the_end_of_the_last_worker_is_reported_at_once_and_not_repeated():
         pytest.param([still(ran=300, computed=300, read=300, wrote=300, sent=300)], 301, id="whatever it does"),
         pytest.param([still(), still(counted=50)], 350, id="the last move of any worker"),
         pytest.param([still(), still(ended=50)], 350, id="the end of another worker"),
+        pytest.param([still(debugged=50)], 350, id="it begins anew after a debugger"),
         pytest.param([Signs()], 300, id="before its first collective"),
         pytest.param([still(stepped=1, paused_until=500)], 500, id="a pause"),
     ],
@@ -212,6 +216,8 @@ def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
         (still(gaps=frozenset([Gap.CUDA_GRAPHS])), 1, "CUDA graphs"),
         (still(gaps=frozenset([Gap.TRANSFERS])), 1, "send and recv"),
         (still(blindness="no counters"), 1, "newer torch"),
+        (still(blindness="no counters", gaps=frozenset([Gap.SEQUENCE_NUMBERS])), 1, "report the steps"),
+        (still(raised_timeout=7200), 1, "raised the timeout"),
         (still(blindness="no sample"), 101, "PYTHONPATH"),
     ],
 )
@@ -219,3 +225,7 @@ def test_what_cannot_be_counted_is_said_once(signs, warns_at, word):
     hangs = begun(Hangs, hang_timeout=TIMEOUT)
     lines = {now: said(look(hangs, now, signs, signs)).count(word) for now in (1, 100, 101, 200)}
     assert {now: count for now, count in lines.items() if count} == {warns_at: 1}
+
+
+def test_a_raised_timeout_within_hang_timeout_needs_no_warning():
+    assert not said(look(begun(Hangs, hang_timeout=7200), 1, still(raised_timeout=7200)))

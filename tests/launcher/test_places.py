@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_launcher.watchers.places import Frame, describe_fetch, describe_place, main_thread, may_wait
+from rdzv_launcher.watchers.places import Frame, describe_fetch, describe_place, for_reading, main_thread, may_wait
 
 LOADER = "site-packages/torch/utils/data/dataloader.py __next__"
 LOOP = "site-packages/torch/utils/data/_utils/worker.py _worker_loop"
@@ -58,3 +58,8 @@ def test_the_place_of_a_wait_for_a_dataloader_has_that_of_its_process(frames, mo
 
 def test_no_stack_is_no_place():
     assert describe_place("", loads=True) == ""
+
+
+def test_the_log_has_the_main_thread_first_and_none_of_ours():
+    ours = 'Thread 0x3 (most recent call first):\n  File "/lib/rdzv_launcher/worker/watch.py", line 5 in _run\n\n'
+    assert [thread.split()[1] for thread in for_reading(ours + stack()).split("\n\n")] == ["0x1", "0x2"]

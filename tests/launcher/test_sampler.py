@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import math
 import signal
+import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_launcher.proc import processes
+from rdzv_launcher.proc import processes, sources
 from rdzv_launcher.proc.activity import Thread
+from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections
 from rdzv_launcher.rules.exits import BLOCKED_SECONDS, EXIT_SECONDS, FROZEN_SECONDS, hangs_at_exit
 from rdzv_launcher.rules.signs import AGAINST_HANG, NEVER, Signs
 from rdzv_launcher.sampling import sampler as sampling
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker import board
-from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage, find_samples
-from tests.launcher.puppets import SHELL, Puppet, await_state, end
+from rdzv_launcher.worker.samples import VARIABLE, Awaited, Gap, Sample, Stage, find_samples
+from tests.launcher.puppets import OBEYS, SHELL, Puppet, await_state, end
 from tests.launcher.scenes import OPTIONS
 
 TIMEOUT = 100.0
@@ -54,6 +56,8 @@ def watch(share, puppet) -> Callable[..., Watched]:
     def watch(*wrapper: str, rank: int | None = None, hang_timeout: float | None = TIMEOUT) -> Watched:
         memory = share(hang_timeout=hang_timeout)
         worker = puppet(*wrapper, rank=rank)
+        if hang_timeout and rank is None:  # as a worker that writes its own samples
+            worker.do(f"samples = open(os.environ[{VARIABLE!r}].partition(':')[0])")
         return Watched(worker, WorkerSampler(0, worker.process.pid, memory, OPTIONS | {"hang_timeout": hang_timeout}))
 
     return watch
@@ -145,12 +149,91 @@ def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch,
     assert (watched.look(60).state, watched.look(60).unknown) == (processes.STOPPED, 50)
 
 
-@pytest.mark.parametrize(("stage", "blindness"), [(Stage.HAS_TORCH, "no sample"), (Stage.JOINED, None)])
-def test_a_python_with_another_below_it_may_be_a_wrapper_until_it_joins_a_group(watch, stage, blindness):
+FORK = "fork()"
+PYTHON = "(child := __import__('subprocess').Popen([sys.executable, '-S', '-c', 'input()'], stdin=-1)).pid"
+TRAINS = "fork(first=lambda: open('/proc/self/comm', 'wb', 0).write(b'pt_nccl_watchdg'))"
+
+
+@pytest.mark.parametrize(
+    ("child", "hides_at"),
+    [(FORK, []), (PYTHON, [Stage.STARTED]), (TRAINS, [Stage.STARTED, Stage.HAS_TORCH])],
+    ids=["a fork", "a Python", "it trains"],
+)
+def test_a_python_is_a_wrapper_only_if_it_has_no_torch_or_its_child_trains(watch, child, hides_at):
     watched = watch(*SHELL)
-    assert watched.sample(50, stage=stage).blindness is None
-    watched.worker.fork()
-    assert watched.sample(60, stage=stage).blindness == blindness
+    await_state(watched.worker.own(watched.worker.get(child)), "S")
+    assert [stage for stage in Stage if watched.sample(50 + 10 * stage, stage=stage).blindness] == hides_at
+
+
+def test_the_kernel_tells_that_a_worker_waits_for_its_child(watch):
+    watched = watch()
+    watched.worker.tell("os.system('cat')")
+    eventually("it waits", lambda: processes.waits_for(watched.worker.pid) == "child")
+    assert watched.sample(50).awaited is Awaited.TASK
+
+
+def test_a_worker_is_mute_from_its_last_sample_on_unless_it_is_stopped(watch):
+    watched = watch()
+    assert not watched.sample(50).is_mute
+    assert (watched.look(60).is_mute, watched.look(60).ran) == (True, 50)
+    watched.worker.process.send_signal(signal.SIGSTOP)
+    await_state(watched.worker.pid, "T")
+    assert not watched.look(70).is_mute
+
+
+@pytest.mark.parametrize(("changes", "is_blocked"), [({}, True), ({"moved_at": 49.5}, False), ({"at": 9}, False)])
+def test_a_worker_is_blocked_only_if_it_is_known_to_do_nothing_else(watch, changes, is_blocked):
+    assert watch().sample(50, is_blocked=True, **changes).is_blocked == is_blocked
+
+
+def test_a_sample_from_before_an_exec_is_none(watch):
+    watched = watch()
+    watched.sample(50)
+    watched.worker.do("os.execvp('sh', ['sh', '-c', 'echo None; read line'])")
+    signs = watched.look(60)
+    assert (signs.blindness, signs.unknown, signs.is_mute) == ("no sample", 60, False)
+
+
+@pytest.mark.parametrize("call", ["execv({}, words)", "execve({}, words, os.environb)"])
+def test_the_python_after_an_exec_is_watched_and_has_the_same_path(watch, monkeypatch, call):
+    monkeypatch.setenv("PYTHONPATH", "own")
+    watched = watch(rank=0)
+    watched.worker.do(f"words = [sys.executable, '-c', {'print(None, flush=True);' + OBEYS!r}]")
+    watched.worker.do("from contextlib import suppress")
+    watched.worker.do("with suppress(OSError): os." + call.format("'/no/python'"))
+    assert watched.worker.get("os.popen('echo $PYTHONPATH').read()") == "own\n"
+    watched.worker.do("os." + call.format("sys.executable"))
+    facts = watched.worker.get("os.environ['PYTHONPATH'], sys.excepthook.__module__")
+    assert facts == ("own", "rdzv_launcher.worker.evidence")
+    replaced_at = time.monotonic()
+    eventually("a new sample", lambda: (sample := find_samples().read(0)) and sample.at > replaced_at)
+
+
+def test_a_real_debugger_is_seen(watch):
+    watched = watch(rank=0)
+    watched.worker.tell("import pdb; pdb.set_trace()")
+    eventually("its prompt", lambda: (sample := find_samples().read(0)) and sample.is_in_debugger)
+    eventually("the sign", lambda: watched.look(time.monotonic()).debugged > 0)
+
+
+@pytest.mark.parametrize(
+    ("source", "host_rate", "sign"),
+    [
+        (Source.CHILDREN, 10**6, None),
+        (Source.IO, 1, "unmeasured"),
+        (Source.SOCK_DIAG, 10**6, "unmeasured"),
+        (Source.SOCK_DIAG, 0, "unmeasured"),
+        (Source.SOCK_DIAG, 100, None),
+        (Source.PROC, 1, "unknown"),
+    ],
+)
+def test_what_cannot_be_measured_is_not_zero(watch, monkeypatch, source, host_rate, sign):
+    watched = watch()
+    monkeypatch.setattr(sources, "missing", lambda: (source,))
+    monkeypatch.setattr(sampling, "carried_by_host", lambda: host_rate * now)
+    for now in (50, 55):
+        signs = watched.sample(now)
+    assert [name for name in AGAINST_HANG.signs if getattr(signs, name) == 55] == ([sign] if sign else [])
 
 
 def test_the_sample_of_a_process_that_has_gone_says_nothing_about_the_program(watch):
@@ -217,6 +300,16 @@ def test_the_sample_decides_which_use_of_the_machine_is_work(watch, monkeypatch,
         signs = watched.sample(now, threads=[pid, pid + 1], **sample)
     assert [name for name in AGAINST_HANG.signs if getattr(signs, name) > 1] == ([sign] if sign else [])
     assert sign is None or signs.doers[sign].startswith(f"process {pid} (")
+
+
+@pytest.mark.parametrize(("age", "works"), [(1000, False), (5, True)], ids=["the proxy of NCCL", "a new pool"])
+def test_in_a_mute_worker_an_old_thread_may_only_spin(watch, monkeypatch, age, works):
+    watched = watch()
+    pid = watched.worker.pid
+    monkeypatch.setattr(sampling, "read_threads", lambda _: {pid + 1: Thread(pid, age=age, cpu=now)})
+    for now in (50, 55):
+        signs = watched.sample(now, at=1)
+    assert (signs.computed == 55) == works
 
 
 def test_the_processes_of_a_worker_that_moves_are_not_read(watch, monkeypatch):

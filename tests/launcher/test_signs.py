@@ -22,6 +22,8 @@ COUNTS_FOR = {
     "ended": "move stall hang limit",
     "counted": "move hang limit",
     "unknown": "hang limit",
+    "debugged": "hang limit",
+    "unmeasured": "hang",
     "ran": "hang",
     "computed": "hang",
     "read": "hang",

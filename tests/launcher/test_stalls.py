@@ -198,3 +198,8 @@ def test_the_log_says_once_if_the_option_has_no_effect(options, world, signs, re
 @pytest.mark.parametrize(("restart", "warns"), [(None, True), (Restart.LOSS, False)])
 def test_a_short_job_gets_that_warning_at_its_end_unless_it_was_stopped(restart, warns):
     assert bool(said(begun(Stalls, stall_timeout=10).end(scene(2, Signs(ended=1), restart=restart)))) == warns
+
+
+def test_the_time_in_a_debugger_is_no_stall():
+    stalls, signs = begun(Stalls, stall_timeout=10.0), Signs(stepped=1, calls=5, debugged=100)
+    assert [bool(look(stalls, now, signs)) for now in (110, 111)] == [False, True]

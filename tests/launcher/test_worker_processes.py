@@ -11,8 +11,9 @@ from unittest.mock import Mock
 import pytest
 from rdzv_testing.suite import eventually
 
-from rdzv_engine.for_launcher import News
+from rdzv_engine.for_launcher import News, Restart
 from rdzv_launcher.proc import processes
+from rdzv_launcher.rules.signs import NEVER
 from rdzv_launcher.rules.supervise import Limits, Rejoin, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker.board import Sigterm, find_board
@@ -219,6 +220,16 @@ def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, puppet
     pauses.do("worker.progress(pause=600)")
     node.has_processes()
     assert node.workers.wrote_at(99) == 99
+
+
+@pytest.mark.parametrize(("restart", "wrote_at"), [(Restart.LOSS, 99), (Restart.STALL, NEVER)])
+def test_after_a_hang_the_pause_of_a_callback_is_no_save_and_a_file_is(launch, puppet, restart, wrote_at):
+    node = launch(worker := puppet(rank=0))
+    worker.do("worker._pause_steps(600)")
+    supervision = Supervision(Mock(news=News(waiting=1, restart=restart)), Limits(), Mock(), None, lambda: None)
+    assert supervision._facts(99, node.workers, 1).wrote_at == wrote_at
+    worker.do("file = open('model', 'wb')")
+    assert supervision._facts(100, node.workers, 1).wrote_at == 100
 
 
 def test_the_workers_know_before_the_launchers_sigterm_that_it_is_no_notice(launch, puppet, monkeypatch):

@@ -245,6 +245,7 @@ class _Position(_Form):
     loads: bool = False
     exited: bool = False
     sign: _Line = ""
+    mute: bool = False
 
 
 class _Standstill(_Form):

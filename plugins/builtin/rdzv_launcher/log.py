@@ -123,6 +123,9 @@ class NodeLog:
                 is_news = False
             case NodeJoining():
                 is_news = not event.last_round
+            case RoundStalled() if self._cause and event.reason not in self._cause:  # the stacks have shown more
+                self._cause = event.reason
+                return logging.INFO, event.sentence
             case NodeFailed() | RoundStalled():  # the leader may know more when all members have reported
                 is_news, self._cause = event.reason not in self._cause, event.reason
             case RunClosed():

@@ -26,6 +26,9 @@ def works(**begun):
     return {"works": True, "where": "save", "begun": begun}
 
 
+MUTE = {"mute": True}
+
+
 def standing(*positions):
     """A host for each position."""
     return members(
@@ -38,6 +41,9 @@ def standing(*positions):
     [
         ([waits(a=8), rests(a=7), waits(a=8)], "h1"),
         ([waits(a=1), rests(a=0)], "h1"),
+        ([MUTE, rests(a=7)], ""),
+        ([MUTE, waits(a=8)], ""),
+        ([MUTE, waits(a=8), rests(a=7)], "h2"),
         ([waits(a=8), waits(b=3), rests(b=2)], "h2"),
         ([waits(a=8), rests(a=7), rests(b=2)], "h1"),
         ([waits(a=8), waits(a=8)], ""),
@@ -82,6 +88,14 @@ def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(pos
     assert (stall_cause(standing(*positions), 1, are_all=False) is not None) == hangs
     delay = find_delay(standing(*positions), 1, are_all=False)
     assert delay is None if hangs else delay.reason.endswith("a node that is cut off from the store may be at work")
+
+
+@pytest.mark.parametrize(
+    "positions", [[MUTE], [MUTE, MUTE], [MUTE, {"exited": True}], [MUTE, works(a=7)], [MUTE | works(), rests(a=7)]]
+)
+def test_a_mute_rank_may_compute_unless_another_one_is_idle(positions):
+    assert stall_cause(standing(*positions), 1) is None
+    assert find_delay(standing(*positions), 1).is_complete
 
 
 def with_standstill(records, **changes):

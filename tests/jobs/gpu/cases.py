@@ -259,6 +259,11 @@ CASES = (
         expected=f"{_BOTH}; nobody is blamed; the workers on {GOOD} lost a peer",
         play=lambda scene: _blame(scene, "--fault=timeout", "--plain"),
     ),
+    Case(
+        name="wait-with-gil",
+        expected=f"{_BOTH}; nobody is blamed; rank 0 on {GOOD} is in wait_with_gil",
+        play=lambda scene: _blame(scene, "--fault=gil", "--plain", hang_timeout=5),
+    ),
     Case(name="blocking-wait", expected=f"{_BOTH}; the launcher has warned; {GOOD} is not blamed", play=_blocking_wait),
     Case(name="cuda-graph", expected="0 restarts; the launcher has warned", play=_graph),
     Case(

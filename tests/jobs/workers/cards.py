@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import json
 import os
@@ -31,6 +32,11 @@ class Gpu:
         """Return the sums over all workers. The wait is where the result is read."""
         dist.all_reduce(values, group=self._group)
         return list(values.tolist())
+
+    def wait_with_gil(self, values: torch.Tensor) -> None:
+        """Begin a collective, and wait for the card in a call that holds the GIL, as a launch into a full queue may."""
+        dist.all_reduce(values)
+        ctypes.PyDLL("libcuda.so.1").cuCtxSynchronize()
 
     def pass_around(self, values: torch.Tensor) -> None:
         """Send values from rank 0 to rank 1, and back. The wait is where the result is read."""
@@ -92,6 +98,12 @@ class StandIn:
         except RuntimeError:
             self._abort_at(deadline)
         return list(values.tolist())
+
+    def wait_with_gil(self, values: torch.Tensor) -> None:
+        dist.all_reduce(values, async_op=True)
+        mutex = ctypes.create_string_buffer(64)
+        for _ in range(2):
+            ctypes.PyDLL(None).pthread_mutex_lock(mutex)
 
     def shorten_timeout(self) -> None:
         self._timeout = 1.0

@@ -42,7 +42,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--card", type=int, required=True)
     parser.add_argument("--stand-in", action="store_true")
-    parser.add_argument("--fault", choices=["loader", "assert", "memory", "timeout", "sleep", "exit", "save"])
+    parser.add_argument("--fault", choices=["loader", "assert", "memory", "timeout", "sleep", "gil", "exit", "save"])
     parser.add_argument("--nccl", choices=["blocking", "graph", "transfers"], help="a use that torch does not count")
     parser.add_argument("--plain", action="store_true", help="import nothing of rdzv-core")
     parser.add_argument("--handler", action="store_true", help="at SIGTERM, end after the step, as Lightning does")
@@ -55,7 +55,7 @@ def misbehave(fault: str, card: Gpu | StandIn) -> None:
         card.index_out_of_range()
     elif fault == "memory":
         card.take_too_much_memory()
-    elif fault in ("timeout", "sleep"):
+    elif fault in ("timeout", "sleep", "gil"):
         time.sleep(FOR_EVER)
     elif fault == "exit":
         os._exit(1)
@@ -112,6 +112,8 @@ def main() -> None:
             card.shorten_timeout()
         if is_due and is_bad:
             misbehave(arguments.fault, card)
+        if is_due and arguments.fault == "gil":
+            card.wait_with_gil(outputs)
         if arguments.nccl == "transfers":
             card.pass_around(outputs)
         if is_due and arguments.fault == "save":

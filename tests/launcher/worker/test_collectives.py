@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from rdzv_launcher.worker import collectives
+from rdzv_launcher.worker import collectives, watch
 from rdzv_launcher.worker.collectives import Counter, Status, find_pending
 from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage
 from rdzv_launcher.worker.watch import Sampler
@@ -160,3 +161,28 @@ def test_each_replay_of_a_cuda_graph_is_a_move(torch: Torch):
         assert torch.sample(1).counted_at == torch.now
     sample = torch.sample(10)
     assert (sample.counted_at < torch.now - 5, sample.gaps) == (True, [Gap.CUDA_GRAPHS])
+
+
+@pytest.mark.parametrize(
+    ("status", "place", "is_blocked"),
+    [((7, 6), ITEM, True), ((7, 7), COLLECTIVE, True), ((7, 6), SLEEP, False), ((30, 29), ITEM, False)],
+)
+def test_when_a_wait_is_certain(torch: Torch, status, place, is_blocked: bool):
+    torch.status = status
+    torch.block_in(*place)
+    assert torch.sample().is_blocked == is_blocked
+
+
+def test_if_a_guess_fails_the_worker_seems_to_work_and_is_still_counted(torch: Torch, monkeypatch):
+    monkeypatch.delattr(watch, "find_awaited")
+    sample = torch.sample(10)
+    assert (sample.is_readable, sample.counted_at, sample.moved_at) == (True, 2, 10)
+
+
+@pytest.mark.parametrize(("backend", "is_alone", "counts"), [("mpi", 0, False), ("fake", 0, True), ("fake", 1, False)])
+def test_a_backend_without_sequence_numbers_is_unknown(torch: Torch, backend: str, is_alone: int, counts: bool):
+    world, group = sys.modules[collectives.PYTHON_MODULE]._world, Mock(_device_types=["cpu"])
+    group._get_backend()._get_sequence_number_for_group.side_effect = RuntimeError
+    world.pg_names, world.pg_map = ({} if is_alone else world.pg_names) | {group: "1"}, {group: (backend, None)}
+    sample = torch.sample()
+    assert (sample.is_readable, sample.gaps) == (counts, [] if counts else [Gap.SEQUENCE_NUMBERS])

@@ -35,9 +35,9 @@ class Program:
         self.future: Future[None] = Future()
         self.selector = selectors.DefaultSelector()
         self.selector.register(self._read, selectors.EVENT_READ)
-        calls = SimpleNamespace(sleep=native, wait=native, get=native, system=native, item=native)
+        calls = SimpleNamespace(sleep=native, wait=native, get=native, barrier=native, item=native)
         self.names = {
-            **dict.fromkeys(("time", "os", "work", "store", "cache", "loss"), calls),
+            **dict.fromkeys(("time", "os", "work", "store", "group", "loss"), calls),
             "__name__": module,
             "program": self,
             "goes_on": True,
@@ -97,21 +97,20 @@ class Program:
         ("time.sleep(1)", "train", Awaited.UNKNOWN),
         ("time.sleep(wait)", "train", Awaited.UNKNOWN),
         ("loss.item(1)", "train", Awaited.UNKNOWN),
-        ("cache.get(1)", "train", Awaited.UNKNOWN),
+        ("store.get(1)", "train", Awaited.UNKNOWN),
         ("program.items.get()", "train", Awaited.UNKNOWN),
         ("work.wait(1)", "train", Awaited.PEERS),
         ("work.wait(\n1,\n)", "train", Awaited.PEERS),
-        ("store.get(1)", "train", Awaited.PEERS),
+        ("group.barrier(1)", "train", Awaited.PEERS),
         ("loss.item(1)", "torch.distributed.distributed_c10d", Awaited.PEERS),
         ("time.sleep(1)", "torch.distributed.rendezvous", Awaited.PEERS),
-        ("loss.item(1)", "torch.distributed.pipelining.schedules", Awaited.PEERS),
+        ("work.wait(1)", "torch.distributed.pipelining.schedules", Awaited.PEERS),
         ("loss.item(1)", "torch.distributed.checkpoint.filesystem", Awaited.UNKNOWN),
         ("program.items.get()", "torch.utils.data.dataloader", Awaited.LOADER),
         ("program.items.get()", "torchdata.stateful_dataloader", Awaited.LOADER),
         ("program.items.get()", "torchdataset", Awaited.UNKNOWN),
         ("program.future.result()", "train", Awaited.TASK),
-        ("os.system(1)", "train", Awaited.TASK),
-        ("os.wait(1)", "train", Awaited.TASK),
+        ("os.wait(1)", "train", Awaited.UNKNOWN),
     ],
 )
 def test_whom_a_thread_waits_for(source: str, module: str, awaited: Awaited):
@@ -179,6 +178,13 @@ def test_an_item_ends_a_poll_although_its_loop_goes_on():
     with Program("while goes_on:\n program.items.get(timeout=99)" + indent(THEN, " ")) as program:
         poll = find_poll(program.frames())
         program.items.put(1)
+        assert poll.has_ended_well(program.frames(inside="then"))
+
+
+def test_so_does_data_in_a_pipe():
+    with Program("while goes_on:\n program.selector.select(99); loss.item(1)" + indent(THEN, " ")) as program:
+        poll = find_poll(program.frames())
+        program.wake()
         assert poll.has_ended_well(program.frames(inside="then"))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rdzv_command.doctor.launcher import check_torch
+from rdzv_command.doctor.launcher import check_system, check_torch
 from rdzv_command.doctor.network import check_address, check_names, check_ports
 from rdzv_command.doctor.store import check_access, check_latency, check_round_trip, check_run_key, check_server
 from rdzv_core.backend import Finding
@@ -29,6 +29,7 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
         ("access", check_access(backend)),
         ("server", check_server(backend, nodes)),
         ("torch", check_torch(handler.options)),
+        ("system", check_system()),
         ("run key", check_run_key(endpoint, handler.local_addr, has_key)),
         ("latency", check_latency(backend)),
         ("round trip", check_round_trip(backend)),

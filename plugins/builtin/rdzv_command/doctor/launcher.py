@@ -1,4 +1,4 @@
-"""Checks what a launcher assumes about the installed torch."""
+"""Checks what a launcher assumes about the installed torch, and about the system."""
 
 from __future__ import annotations
 
@@ -27,3 +27,9 @@ def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
             )
     if not changed:
         yield Finding(level="ok", check="torch", text=f"torch {version} works as rdzv-core assumes.")
+
+
+def check_system() -> Iterator[Finding]:
+    """Warn of each source of facts about workers that is missing."""
+    for text in assumptions.describe_missing_sources():
+        yield Finding(level="warning", check="system", text=text, advice="See docs/hangs.md.")

@@ -34,8 +34,13 @@ class Counts:
 
     @property
     def waiting(self) -> int:
-        """The number of ranks that wait for their peers or their DataLoader, and do nothing else."""
-        return sum(position.count for _, position in self.positions if position.is_blocked)
+        """The number of ranks that wait for their peers or their DataLoader, and do nothing else.
+
+        A mute rank may wait for any rank that is not. If all are mute, they may be in the same long computation.
+        """
+        positions = [position for _, position in self.positions]
+        mute_may_wait = any(not (p.mute or p.exited) for p in positions)
+        return sum(p.count for p in positions if p.is_blocked or (mute_may_wait and p.mute and not p.works))
 
     @property
     def is_hang(self) -> bool:
@@ -93,6 +98,8 @@ class Delay:
     seconds: float
     is_complete: bool
     """All members have reported that none of their workers moves, so the number of ranks and the reason are final."""
+    is_idle: bool
+    """Also, no rank shows a sign of work."""
     reason: str
 
 
@@ -104,7 +111,8 @@ def find_delay(members: Sequence[Record], number: int, *, are_all: bool = True) 
         return None
     node, what = _describe_wait(counts) or (None, _describe_standstill(counts))
     reason = f"{what}. No restart, because {_why_it_goes_on(counts)}"
-    return Delay(node=node, seconds=counts.seconds, is_complete=stands_still, reason=reason)
+    is_idle = stands_still and not any(position.works for _, position in counts.positions)
+    return Delay(node=node, seconds=counts.seconds, is_complete=stands_still, is_idle=is_idle, reason=reason)
 
 
 def _describe_wait(counts: Counts) -> tuple[Record, str] | None:
@@ -142,4 +150,6 @@ def _why_it_goes_on(counts: Counts) -> str:
         return "other nodes have not reported a standstill"
     if counts.waiting:
         return "a node that is cut off from the store may be at work"
+    if any(position.mute for _, position in counts.positions):
+        return "all ranks hold the GIL, and may be computing"
     return "no rank waits for the job itself, as in a collective or for a DataLoader"

@@ -93,6 +93,8 @@ class Position:
     exited: bool = False
     sign: str = ""
     """If they work: what shows that for the lowest rank, such as ``process 4711 (python) writes``."""
+    mute: bool = False
+    """A call holds their GIL, so their counts are unknown. They may be waiting."""
 
     @property
     def is_blocked(self) -> bool:

@@ -39,6 +39,7 @@ class LeaderEvents:
         """Round and id of the nodes that were reported as slow."""
         self._delay: tuple[int, float] | None = None
         """The round of the present delay, and after how many seconds it is told; never, once it was."""
+        self._was_idle = False
 
     def saw(self, view: View, now: float) -> None:
         """Warn of slow nodes, of long waits and of too many launchers."""
@@ -59,13 +60,17 @@ class LeaderEvents:
         self._tell_delay(register.round, view)
 
     def _tell_delay(self, number: int, view: View) -> None:
-        """Tell of a delay once: when all have reported, or when it has lasted twice as long as at the first report."""
+        """Tell of a delay once: when all have reported, or when it has lasted twice as long as at the first report.
+
+        Tell of it again when nobody works any more.
+        """
         delay = find_delay(view.live_members, number, are_all=view.hears_all) if view.reporting else None
         if delay is None:
             self._delay = None
             return
         due = self._delay[1] if self._delay and self._delay[0] == number else 2 * delay.seconds
-        if due < math.inf and (delay.is_complete or delay.seconds >= due):
+        has_stopped, self._was_idle = delay.is_idle and not self._was_idle, delay.is_idle
+        if has_stopped or (due < math.inf and (delay.is_complete or delay.seconds >= due)):
             due = math.inf
             self._tell(RanksWaiting, round=number, host=delay.node.addr if delay.node else "", reason=delay.reason)
         self._delay = number, due

@@ -169,7 +169,8 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
     """Keep the positions that say most. The first of each kind always fits, so the verdict on a hang stays the same."""
     kinds: dict[tuple[bool, bool], list[Position]] = {}
     for position in _merged_positions(map(_storable_position, standstill.positions)):
-        kinds.setdefault((position.works, position.is_blocked), []).append(position)
+        may_wait = position.is_blocked or (position.mute and not position.works)
+        kinds.setdefault((position.works, may_wait), []).append(position)
     firsts = [positions[0] for positions in kinds.values()]
     while sum(map(_size_of, firsts)) > STANDSTILL_SIZE:
         firsts = [replace(p, begun=dict([*p.begun.items()][:-1])) for p in firsts]
@@ -194,13 +195,14 @@ def _storable_position(position: Position) -> Position:
 def _merged_positions(positions: Iterable[Position]) -> list[Position]:
     """Add up the workers that wait in the same place, and the others if their counts are equal too."""
     added: dict[object, Position] = {}
-    for new in sorted(positions, key=lambda position: (not position.state, position.rank)):
+    for new in sorted(positions, key=lambda position: (not position.state, position.mute, position.rank)):
         key = (
             new.where,
             new.waits,
             new.works,
             new.loads,
             new.exited,
+            new.mute,
             new.state,
             None if new.waits else tuple(new.begun.items()),
         )

@@ -1,4 +1,4 @@
-"""What we assume about torch beyond its public interface, each with a check.
+"""What we assume about torch beyond its public interface, and about the system, each with a check.
 
 A launcher runs ``AT_START``, and ``rdzv doctor`` runs ``ALL``. To rely on one more private thing, add it here.
 """
@@ -25,6 +25,7 @@ from typing import Any
 from rdzv_core.kit import store_tls
 from rdzv_core.kit.tcp_store import serve_tcp_store
 from rdzv_core.options import OptionError
+from rdzv_launcher.proc import sources
 from rdzv_launcher.worker import collectives
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -121,6 +122,14 @@ def check_at_start(options: Mapping[str, Any]) -> None:
     for assumption in AT_START:
         if not assumption.holds:
             logger.warning("%s %s", assumption.complaint, ADVICE)
+    if options["hang_timeout"] or options["stall_timeout"]:
+        for text in describe_missing_sources():
+            logger.warning("%s", text)
+
+
+def describe_missing_sources() -> list[str]:
+    """Name each source of facts about workers that this system lacks, and say what follows."""
+    return [source.value for source in sources.missing()]
 
 
 def recorder_variables() -> dict[str, str]:

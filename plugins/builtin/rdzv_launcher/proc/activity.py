@@ -60,6 +60,12 @@ class Situation(NamedTuple):
     may_spin: bool = True
     """CUDA spins while it waits. Before the first process group, there is nothing to wait for."""
     python_threads: Container[int] = ()
+    is_mute: bool = False
+    """It may wait in a collective, for which a thread of NCCL spins."""
+
+    def is_old(self, thread: Thread) -> bool:
+        """Whether a thread was there before the last move."""
+        return thread.age > self.still_seconds + 1
 
 
 class Activity:
@@ -83,8 +89,7 @@ class Activity:
         seconds = 0.0 if self._looked_at is None else now - self._looked_at
         changes = dict(self._changes(threads))
         for number, thread in threads.items():
-            is_old = thread.age > situation.still_seconds + 1
-            self._usual_wakes.setdefault(number, thread.wakes / thread.age if is_old else 0.0)
+            self._usual_wakes.setdefault(number, thread.wakes / thread.age if situation.is_old(thread) else 0.0)
         self._threads, self._looked_at = threads, now
         work = self._of_large_use(_uses(changes, traffic, situation, seconds), situation, seconds)
         for number, change in changes.items():
@@ -159,9 +164,16 @@ def _uses(
         elif cpu < BUSY * seconds:
             continue
         uses["faults"][change.process] += change.faults
-        if not (situation.may_spin and (number == situation.program or change.name.startswith("pt_autograd"))):
+        if not _may_spin(number, change, situation):
             uses["cpu"][change.process] += cpu  # type: ignore[assignment] # a Counter adds up fractions too
     return uses
+
+
+def _may_spin(number: int, thread: Thread, situation: Situation) -> bool:
+    may_be_of_nccl = situation.is_mute and thread.process == situation.program and situation.is_old(thread)
+    return situation.may_spin and (
+        number == situation.program or thread.name.startswith("pt_autograd") or may_be_of_nccl
+    )
 
 
 def _may_be_of_task(number: int, thread: Thread, situation: Situation) -> bool:

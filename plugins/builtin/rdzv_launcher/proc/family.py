@@ -92,7 +92,9 @@ def _add(members: dict[int, Stat], pid: int, children: Children, *, started: int
     waiting = [(pid, started)]
     while waiting:
         pid, started = waiting.pop()
-        if pid not in members and (found := processes.stat(pid)) and started in (None, found.started):
+        if pid in members or (started is None and processes.is_thread(pid)):
+            continue
+        if (found := processes.stat(pid)) and started in (None, found.started):
             members[pid] = found
             waiting += [(child, None) for child in children(pid)]
 

@@ -9,8 +9,12 @@ from contextlib import suppress
 from functools import cache
 from typing import Literal, NamedTuple
 
-STOPPED, IN_KERNEL = "stopped by a signal", "stuck in the kernel"
-_ODD_STATES = {"T": STOPPED, "t": "stopped by a debugger", "D": IN_KERNEL}
+STOPPED, DEBUGGED, IN_KERNEL = "stopped by a signal", "stopped by a debugger", "stuck in the kernel"
+_ODD_STATES = {"T": STOPPED, "t": DEBUGGED, "D": IN_KERNEL}
+_FORKED_WITHOUT_EXEC = 0x40
+
+_TRAINING_THREADS = (b"pt_gloo", b"gloo_", b"pt_nccl", b"pt_autograd")
+"""How the names of the threads begin that torch starts for a process group, or for a backward pass on a GPU."""
 
 TICKS = os.sysconf("SC_CLK_TCK")
 """The kernel gives times in ticks, so many in a second."""
@@ -33,6 +37,8 @@ class Stat(NamedTuple):
     threads: int
     started: int
     """In ticks after the host's start. It tells a process from a later one with the same id."""
+    is_fork: bool = False
+    """It still runs the program of its parent."""
 
     @property
     def is_alive(self) -> bool:
@@ -64,7 +70,8 @@ def stat(pid: int | str) -> Stat | None:
     name, state = head.partition(b"(")[2].decode(errors="replace"), fields[0].decode()
     faults, ticks = int(fields[7]) + int(fields[9]), int(fields[11]) + int(fields[12])
     parent, group, session = map(int, fields[1:4])
-    return Stat(name, state, parent, group, session, faults, ticks, int(fields[17]), int(fields[19]))
+    is_fork = bool(int(fields[6]) & _FORKED_WITHOUT_EXEC)
+    return Stat(name, state, parent, group, session, faults, ticks, int(fields[17]), int(fields[19]), is_fork)
 
 
 def is_alive(pid: int) -> bool:
@@ -86,6 +93,12 @@ def is_python(pid: int) -> bool:
     return False
 
 
+def trains(pid: int) -> bool:
+    """Return whether the threads of a process show that it trains."""
+    names = (read(f"{pid}/task/{thread}/comm") for thread in list_numbers(f"{pid}/task"))
+    return any(name.startswith(_TRAINING_THREADS) for name in names)
+
+
 def count_waits(pid: int | str) -> int | None:
     """Return how often a thread has given up the CPU by itself; None if the system does not tell."""
     found = re.search(rb"^voluntary_ctxt_switches:\s*(\d+)", read(f"{pid}/status"), re.MULTILINE)
@@ -96,6 +109,7 @@ def read_io(pid: int | str, *names: bytes) -> tuple[int, ...]:
     """Return these counters of ``/proc/PID/io``; zeros if the system does not tell."""
     with suppress(KeyError, ValueError):
         counters = dict(line.split(b":") for line in read(f"{pid}/io").splitlines())
+        counters.setdefault(b"rchar", counters.get(b"char", b"0"))  # as older versions of gVisor spell it
         return tuple(int(counters[name]) for name in names)
     return (0,) * len(names)
 
@@ -120,7 +134,7 @@ def find_children() -> Children:
 
     The kernel lists them for each thread. Only if it was built without these lists, all processes are read.
     """
-    if _kernel_lists_children():
+    if kernel_lists_children():
         return _listed_children
     children: dict[int, list[int]] = {}
     for pid in list_numbers(""):
@@ -130,13 +144,20 @@ def find_children() -> Children:
 
 
 @cache
-def _kernel_lists_children() -> bool:
+def kernel_lists_children() -> bool:
+    """Return whether ``/proc`` has the lists of children."""
     return os.path.exists(f"/proc/{os.getpid()}/task/{os.getpid()}/children")
 
 
 def _listed_children(pid: int) -> list[int]:
     lists = (read(f"{pid}/task/{thread}/children") for thread in list_numbers(f"{pid}/task"))
     return [int(child) for listed in lists for child in listed.split()]
+
+
+def is_thread(number: int) -> bool:
+    """Return whether an id is that of a further thread of some process. gVisor lists those as children too."""
+    found = re.search(rb"^Tgid:\s*(\d+)", read(f"{number}/status"), re.MULTILINE)
+    return found is not None and int(found[1]) != number
 
 
 def send(pid: int, started: int, *numbers: int) -> None:

@@ -66,6 +66,20 @@ class Traffic:
         return carried
 
 
+def kernel_lists_connections() -> bool:
+    """Return whether the kernel answers for sock_diag."""
+    with suppress(OSError, AttributeError, struct.error):
+        list(_dump(socket.AF_INET))
+        return True
+    return False
+
+
+def carried_by_host() -> int:
+    """Return the bytes that all network interfaces have carried; 0 if the system does not tell."""
+    rows = (line.rpartition(b":")[2].split() for line in processes.read("net/dev").splitlines()[2:])
+    return sum(int(row[0]) + int(row[8]) for row in rows if len(row) > 8)
+
+
 def _dump(family: int) -> Iterator[tuple[str, Bytes]]:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _SOCK_DIAG) as kernel:
         kernel.settimeout(1.0)
@@ -73,7 +87,9 @@ def _dump(family: int) -> Iterator[tuple[str, Bytes]]:
         kernel.send(_REQUEST.pack(_REQUEST.size, _BY_FAMILY, _DUMP, 0, 0, *wanted))
         while True:
             for kind, message in _parts(kernel.recv(1 << 16), _HEADER):
-                if kind != _BY_FAMILY:  # the end, or an error
+                if kind != _BY_FAMILY:  # the end, or an error. Both begin with a status
+                    if any(message[:4]):
+                        raise OSError("the kernel does not list its connections")
                     return
                 info = dict(_parts(message[_INODE.size :], _ATTRIBUTE)).get(_INFO, b"")
                 if len(info) >= _BYTES.size:

@@ -25,8 +25,8 @@ _WORK = ("ran", "computed", "read", "wrote", "sent")
 MOVE = Proof(("counted", "stepped", "ended"))
 """The job gets on."""
 AGAINST_STALL = Proof(("stepped", "ended"), ("paused_until", "step_paused_until"))
-AGAINST_HANG = Proof((*MOVE.signs, *_WORK, "unknown"), ("paused_until",))
-AGAINST_LIMIT = Proof((*MOVE.signs, "unknown"), ("paused_until",))
+AGAINST_HANG = Proof((*MOVE.signs, *_WORK, "unmeasured", "unknown", "debugged"), ("paused_until",))
+AGAINST_LIMIT = Proof((*MOVE.signs, "unknown", "debugged"), ("paused_until",))
 """Against ``stall_timeout`` in a program that reports no steps."""
 SAVE = Proof(("saving",), ("paused_until", "step_paused_until"))
 """The worker should get more time to end."""
@@ -52,6 +52,10 @@ class Signs(Struct, frozen=True, kw_only=True):
     """It wrote a file that is no log, waited for its file system to send one, or uploaded."""
     unknown: float = NEVER
     """The launcher could not tell what it does."""
+    unmeasured: float = NEVER
+    """It may have read, written or sent, and this system does not tell."""
+    debugged: float = NEVER
+    """A debugger held it."""
     paused_until: float = NEVER
     """The end of the pause that the program has announced."""
     step_paused_until: float = NEVER
@@ -90,6 +94,12 @@ class Signs(Struct, frozen=True, kw_only=True):
     pending: tuple[str, ...] = ()
     """The groups in which one may not be complete."""
     awaited: Awaited = Awaited.UNKNOWN
+    is_blocked: bool = False
+    """It is known to wait for its peers, and its main thread does nothing else."""
+    is_mute: bool = False
+    """It has joined, and a call holds the GIL. So it may be waiting, and may have begun more collectives."""
+    raised_timeout: float = 0.0
+    """The timeout of its process group, if that is above torch's default."""
     stack: str = ""
     state: str = ""
     """What is odd about its process, such as ``stopped by a signal``."""

@@ -12,6 +12,7 @@ the next round waits for them, or has run  SIGTERM, and SIGKILL after ``kill_tim
 a planned restart                          SIGTERM on all nodes together, and SIGKILL after ``shutdown_timeout``
 ========================================== ==========================================================================
 
+Workers that only wait for a failed peer cannot end by themselves, and get no time for that.
 During a notice, no worker is stopped because another has failed: it may be saving.
 """
 
@@ -30,6 +31,9 @@ from rdzv_launcher.rules.status import LauncherResult, exit_status, result_after
 
 LONGEST_SAVE = 300.0
 """Seconds that workers which write files may take to end by themselves."""
+
+SAVE_CHECK_SECONDS = 1.0
+"""Seconds to see whether a thread saves, in a worker that waits for a peer which has failed."""
 
 SIGNAL_SECONDS = 0.5
 """A scheduler that signals all processes may reach the launcher so long after a worker."""
@@ -82,6 +86,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     """A process lives that this launcher can stop: a worker, or what a worker has left behind."""
     wrote_at: float = -math.inf
     """When a worker that still lives last saved, or was in a pause that it has announced."""
+    are_blocked: bool = False
+    """All workers that live are known to wait for their peers."""
     has_error: bool = False
     """A worker has recorded an exception."""
     died_of_sigterm: bool = False
@@ -316,7 +322,9 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
         return _terminate(state, facts, limits.kill_timeout if has_lost_peer else limits.shutdown_timeout)
     since = facts.now if state.patient_since is None else state.patient_since
     wait = Wait(until=since)
-    if is_ending or (news.lacks_nodes and facts.sigterm_at is None and facts.has_ranks):
+    if _awaits_verdict(state, facts) and facts.are_blocked and facts.wrote_at < since:
+        wait = Wait(until=since + min(limits.exit_timeout, max(SAVE_CHECK_SECONDS, limits.evidence_timeout)))
+    elif is_ending or (news.lacks_nodes and facts.sigterm_at is None and facts.has_ranks):
         wait = _let_exit(since, facts, limits, is_ending=is_ending)
     elif news.restart is Restart.FAILURE and state.work is Work.RUNNING and not facts.has_error:
         wait = Wait(until=since + limits.evidence_timeout)

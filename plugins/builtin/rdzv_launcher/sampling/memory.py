@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from typing import Any
 
+from rdzv_launcher.proc import processes
 from rdzv_launcher.worker.board import LauncherBoard, Notice, Sigterm, Slot
 from rdzv_launcher.worker.notes import LauncherNotes, Note, ResumeWarning
 from rdzv_launcher.worker.samples import LauncherSamples, Request, Sample
@@ -54,6 +55,11 @@ class SharedMemory:
     def read_sample(self, rank: int) -> Sample | None:
         """See :meth:`Samples.read`."""
         return self._samples.read(rank) if self._samples else None
+
+    def was_dropped_by(self, pid: int) -> bool:
+        """Whether a process has open files, and this memory is not among them. ``exec`` closes it."""
+        files = processes.open_files(pid).values()
+        return bool(self._samples and files and self._samples.file_name not in files)
 
     def read_warning(self) -> ResumeWarning | None:
         """See :meth:`LauncherNotes.read_warning`."""

@@ -9,7 +9,7 @@ from rdzv_core.api import Observers
 from rdzv_core.events import Event
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Place
 from rdzv_launcher import watchers
-from rdzv_launcher.proc import processes, stacks
+from rdzv_launcher.proc import processes, sources, stacks
 from rdzv_launcher.proc.traffic import Connections
 from rdzv_launcher.rules.signs import NEVER
 from rdzv_launcher.sampling.memory import SharedMemory
@@ -95,6 +95,8 @@ class Monitor:
 
     def find_exits(self, now: float) -> None:
         """For workers whose exit status only the agent knows: note those whose process has gone."""
+        if sources.Source.PROC in sources.missing():
+            return
         for sampler in self.samplers.values():
             if sampler.family.first and not processes.is_alive(sampler.family.first):
                 sampler.note_exit(now)
@@ -115,7 +117,7 @@ class Monitor:
             self._carry_out(watcher.explain(scene, where))
         for rank, text in found.items():
             if text:
-                logger.warning("The stacks of rank %d:\n%s", rank, text.rstrip())
+                logger.warning("The stacks of rank %d:\n%s", rank, places.for_reading(text))
             else:
                 why = scene.workers[rank].state or "does its program import rdzv_core.worker?"
                 logger.warning("Rank %d gave no stack (%s).", rank, why)
@@ -175,6 +177,6 @@ class Monitor:
         forks = [pid for pid, stat in sampler.family.members.items() if stat.parent == sampler.program]
         for text in stacks.collect_of_forks(sampler.program, forks):
             if where := places.describe_fetch(text):
-                logger.warning("The stacks of a DataLoader's process of rank %d:\n%s", rank, text.rstrip())
+                logger.warning("The stacks of a DataLoader's process of rank %d:\n%s", rank, places.for_reading(text))
                 return where
         return ""

@@ -9,11 +9,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rdzv_launcher.proc import processes
-from rdzv_launcher.proc.activity import Activity, Situation, read_threads
+from rdzv_launcher.proc import processes, sources
+from rdzv_launcher.proc.activity import BYTES, Activity, Situation, read_threads
 from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.saves import Saves
-from rdzv_launcher.proc.traffic import Connections, Traffic
+from rdzv_launcher.proc.sources import Source
+from rdzv_launcher.proc.traffic import Connections, Traffic, carried_by_host
 from rdzv_launcher.rules.exits import may_hang_at_exit
 from rdzv_launcher.rules.signs import MOVE, NEVER, Signs
 from rdzv_launcher.sampling.memory import SharedMemory, timeouts_of
@@ -30,6 +31,9 @@ ERROR_INTERVAL = 1.0
 MUTE_SECONDS = 3.0
 """A sample of this age says nothing about now: the worker is stopped, or in a call that keeps Python's lock."""
 
+BLOCKED_SECONDS = 1.0
+"""A shorter wait for the peers may be a part of work that goes on."""
+
 
 class WorkerSampler:
     """One worker in one round. ``pid`` is the process that the agent has started; 0 if that is unknown."""
@@ -40,6 +44,7 @@ class WorkerSampler:
         """The process that trains; 0 if it has not said so. The agent may only know a wrapper around it."""
         self._memory, self._slots = memory, memory.slots(rank)
         self._hang_timeout: float = options["hang_timeout"] or 0.0
+        self._has_timeout = bool(options["hang_timeout"] or options["stall_timeout"])
         self._interval = min([LONGEST_INTERVAL, *(max(INTERVAL, seconds / 10) for seconds in timeouts_of(options))])
         self._said: tuple[Any, ...] = ()
         self._sample: Sample | None = None
@@ -47,6 +52,7 @@ class WorkerSampler:
         self._looked_at = self._looked_for_error_at = self._looked_for_save_at = NEVER
         self._waits: int | None = None
         self._main_wrote: tuple[int, ...] = ()
+        self._host_carried = 0
         self._saves = Saves()
         self._watch: tuple[Activity, Traffic] | None = None
         """While the worker does not move."""
@@ -122,6 +128,9 @@ class WorkerSampler:
         )
 
     def _look_at_program(self, now: float, connections: Connections) -> None:
+        if self._has_timeout and Source.PROC in sources.missing():
+            self._note(unknown=now)
+            return
         sample = self._sample = self._memory.read_sample(self.rank) or self._sample
         known = [pid for pid in (sample.pid if sample else 0, self.program) if pid] or [self.family.first]
         program = next(filter(processes.is_alive, known), 0)
@@ -130,6 +139,8 @@ class WorkerSampler:
         elif self.family.first and self.signs.is_at_work:
             self._note(ended=now)
         state = processes.odd_state(program)
+        if state == self.signs.state == processes.DEBUGGED:  # twice, because a profiler stops it for a moment
+            self._note(debugged=now)
         self._note(state=state if state or program == self.family.first else processes.odd_state(self.family.first))
         if sample is not None:
             self._take_sample(sample, now)
@@ -137,8 +148,8 @@ class WorkerSampler:
             self._watch = None  # its moves say enough, and cost less
             return
         self.family.look()
-        if program and (sample is None or sample.pid != program or self._may_be_wrapper(sample)):
-            self._note(blindness="no sample")
+        if program and (sample is None or sample.pid != program or self._may_hide_program(sample)):
+            self._note(blindness="no sample", is_mute=False)
         if not (program and self.signs.blindness):
             self._look_for_work(sample if program else None, now, connections)
         elif self.signs.state != processes.STOPPED:
@@ -149,26 +160,42 @@ class WorkerSampler:
         awaited = Awaited(sample.awaited) if is_fresh and sample.awaited in list(Awaited) else Awaited.UNKNOWN
         if (is_fresh and sample.pending) or (sample.awaited == Awaited.EXIT and sample.begun):
             awaited = Awaited.PEERS
+        elif awaited is Awaited.UNKNOWN and processes.waits_for(sample.pid) == "child":
+            awaited = Awaited.TASK
+        is_late = not is_fresh and sample.is_readable and sample.awaited != Awaited.EXIT
+        is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
+        is_mute = is_late and sample.stage == Stage.JOINED and not is_replaced and not self.signs.state
+        has_rested = sample.at - max(sample.counted_at, sample.moved_at) >= BLOCKED_SECONDS
         self._note(
             counted=sample.counted_at or NEVER,
-            ran=sample.moved_at or NEVER,
+            ran=(sample.at if is_mute else sample.moved_at) or NEVER,  # it has run to take the GIL
+            debugged=max(self.signs.debugged, sample.at if sample.is_in_debugger else NEVER),
+            is_mute=is_mute,
+            is_blocked=is_fresh and sample.is_blocked and has_rested,
+            raised_timeout=sample.raised_timeout,
             has_joined=sample.stage == Stage.JOINED,
             begun=sample.begun,
             pending=tuple(sample.pending),
             awaited=awaited,
             stack=sample.stack if is_fresh else "",
-            blindness=None if sample.is_readable else "no counters",
+            blindness="no sample" if is_replaced else None if sample.is_readable else "no counters",
             gaps=frozenset(gap for gap in Gap if gap in sample.gaps),
             doers={**self.signs.doers, "ran": self._name(sample.pid)},
         )
 
-    def _may_be_wrapper(self, sample: Sample) -> bool:
+    def _may_hide_program(self, sample: Sample) -> bool:
         """Whether another process may be the one that trains. Our module does not enter the children of a Python."""
         if sample.stage == Stage.JOINED or sample.awaited in (Awaited.PEERS, Awaited.LOADER):
             return False
-        others = set(self.family.attached) - {sample.pid, *self.family.ancestors(sample.pid)}
-        only_waits = sample.stage == Stage.STARTED and sample.awaited == Awaited.TASK
-        return any(only_waits or processes.is_python(pid) for pid in others)
+        family = self.family
+        others = set(family.living) - {sample.pid, *family.ancestors(sample.pid)}
+        if any(map(processes.trains, others)):
+            return True
+        programs = [pid for pid in others.intersection(family.attached) if not family.members[pid].is_fork]
+        if sample.stage == Stage.STARTED:  # a Python without torch may be a wrapper, such as conda run
+            return any(self.signs.awaited is Awaited.TASK or processes.is_python(pid) for pid in programs)
+        beside = (pid for pid in programs if sample.pid not in (family.first, *family.ancestors(pid)))
+        return any(map(processes.is_python, beside))  # a shell may have started a helper first
 
     def _look_for_work(self, sample: Sample | None, now: float, connections: Connections) -> None:
         """Without a ``sample``, the program has ended, and a shell runs whatever follows it."""
@@ -181,7 +208,10 @@ class WorkerSampler:
             polls=sample is not None and sample.polls and now - sample.at < MUTE_SECONDS,
             may_spin=self.signs.has_joined,
             python_threads=sample.threads if sample else (),
+            is_mute=self.signs.is_mute,
         )
+        if self._may_work_unseen():
+            self._note(unmeasured=now)
         pids, main = self.family.living, situation.program
         work = activity.find_work(read_threads(pids), traffic.look(pids, connections), situation, now)
         if situation.polls:  # a loop that sleeps between its writes is no poll
@@ -191,6 +221,14 @@ class WorkerSampler:
                 work["wrote"] = main
         doers = {sign: self._name(pid) for sign, pid in work.items()}
         self._note(**dict.fromkeys(work, now), doers={**self.signs.doers, **doers})
+
+    def _may_work_unseen(self) -> bool:
+        """Without sock_diag, the traffic of the whole host is an upper limit for that of the worker."""
+        missing = sources.missing()
+        if Source.IO in missing or Source.SOCK_DIAG not in missing:
+            return Source.IO in missing
+        before, self._host_carried = self._host_carried, carried_by_host()
+        return not before or abs(self._host_carried - before) >= BYTES * self._interval
 
     def _name(self, pid: int) -> str:
         stat = self.family.members.get(pid)

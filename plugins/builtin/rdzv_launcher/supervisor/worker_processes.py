@@ -254,7 +254,7 @@ class WorkerProcesses:
                 worker.family.kill()
             else:
                 worker.sampler.look_for_save(now, connections)
-                worker.sampler.look(now, connections)
+                worker.sampler.look(now, connections, closely=not self._is_stopping)
         self._reap(now)
 
     @property
@@ -262,10 +262,20 @@ class WorkerProcesses:
         """Whether a process lived at the last :meth:`look_at_processes`."""
         return any(worker.family.attached for worker in self._workers)
 
-    def wrote_at(self, now: float) -> float:
-        """Return when a worker that lives last saved; ``now`` if one is in a pause that it has announced."""
+    @property
+    def are_blocked(self) -> bool:
+        """Whether workers live that have not failed, and all are known to wait for their peers."""
+        others = [worker.sampler.signs for worker in self._workers if worker.status is None and not worker.failure]
+        return bool(others) and all(signs.is_blocked for signs in others)
+
+    def wrote_at(self, now: float, *, have_hung: bool = False) -> float:
+        """Return when a worker that lives last saved; ``now`` if one is in a pause that it has announced.
+
+        Our callbacks announce pauses just in case. These do not count for a worker that hangs, or only waits.
+        """
         living = [worker.sampler.signs for worker in self._workers if worker.family.attached]
-        if any(signs.is_at_work and now < signs.pause_end(SAVE) for signs in living):
+        ends = (s.paused_until if have_hung or s.is_blocked else s.pause_end(SAVE) for s in living if s.is_at_work)
+        if any(now < end for end in ends):
             return now
         return max((signs.last(SAVE) for signs in living), default=-math.inf)
 

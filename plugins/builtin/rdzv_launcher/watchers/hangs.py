@@ -8,9 +8,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from logging import ERROR, WARNING
+from logging import ERROR, INFO, WARNING
 from typing import Any
 
+from rdzv_core.text import show_duration
 from rdzv_engine.for_launcher import Place, Position, Restart, Standstill, WorkersCounted
 from rdzv_launcher.rules.signs import AGAINST_HANG, AGAINST_LIMIT, MOVE, NEVER, Proof, Signs
 from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
@@ -28,6 +29,7 @@ FIRST_GROUP = "-"
 
 _SIGNS = {
     "paused_until": "it has announced a pause",
+    "debugged": "it is in a debugger",
     "counted": "it takes part in collectives",
     "stepped": "it reports steps",
     "ended": "it has just ended",
@@ -37,6 +39,7 @@ _SIGNS = {
     "read": "{} reads",
     "wrote": "{} writes",
     "sent": "{} sends",
+    "unmeasured": "this system does not show all its I/O",
 }
 """What to say of each sign in ``AGAINST_HANG``."""
 
@@ -47,6 +50,8 @@ _GAPS = {
     Gap.CUDA_GRAPHS: f"replays CUDA graphs. Each replay counts as a move, but a hang inside a graph looks like a "
     f"sleep. {_BY_LIMIT}",
     Gap.TRANSFERS: "uses send and recv of NCCL, which torch does not count exactly. A hang in one may name no host.",
+    Gap.SEQUENCE_NUMBERS: "uses a backend without sequence numbers, so its collectives cannot be counted. To end "
+    "hangs, report the steps and set stall_timeout.",
 }
 
 
@@ -121,11 +126,13 @@ class Hangs(Watcher):
     def _position(self, rank: int, signs: Signs, scene: Scene) -> Position:
         works = _quiet_seconds(signs, AGAINST_HANG, scene) < self._timeout
         sign = _name_sign(signs, scene.now - self._timeout) if works else ""
-        begun = dict(signs.begun) if signs.has_joined or signs.blindness else {FIRST_GROUP: 0}
+        begun = {} if signs.blindness else dict(signs.begun) if signs.has_joined else {FIRST_GROUP: 0}
         if not signs.is_at_work:
             return Position(rank=rank, works=works, sign=sign, begun=begun, exited=True)
+        if signs.is_mute:
+            return Position(rank=rank, where="a call that holds the GIL", works=works, sign=sign, mute=True)
         if waits := signs.awaited is Awaited.PEERS:
-            begun = {group: begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
+            begun = {group: signs.begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
         loads = signs.awaited is Awaited.LOADER
         where = describe_place(signs.stack, loads=loads)
         return Position(
@@ -138,7 +145,14 @@ class Hangs(Watcher):
         for rank, signs in scene.at_work.items():
             for gap in sorted(signs.gaps):
                 yield from self._once(gap, WARNING, f"sees less here: rank {rank} {_GAPS[gap]}")
-            if signs.blindness == "no counters":
+            if signs.raised_timeout > self._timeout:
+                text = (
+                    f"is {show_duration(self._timeout)}, but the script has raised the timeout of its process group "
+                    f"to {show_duration(signs.raised_timeout)}. If ranks wait so long for one that shows no sign of "
+                    "work, raise hang_timeout too, or call worker.progress(pause=SECONDS)."
+                )
+                yield from self._once("timeout", WARNING, text)
+            if signs.blindness == "no counters" and Gap.SEQUENCE_NUMBERS not in signs.gaps:
                 text = (
                     f"cannot work: the torch of rank {rank} does not tell which collectives are complete. torch 2.6 "
                     "does so only for NCCL. Use a newer torch, or report the steps and set stall_timeout."
@@ -177,7 +191,10 @@ def _essence(standstill: Standstill | None) -> object:
     """What the leader decides by."""
     if standstill is None:
         return None
-    kinds = [(p.rank, p.waits, p.loads, p.exited, p.works, None if p.works else p.begun) for p in standstill.positions]
+    kinds = [
+        (p.rank, p.waits, p.loads, p.exited, p.mute, p.works, None if p.works else p.begun)
+        for p in standstill.positions
+    ]
     return standstill.moves, standstill.overdue, kinds
 
 
@@ -185,8 +202,6 @@ def _say_why(standstill: Standstill, timeout: float) -> Iterator[Action]:
     still = f"No collective of this node has begun or ended for {standstill.seconds:.0f} s"
     if standstill.overdue:
         remedy = "raise stall_timeout, or announce it with worker.progress(pause=SECONDS)"
-        yield Say(WARNING, f"{still}, which is the limit of stall_timeout. If that was a healthy pause, {remedy}.")
+        yield Say(INFO, f"{still}, which is the limit of stall_timeout. If that was a healthy pause, {remedy}.")
     elif standstill.seconds >= timeout and not any(position.works for position in standstill.positions):
-        yield Say(
-            WARNING, f"{still}, and no rank shows a sign of work. If that was a healthy pause, raise hang_timeout."
-        )
+        yield Say(INFO, f"{still}, and no rank shows a sign of work. If that was a healthy pause, raise hang_timeout.")

@@ -8,6 +8,7 @@ from typing import NamedTuple
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 _PYTHON = re.compile(r"^<|/lib(64)?/python3[^/]*/(?!(site|dist)-packages/)")
 _PACKAGE = re.compile(r"/((site|dist)-packages|torch|rdzv_core|rdzv_engine|rdzv_launcher)/")
+_OUR_THREAD = re.compile(r'/rdzv_launcher/worker/(watch|sigterm)\.py"')
 _HELPER = re.compile(r"_[^_]")
 
 # With NCCL a collective returns at once, and the worker waits where it next needs a result of the GPU.
@@ -27,6 +28,12 @@ def main_thread(stacks: str) -> list[Frame]:
     """Return its frames, from the innermost outwards."""
     found = _FRAME.findall(stacks.rpartition("(most recent call first):")[2])
     return [Frame(file, int(line), function) for file, line, function in found]
+
+
+def for_reading(stacks: str) -> str:
+    """Put the main thread first, and leave out the threads of rdzv-core."""
+    *others, main = stacks.rstrip().split("\n\n")
+    return "\n\n".join([main, *(thread for thread in others if not _OUR_THREAD.search(thread))])
 
 
 def describe_place(stacks: str, *, loads: bool = False, loader: str = "") -> str:

@@ -70,6 +70,8 @@ class Stalls(Watcher):
         allowed = timeout or AUTO_SHORTEST
         if any(scene.now <= signs.ended + allowed for signs in scene.workers.values()):
             return WorkersStalled(None, just_ended=True)  # the others may have waited for this worker until now
+        if any(scene.now <= signs.debugged + allowed for signs in at_work):
+            return _HEALTHY
         pauses = [self._pause(signs, timeout) for signs in at_work]
         if not any(pauses) and not any(_counts(signs, timeout) for signs in at_work):
             return WorkersStalled(None, silent=scene.now - scene.round.began > allowed)

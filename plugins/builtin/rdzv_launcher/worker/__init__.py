@@ -145,8 +145,10 @@ def _slot() -> memoryview[float] | None:
     if not may_only_help and not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
         _claim(slot)
     if samples is not None:
-        from rdzv_launcher.worker import watch  # not before: it imports ctypes
+        from rdzv_launcher.worker import execs, watch  # not before: one imports ctypes
 
+        if samples.request.enters_workers:
+            execs.follow_execs(slot)
         watch.start(samples, int(rank), partial(_claim, slot))
     return slot
 

@@ -24,6 +24,12 @@ GRAPHS_MODULE = "torch.cuda.graphs"
 BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 """The first that is set counts."""
 
+UNCOUNTED = -1
+"""Stands for the count of a backend that has no sequence numbers."""
+
+_FAKE = "fake"
+"""A backend that sends nothing. A device mesh may have it for unused dimensions."""
+
 _LONGEST_NAME = 8
 
 
@@ -51,14 +57,30 @@ class Status(NamedTuple):
 
 def read_counters() -> list[Counter]:
     """Return the counters of this process; none until it has joined a process group. This takes microseconds."""
-    world = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
+    world: Any = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
     found = {}
     for group, name in world.pg_names.copy().items() if world else ():
-        for device in group._device_types:
-            with suppress(RuntimeError):  # not every backend counts
-                backend = group._get_backend(device)
-                found[name, backend.name()] = backend._get_sequence_number_for_group()
-    return [Counter(*key, begun) for key, begun in found.items()]
+        for backend, begun in [_count(group, device) for device in group._device_types] or [("", UNCOUNTED)]:
+            found[name, backend or world.pg_map.get(group, [_FAKE])[0]] = begun  # a group may end just now
+    counters = [Counter(*key, begun) for key, begun in found.items()]
+    return [counter for counter in counters if counter.backend != _FAKE] or counters
+
+
+def _count(group: Any, device: Any) -> tuple[str, int]:
+    with suppress(RuntimeError):
+        backend = group._get_backend(device)
+        return backend.name(), backend._get_sequence_number_for_group()
+    return "", UNCOUNTED
+
+
+def read_raised_timeout() -> float:
+    """Return the seconds of the first process group's timeout; 0 unless it is known to be above torch's default."""
+    with suppress(AttributeError, LookupError, RuntimeError, StopIteration):
+        module: Any = sys.modules[PYTHON_MODULE]
+        group = next(iter(module._world.pg_names))
+        timeout = group._get_backend(group._device_types[0]).options._timeout
+        return float(timeout.total_seconds()) if timeout > module.default_pg_timeout else 0.0
+    return 0.0
 
 
 def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:

@@ -1,6 +1,7 @@
 """Reads from the frames of a thread what it waits for. Frames are listed from the innermost outwards.
 
-Only the bytecode is read. The source may lie on a file server that hangs.
+Only the bytecode is read. The source may lie on a file server that hangs. These are guesses: decision 0059 names the
+job that needs each one.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from typing import NamedTuple
 
 from rdzv_launcher.worker.samples import Awaited
 
-_DISTRIBUTED = ("distributed_c10d", "rendezvous", "device_mesh", "pipelining", "rpc", "elastic.utils.store")
-_OF_PEERS = tuple(f"torch.distributed.{name}." for name in _DISTRIBUTED)
+_OF_PEERS = ("torch.distributed.distributed_c10d.", "torch.distributed.rendezvous.")
 _OF_LOADERS = ("torch.utils.data.dataloader.", "torchdata.")
 _OF_TASKS = ("subprocess.", "concurrent.futures.", "multiprocessing.pool.", "multiprocessing.process.")
 _OF_WAITS = ("threading.", "selectors.")
 """Modules, and the packages above them. In the last two, all waits of Python's library for a lock or a pipe end."""
 
-_STORE_READS = frozenset({"get", "multi_get", "queue_pop"})
-_CHILD_WAITS = frozenset({"system", "wait", "waitpid", "waitid"})
+_PEER_CALLS = frozenset({"wait", "barrier", "monitored_barrier"})
+"""Native methods of torch's ``Work``, ``Store`` and ``ProcessGroup``. They have no frame."""
+
 _LEAVES = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
 """How the names of the instructions begin after which the next one does not run."""
 
@@ -34,10 +35,7 @@ def find_awaited(frames: Sequence[FrameType]) -> Awaited:
     if not own:
         return Awaited.UNKNOWN
     names = frozenset() if library else _names_in_line(own[0])
-    reads_store = names & _STORE_READS and any("store" in name.lower() for name in names)
-    if "os" in names and names & _CHILD_WAITS:
-        return Awaited.TASK
-    calls_torch = ("wait" in names or reads_store) and "sleep" not in names  # a native wait() is of a Work or a Store
+    calls_torch = names & _PEER_CALLS and names.isdisjoint(("sleep", "os"))
     if is_in(own[0], _OF_PEERS) or calls_torch:
         return Awaited.PEERS
     if any(is_in(frame, _OF_LOADERS) for frame in own):
@@ -50,6 +48,11 @@ def find_awaited(frames: Sequence[FrameType]) -> Awaited:
 def may_wait_for_gpu(frames: Sequence[FrameType]) -> bool:
     """Whether the thread is in a native call that is no sleep, and not in Python's library."""
     return bool(frames) and not _is_of_python(frames[0]) and "sleep" not in _names_in_line(frames[0])
+
+
+def is_in_debugger(frames: Sequence[FrameType]) -> bool:
+    """Whether the thread is at the prompt of pdb, or of a debugger that is built on it."""
+    return any(frame.f_code.co_name == "interaction" and is_in(frame, ("pdb.",)) for frame in frames)
 
 
 def is_in(frame: FrameType, modules: tuple[str, ...]) -> bool:

@@ -12,6 +12,7 @@ import os
 import struct
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -66,6 +67,7 @@ class Gap(IntEnum):
     BLOCKING_WAIT = 0
     CUDA_GRAPHS = 1
     TRANSFERS = 2
+    SEQUENCE_NUMBERS = 3
 
 
 class Sample(NamedTuple):
@@ -95,6 +97,11 @@ class Sample(NamedTuple):
     """The kernel's ids of its Python threads."""
     gaps: Sequence[int] = ()
     """Each :class:`Gap` that it has shown so far."""
+    is_in_debugger: bool = False
+    is_blocked: bool = False
+    """Its main thread is in a native call, and it is certain that the worker waits for its peers."""
+    raised_timeout: float = 0.0
+    """The timeout of its first process group in seconds, if that is above torch's default."""
 
 
 class Samples:
@@ -138,6 +145,10 @@ class LauncherSamples(Samples):
         self._descriptor = share_memory(VARIABLE, run_id, _START + workers * _SLOT)
         super().__init__(mmap.mmap(self._descriptor, 0))
         _REQUEST.pack_into(self._memory, 0, *request)
+        self.file_name = ""
+        """As ``/proc`` shows it among the open files of a worker."""
+        with suppress(OSError):
+            self.file_name = os.readlink(f"/proc/self/fd/{self._descriptor}")
 
     def close(self) -> None:
         """Let no more workers find it. It can still be read."""

@@ -14,7 +14,7 @@ from time import monotonic
 from types import FrameType
 
 from rdzv_launcher.worker import collectives
-from rdzv_launcher.worker.frames import find_awaited, is_in, may_wait_for_gpu
+from rdzv_launcher.worker.frames import find_awaited, is_in, is_in_debugger, may_wait_for_gpu
 from rdzv_launcher.worker.main_thread import MainThreadProbe, describe
 from rdzv_launcher.worker.samples import INTERVAL, Awaited, Gap, Sample, Samples, Stage
 
@@ -36,6 +36,7 @@ class Sampler:
         """Once it was found exactly."""
         self._counted_at = self._moved_at = 0.0
         self._gaps: set[Gap] = set()
+        self._raised_timeout: float | None = None
 
     def take(self, now: float, stage: Stage) -> Sample:
         """Return a new sample."""
@@ -45,10 +46,15 @@ class Sampler:
             self._gaps.add(Gap.CUDA_GRAPHS)
         if collectives.waits_blocking(counters):
             self._gaps.add(Gap.BLOCKING_WAIT)
-        begun = {counter.name: counter.begun for counter in counters}
+        if counters and self._raised_timeout is None:
+            self._raised_timeout = collectives.read_raised_timeout()
+        begun = {counter.name: counter.begun for counter in counters if counter.begun != collectives.UNCOUNTED}
+        if is_blind := any(counter.begun == collectives.UNCOUNTED for counter in counters):
+            self._gaps.add(Gap.SEQUENCE_NUMBERS)
         sample = Sample(os.getpid(), now, now, now, begun, [], stage=stage, gaps=sorted(self._gaps))
+        sample = sample._replace(is_readable=not is_blind, raised_timeout=self._raised_timeout or 0.0)
         if self._counts == before:
-            return self._look_closer(sample, counters, now)
+            return self._look_closer(sample, [] if is_blind else counters, now)
         self._statuses, self._counted_at = None, now
         self._main_thread.forget()
         return sample
@@ -62,26 +68,40 @@ class Sampler:
         if (pending := self._pending) is None:
             pending = collectives.find_pending(counters, statuses, exactly=False)
         frames = self._main_thread.frames()
-        awaited = Awaited.PEERS if pending else find_awaited(frames)
-        if not pending and (awaited is Awaited.PEERS or self._waits_blocking(frames)):
-            # As in recv() of gloo, or while NCCL connects: no recorder shows these.
-            awaited, pending = Awaited.PEERS, counters
-        if collectives.has_open_transfer(counters, statuses):
-            self._gaps.add(Gap.TRANSFERS)
-            if awaited is Awaited.UNKNOWN and may_wait_for_gpu(frames):
-                awaited = Awaited.PEERS
-        if self._main_thread.has_moved(frames, now):
-            self._moved_at = now
-        return sample._replace(
+        # NCCL's recorder begins when it has connected.
+        has_statuses = found is not None or sum(sample.begun.values()) < 2 or Gap.BLOCKING_WAIT in self._gaps
+        sample = sample._replace(
             counted_at=self._counted_at,
-            moved_at=self._moved_at,
             pending=[counter.name for counter in pending],
-            # NCCL's recorder begins when it has connected.
-            is_readable=found is not None or sum(sample.begun.values()) < 2 or Gap.BLOCKING_WAIT in self._gaps,
+            is_readable=sample.is_readable and has_statuses,
             stack=describe(frames),
-            awaited=awaited,
-            polls=self._main_thread.polls,
             threads=[thread.native_id for thread in threading.enumerate() if thread.native_id],
+            is_in_debugger=is_in_debugger(frames),
+        )
+        if has_transfer := collectives.has_open_transfer(counters, statuses):
+            self._gaps.add(Gap.TRANSFERS)
+        is_exact = self._pending is not None or all(counter.backend.startswith("nccl") for counter in pending)
+        try:
+            return self._add_guesses(sample, frames, is_exact=is_exact, has_transfer=has_transfer)
+        except Exception:  # another Python may raise anything. The worker then seems to work, and its counts stay
+            return sample
+
+    def _add_guesses(
+        self, sample: Sample, frames: Sequence[FrameType], *, is_exact: bool, has_transfer: bool
+    ) -> Sample:
+        """Add what the frames say: whom the main thread waits for, and whether it works."""
+        awaited, pending, is_native = find_awaited(frames), sample.pending, may_wait_for_gpu(frames)
+        is_blocked = is_native and (awaited is Awaited.PEERS or (bool(pending) and is_exact))
+        if pending or awaited is Awaited.PEERS or self._waits_blocking(frames):
+            # No recorder shows recv() of gloo, or that NCCL connects.
+            awaited, pending = Awaited.PEERS, pending or list(sample.begun)
+        elif has_transfer and awaited is Awaited.UNKNOWN and is_native:
+            awaited = Awaited.PEERS
+        if self._main_thread.has_moved(frames, sample.at):
+            self._moved_at = sample.at
+        polls = self._main_thread.polls
+        return sample._replace(
+            moved_at=self._moved_at, pending=pending, awaited=awaited, polls=polls, is_blocked=is_blocked
         )
 
     def _waits_blocking(self, frames: Sequence[FrameType]) -> bool:

@@ -1,0 +1,132 @@
+"""The guarantees of docs/hangs.md, for drawn signs and process trees. Only ``/proc`` and the samples are made up."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from rdzv_engine.machine.causes import stall_cause
+from rdzv_engine.machine.hangs import find_delay
+from rdzv_engine.node.workers import _storable_standstill
+from rdzv_launcher.proc import processes, sources
+from rdzv_launcher.proc.activity import Thread
+from rdzv_launcher.proc.processes import Stat
+from rdzv_launcher.proc.sources import Source
+from rdzv_launcher.proc.traffic import Connections
+from rdzv_launcher.sampling import sampler
+from rdzv_launcher.watchers.hangs import Hangs
+from rdzv_launcher.watchers.interface import Scene
+from rdzv_launcher.worker.board import Slot
+from rdzv_launcher.worker.notes import Note
+from rdzv_launcher.worker.samples import Awaited, Sample, Stage
+from tests.engine.machine.test_causes import members
+from tests.launcher.scenes import begun, unsaid
+
+TIMEOUT, LIMIT, LOOK = 30, 80, 10
+OPTIONS = {"hang_timeout": TIMEOUT, "stall_timeout": LIMIT}
+UNSEEN = ("no sample", "no counters", "exec", "wrapper", "wrapper with torch")
+SEEDS = range(150)
+
+
+class Worker:
+    """A program, perhaps below a shell, with any descendants. ``unseen`` is why its counts cannot be read."""
+
+    def __init__(self, job: Job, rank: int, *, moves: bool, unseen: str) -> None:
+        self._job, self._moves, self._unseen, chance = job, moves, unseen, job.chance
+        first = job.start(0, chance.choice(["sh", "python"]))
+        self._pid = first if job.stats[first].name == "python" else job.start(first, "python")
+        stage = Stage.JOINED if moves else chance.choice([Stage.HAS_TORCH, Stage.JOINED])
+        self._stage = {"wrapper": Stage.STARTED, "wrapper with torch": Stage.HAS_TORCH}.get(unseen, stage)
+        names, tree = ["python", "sh", *["python that trains"] * (self._stage is Stage.JOINED)], [self._pid]
+        for _ in range(chance.randrange(4)):
+            tree.append(job.start(chance.choice(tree), chance.choice(names), is_fork=chance.random() < 0.5))
+        if "wrapper" in unseen:
+            job.start(chance.choice(tree), "python" if unseen == "wrapper" else "python that trains")
+        if not moves:
+            job.stats[self._pid] = job.stats[self._pid]._replace(state=chance.choice("SSRDT"))
+        self._is_mute = unseen == "exec" or (not moves and chance.random() < 0.3)
+        self._sample: Sample | None = None
+        memory = SimpleNamespace(
+            slots=lambda _: (Slot(), Note()), read_sample=self._read, was_dropped_by=lambda _: unseen == "exec"
+        )
+        self.sampler = sampler.WorkerSampler(rank, first, memory, OPTIONS)
+
+    def _read(self, _: int) -> Sample | None:
+        if self._unseen == "no sample" or (self._is_mute and self._sample):
+            return self._sample
+        chance, now = self._job.chance, self._job.now
+        counted = now if self._moves and not self._unseen else 1
+        counts = {"0g": counted + self._pid % 2} if self._stage is Stage.JOINED else {}
+        awaited = [Awaited.UNKNOWN, Awaited.TASK] if self._unseen else list(Awaited)
+        self._sample = Sample(
+            *(self._pid, now, counted, now if chance.random() < self._job.noise else 1, counts),
+            pending=[*counts][: chance.randrange(2)],
+            is_readable=self._unseen != "no counters",
+            stage=self._stage,
+            awaited=chance.choice(awaited),
+            polls=chance.random() < 0.3,
+        )
+        return self._sample
+
+
+class Job:
+    """Two to four workers on one or two nodes. If it ``moves``, one worker does, whether that can be seen or not."""
+
+    def __init__(self, seed: int, patch: pytest.MonkeyPatch, *, moves: bool, is_readable: bool) -> None:
+        chance = self.chance = Random(seed)
+        self.stats: dict[int, Stat] = {}
+        self.now, self.noise, stats = 1, chance.choice([0, 0, 0.1, 1]), self.stats
+        missing = tuple(source for source in Source if source is not Source.PROC and chance.random() < 0.1)
+        patch.setattr(sources, "missing", lambda: missing)
+        patch.setattr(processes, "stat", stats.get)
+        patch.setattr(processes, "read", lambda _: b"")
+        patch.setattr(processes, "list_numbers", lambda _: [])
+        patch.setattr(processes, "find_children", lambda: lambda pid: [n for n in stats if stats[n].parent == pid])
+        patch.setattr(processes, "is_python", lambda pid: "python" in stats[pid].name)
+        patch.setattr(processes, "trains", lambda pid: "trains" in stats[pid].name)
+        patch.setattr(sampler, "read_threads", lambda pids: {pid: self._thread(pid) for pid in pids})
+        ways = [""] * 10 + ([] if is_readable else [*UNSEEN])
+        ranks, nodes = range(chance.randint(2, 4)), chance.randint(1, 2)
+        workers = [Worker(self, rank, moves=moves and not rank, unseen=chance.choice(ways)).sampler for rank in ranks]
+        self._nodes = [(begun(Hangs, **OPTIONS), workers[node::nodes], {}) for node in range(nodes)]
+
+    def start(self, parent: int, name: str, *, is_fork: bool = False) -> int:
+        pid = 2**23 + len(self.stats)
+        session = self.stats[parent].session if parent else pid
+        self.stats[pid] = Stat(name, "S", parent, session, session, 0, 0, 1, 0, is_fork)
+        return pid
+
+    def _thread(self, pid: int) -> Thread:
+        uses = {use: self.chance.randrange(10**8) for use in Thread._fields[5:] if self.chance.random() < self.noise}
+        return Thread(pid, age=self.now, **uses)
+
+    def verdict_at(self, end: int) -> str:
+        """Return what the leader says at that time, unless it has restarted the job before."""
+        for self.now in range(1, end + 2, LOOK):
+            for watcher, workers, report in self._nodes:
+                for worker in workers:
+                    worker.look(self.now, Connections())
+                for news in unsaid(watcher.look(Scene(now=self.now, workers={w.rank: w.signs for w in workers}))):
+                    report["standstill"] = news.standstill and _storable_standstill(news.standstill)
+            records = members(report for *_, report in self._nodes)
+            if stall_cause(records, 1):
+                return "restart"
+        return "delay" if (delay := find_delay(records, 1)) and delay.is_complete else "nothing"
+
+
+@pytest.mark.parametrize(
+    ("moves", "is_readable", "seconds", "verdicts"),
+    [
+        pytest.param(False, False, TIMEOUT, {"delay", "restart"}, id="a job that does not move is reported"),
+        pytest.param(False, True, LIMIT, {"restart"}, id="it ends if its counts can be read"),
+        pytest.param(True, False, LIMIT + TIMEOUT, {"nothing", "delay"}, id="a job that moves never restarts"),
+    ],
+)
+def test_whatever_the_workers_do(moves, is_readable, seconds, verdicts):
+    seeds = {}
+    for seed in SEEDS:
+        with pytest.MonkeyPatch.context() as patch:
+            seeds.setdefault(Job(seed, patch, moves=moves, is_readable=is_readable).verdict_at(seconds), seed)
+    assert seeds.keys() == verdicts, f"the first seed of each verdict: {seeds}"
