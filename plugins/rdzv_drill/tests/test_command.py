@@ -8,10 +8,12 @@ import select
 import signal
 import subprocess
 import sys
+from argparse import ArgumentParser
 from pathlib import Path
 
 import psutil
 import pytest
+from rdzv_drill import drill_command
 
 from tests.jobs.fork_server import begin_like_a_command
 
@@ -28,6 +30,14 @@ def _in_a_new_folder(tmp_path, monkeypatch):
 
 def drill(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*DRILL, *words], env=os.environ | variables, capture_output=True, text=True, check=False)
+
+
+def test_without_proc_it_says_that_it_needs_linux(monkeypatch, capsys):
+    run, exists = drill_command(parser := ArgumentParser()), os.path.exists
+    monkeypatch.setattr(os.path, "exists", lambda path: not str(path).startswith("/proc") and exists(path))
+    with pytest.raises(SystemExit, match="2"):
+        run(parser.parse_args(["--kill-at=8", "true"]))
+    assert "needs Linux" in capsys.readouterr().err
 
 
 @pytest.mark.needs_torch

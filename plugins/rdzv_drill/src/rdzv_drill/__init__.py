@@ -9,6 +9,7 @@ Functions import what takes long, because ``rdzv --help`` imports this module.
 
 from __future__ import annotations
 
+import os
 from argparse import REMAINDER, ArgumentParser, Namespace
 
 from rdzv_core.command import Action
@@ -37,6 +38,8 @@ def drill_command(parser: ArgumentParser) -> Action:
     parser.add_argument("command", nargs=REMAINDER, metavar="COMMAND", help="what runs the whole job on this host")
 
     def run(given: Namespace) -> int:
+        if not os.path.exists("/proc/self/stat"):
+            parser.exit(2, "The drill needs Linux: this system has no /proc.\n")
         from rdzv_drill.drill import drill
 
         command = given.command[1:] if given.command[:1] == ["--"] else given.command
