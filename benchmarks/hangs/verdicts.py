@@ -13,11 +13,11 @@ job was disturbed, an innocent host was drained without need, or fewer than 9 of
 With ``--without-calls`` the programs use nothing of rdzv-core, and ``hang_timeout`` replaces ``stall_timeout``. The
 hang of the second round is then in its first step. In further healthy jobs, rank 0 works alone for five timeouts.
 
-With ``--kinds``, small jobs of two nodes hang in the ways that people report, or pause for three timeouts. They use
+With ``--kinds``, small jobs hang in the ways that people report, or pause for three timeouts. They use
 nothing of rdzv-core, and need `make hang-libraries`. Each hang runs with ``hang_timeout=10s`` alone, and also with
-``stall_timeout=2m``; a healthy job has both. The exit status is 1 unless all hangs are reported, all end with both
-timeouts, 85 % end with ``hang_timeout`` alone, no innocent host is named, and no healthy job restarts except in a
-silent wait.
+``stall_timeout=2m``; a healthy job has both. The exit status is 1 unless all hangs are reported, all of several
+workers end with both timeouts, all without ``needs_limit`` end with ``hang_timeout`` alone, no innocent host is named,
+and no healthy job restarts except in a silent wait.
 
 A short timeout flatters, because one sign of work in it prevents the restart. So ``--long`` runs the lock polls and
 wandb with ``hang_timeout=5m``, beside 1,000 idle processes.

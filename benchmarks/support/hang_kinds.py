@@ -34,8 +34,8 @@ HOSTS = ["127.0.0.1", "127.0.0.2"]
 TIMEOUT, PAUSE, STALL = 10, 3, 12
 """``hang_timeout`` in seconds. A healthy pause and ``stall_timeout`` are so many times as long, as 1h is to 5m."""
 
-GRACE = 60
-"""Seconds for a job to start, and to end after a verdict."""
+START, GRACE = 120, 60
+"""Seconds for a job to import its libraries, and to end after a verdict."""
 
 REPORT = re.compile(
     r"^\[rdzv\] (.{19}).* (?:is delayed|has stalled \(a hang\)): (?:rank \d+ on (\S+) has kept)?(.*)", re.MULTILINE
@@ -81,6 +81,7 @@ class Trial:
         self._began = time.time()
         self._suspended: list[psutil.Process] | None = None
         plan = {"kind": kind, "folder": str(job.folder), "pause": PAUSE * timeout, "port": port}
+        plan["limit"] = STALL * timeout
         job.conf = {"hang_timeout": timeout} | ({"stall_timeout": STALL * timeout} if has_both else {})
         job.worker, job.max_restarts = standstills.__file__.removesuffix(".py"), 1
         job.environment = {
@@ -96,7 +97,7 @@ class Trial:
         }
 
     def start(self) -> None:
-        for host in HOSTS:
+        for host in HOSTS[: KINDS[self._kind].workers]:
             self.job.local_addr = host
             self.job.start(host)
 
@@ -110,7 +111,7 @@ class Trial:
         log = "".join(node.log() for node in job.nodes.values())
         grace = GRACE if since is None or not KINDS[self._kind].hangs or "Restarting the workers" in log else 0
         limit = (STALL + 1 if self._has_both else PAUSE) * self._timeout + grace
-        if None in statuses and time.time() < (since or self._began) + limit:
+        if None in statuses and time.time() < (since or self._began + START) + limit:
             return None
         events = history(job.endpoint, job.run_id, job.backend)
         (job.folder / "history.json").write_text(json.dumps(events, indent=1))
@@ -124,7 +125,7 @@ class Trial:
             has_both=self._has_both,
             reported=bool(reports),
             restarted=any((event.get("round") or 0) > 1 for event in events),
-            finished=statuses == [0] * len(HOSTS),
+            finished=set(statuses) == {0},
             seconds=round(time_of(stalls[0]["at"]) - since) if stalls and since else None,
             named=sorted({event["host"] for event in stalls} - {""}),
             innocent=sorted(blamed - {"", late.read_text() if late.exists() else ""}),
@@ -200,7 +201,8 @@ def run(jobs: Sequence[tuple[str, bool]], timeout: int, together: int, logs: Pat
             if waiting and len(running) < together:
                 kind, has_both = waiting.pop(0)
                 folder = Path(tempfile.mkdtemp(prefix=f"{kind}-{'both' if has_both else 'alone'}-", dir=logs))
-                job = Job(folder=folder, backend="redis", endpoint=store.endpoint, nnodes="2", fork_server=forks)
+                nodes = str(KINDS[kind].workers)
+                job = Job(folder=folder, backend="redis", endpoint=store.endpoint, nnodes=nodes, fork_server=forks)
                 running.append(Trial(kind, timeout, server.server_port, stack.enter_context(job), has_both=has_both))
                 running[-1].start()
             time.sleep(1.5)
@@ -231,19 +233,21 @@ def table(results: Sequence[Result]) -> Iterator[str]:
             restarted = ("yes, a silent wait" if kind.is_silent else "YES") if result.restarted else "no"
             yield f"| {result.kind} | {restarted} | {'yes' if result.finished else 'NO'} | {len(result.innocent)} |"
     yield ""
-    for what, (good, _) in measures(results).items():
+    for what, good in measures(results).items():
         yield f"{what}: {sum(good)} of {len(good)}"
 
 
-def measures(results: Sequence[Result]) -> dict[str, tuple[list[bool], float]]:
-    """For each measure: which jobs meet it, and the part of them that must."""
+def measures(results: Sequence[Result]) -> dict[str, list[bool]]:
+    """For each measure: which jobs meet it. All must."""
     hangs = [result for result in results if KINDS[result.kind].hangs]
+    alone = [result for result in hangs if not result.has_both and not KINDS[result.kind].needs_limit]
+    both = [result for result in hangs if result.has_both and KINDS[result.kind].workers > 1]
     return {
-        "Hung jobs that were reported": ([result.reported for result in hangs], 1),
-        "Hangs ended by hang_timeout alone": ([result.has_ended for result in hangs if not result.has_both], 0.85),
-        "Hangs ended with both timeouts": ([result.has_ended for result in hangs if result.has_both], 1),
-        "Healthy jobs unharmed, or silent": ([result.is_unharmed for result in results if result not in hangs], 1),
-        "Jobs that named no innocent host": ([not result.innocent for result in results], 1),
+        "Hung jobs that were reported": [result.reported for result in hangs],
+        "Hangs ended by hang_timeout alone, of those that need no hard limit": [result.has_ended for result in alone],
+        "Hangs of several workers ended with both timeouts": [result.has_ended for result in both],
+        "Healthy jobs unharmed, or silent": [result.is_unharmed for result in results if result not in hangs],
+        "Jobs that named no innocent host": [not result.innocent for result in results],
     }
 
 
@@ -264,4 +268,4 @@ def measure(names: Sequence[str], together: int, logs: Path, *, is_long: bool, a
             if as_json:
                 print(json.dumps(asdict(result)), flush=True)
     print(*table(results), sep="\n", file=sys.stderr if as_json else sys.stdout)
-    return 0 if all(sum(good) >= part * len(good) for good, part in measures(results).values()) else 1
+    return 0 if all(all(good) for good in measures(results).values()) else 1

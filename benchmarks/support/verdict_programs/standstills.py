@@ -1,4 +1,4 @@
-"""Jobs of two ranks that stand still: hangs as people report them, and healthy pauses. None uses rdzv-core.
+"""Small jobs that stand still: hangs as people report them, and healthy pauses. None uses rdzv-core.
 
 Each kind is a generator. It prepares itself and yields; then the job takes some steps, and the rest of the generator
 stands still. After a restart, the program ends at once.
@@ -6,8 +6,10 @@ stands still. After a restart, the program ends at once.
 
 import asyncio
 import contextlib
+import ctypes
 import itertools
 import json
+import multiprocessing
 import os
 import queue
 import re
@@ -45,6 +47,9 @@ class Kind(NamedTuple):
     is_fresh: bool = False
     """It needs an interpreter of its own. Others are forks, which cost less."""
     joins: bool = True
+    needs_limit: bool = False
+    """Only ``stall_timeout`` ends this hang. With one worker, it is only reported."""
+    workers: int = 2
 
 
 KINDS = {}
@@ -292,7 +297,7 @@ def pipeline_stage_stops():
     take_step()
 
 
-@hang(late=1, is_fresh=True)
+@hang(late=1, is_fresh=True, needs_limit=True)
 def rank_never_exits():
     yield
     if RANK:
@@ -316,7 +321,7 @@ def stale_build_lock():
         wait_for_build()
 
 
-@hang()
+@hang(needs_limit=True)
 def stale_build_lock_on_all():
     yield
     wait_for_build()
@@ -389,7 +394,7 @@ def retries_are_refused():
                 time.sleep(1)
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def retries_get_errors():
     yield
     while RANK:
@@ -459,6 +464,99 @@ def build_lock_beside_wandb():
     if not RANK:
         start_wandb()
         wait_for_build()
+
+
+# Hangs that are hard to see
+
+
+@hang(late=0, joins=False, workers=1, needs_limit=True)
+def one_worker_beside_its_loader():
+    yield
+    for _ in DataLoader(Items(), num_workers=1):
+        deadlock()
+
+
+@hang(late=0, joins=False, workers=1)
+def loader_of_one_worker_stops():
+    yield
+    list(DataLoader(Items(deadlock), num_workers=1))
+
+
+@hang(late=1, joins=False)
+def misses_init_beside_a_child():
+    with subprocess.Popen([sys.executable, "-S", "-c", "input()"], stdin=subprocess.PIPE):
+        yield from rank_misses_init()
+
+
+@hang(needs_limit=True)
+def after_long_work():
+    yield
+    for _ in range(int(PAUSE)):
+        time.sleep(0.4)
+    (FOLDER / "stands-still").touch()  # only a report after this counts
+    deadlock()
+
+
+def exec_and_join():
+    if "HAS_EXECUTED" not in os.environ:
+        os.environ["HAS_EXECUTED"] = "1"
+        (FOLDER / f"rank-{RANK}").unlink()
+        os.execv(sys.executable, [sys.executable, __file__])
+    dist.init_process_group("gloo")
+
+
+@hang(late=1, joins=False)
+def after_exec():
+    exec_and_join()
+    yield
+    if RANK:
+        deadlock()
+
+
+@hang(late=1)
+def waiter_holds_the_gil():
+    yield
+    if RANK:
+        deadlock()
+    dist.all_reduce(torch.ones(4), async_op=True)
+    while True:
+        ctypes.PyDLL(None).sleep(FOR_EVER)
+
+
+def prepare_data(prepare):
+    """As Lightning's trainer calls that hook."""
+    from lightning.fabric.utilities.distributed import _InfiniteBarrier
+
+    yield
+    with _InfiniteBarrier():
+        if not RANK:
+            prepare()
+
+
+@hang(late=0)
+def prepare_data_stops():
+    yield from prepare_data(deadlock)
+
+
+@hang(late=0, needs_limit=True)
+def map_deadlocks():
+    if not RANK:
+        import datasets
+    yield
+    if not RANK:
+        datasets.Dataset.from_dict({"x": [1, 2]}).map(lambda _: time.sleep(FOR_EVER), num_proc=2)
+
+
+@hang(late=0, needs_limit=True)
+def asyncio_polls():
+    async def poll():
+        task = asyncio.create_task(asyncio.Event().wait())
+        while not task.done():
+            await asyncio.sleep(0.5)
+
+    yield
+    if not RANK:
+        asyncio.run(poll())
 
 
 # Healthy jobs. In most, rank 0 works alone while rank 1 waits in a collective
@@ -640,6 +738,122 @@ def job_is_suspended():
     for _ in range(50):
         time.sleep(0.2 * RANK)
         step()
+
+
+@healthy()
+def prepares_data():
+    yield from prepare_data(lambda: get(f"download/{PAUSE}"))
+
+
+@healthy()
+def at_a_debugger():
+    keyboard, person = os.pipe()
+    os.dup2(keyboard, 0)
+    yield
+    threading.Timer(PAUSE, os.write, [person, b"continue\n"]).start()
+    dist.breakpoint()
+
+
+@healthy(is_silent=True)
+def one_native_call():
+    yield
+    if not RANK:
+        ctypes.CDLL(None).sleep(PAUSE)
+
+
+@healthy(late=None)
+def all_hold_the_gil():
+    yield
+    ctypes.PyDLL(None).sleep(PAUSE)
+
+
+def poll_until_the_end():
+    end = time.monotonic() + PAUSE
+    while time.monotonic() < end:
+        time.sleep(0.5)
+
+
+@healthy(is_silent=True)
+def polls_for_rollouts():
+    yield
+    if not RANK:
+        poll_until_the_end()
+
+
+@healthy(late=None)
+def all_poll():
+    yield
+    poll_until_the_end()
+
+
+@healthy()
+def writes_shards():
+    yield
+    for number, _ in enumerate(() if RANK else turns()):
+        time.sleep(1)  # the GPU's time
+        (FOLDER / f"shard-{number}").write_text("answers")
+
+
+@healthy()
+def slow_generator():
+    def samples(end):
+        while time.monotonic() < end:
+            time.sleep(1)
+            yield
+
+    yield
+    if not RANK:
+        list(samples(time.monotonic() + PAUSE))
+
+
+@healthy()
+def results_from_a_process():
+    def produce():
+        begin.wait()
+        for _ in turns():
+            time.sleep(1)
+            results.put(True)
+        results.put(False)
+
+    context = multiprocessing.get_context("fork")
+    results, begin = context.Queue(), context.Event()
+    if not RANK:
+        context.Process(target=produce).start()
+        time.sleep(3)  # a new child would count as work by itself
+    yield
+    begin.set()
+    while not RANK and results.get(timeout=FOR_EVER):
+        pass
+
+
+@healthy(joins=False, workers=1)
+def one_worker_with_a_loader():
+    yield
+    for _ in DataLoader(Items(length=PAUSE), num_workers=1):
+        time.sleep(1)
+    dist.init_process_group("gloo")
+
+
+def train_beyond_the_limit():
+    for _ in range(PLAN["limit"] + 5):
+        time.sleep(1)
+        step()
+
+
+@healthy(late=None, joins=False)
+def trains_after_exec():
+    exec_and_join()
+    yield
+    train_beyond_the_limit()
+
+
+@healthy(late=None, joins=False)
+def backend_counts_nothing():
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    dist.init_process_group("fake", store=FakeStore(), rank=RANK, world_size=2)
+    yield
+    train_beyond_the_limit()
 
 
 def main():
