@@ -174,6 +174,7 @@ def test_the_kernel_tells_that_a_worker_waits_for_its_child(watch):
 
 def test_a_worker_is_mute_from_its_last_sample_on_unless_it_is_stopped(watch):
     watched = watch()
+    assert not watched.sample(40, at=1, begun={}).is_mute, "it has ended its group"
     assert not watched.sample(50).is_mute
     assert (watched.look(60).is_mute, watched.look(60).ran) == (True, 50)
     watched.worker.process.send_signal(signal.SIGSTOP)

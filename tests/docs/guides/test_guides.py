@@ -53,7 +53,7 @@ def test_a_spare_takes_the_place_of_the_node_that_the_readme_kills(reader):
     reader.read("node 3", "trains")
 
 
-def test_two_variables_of_the_readme_end_a_hang_on_one_node(reader):
+def test_the_variables_of_the_readme_end_a_hang_on_one_node(reader):
     """With the script of the page on hangs, fewer workers, and a shorter timeout."""
     (reader.folder / "train.py").write_text(blocks("docs/hangs.md", "Try it")[0].text)
     (block,) = blocks("README.md", "2. Protect one node")

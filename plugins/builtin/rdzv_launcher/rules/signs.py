@@ -97,7 +97,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     is_blocked: bool = False
     """It is known to wait for its peers, and its main thread does nothing else."""
     is_mute: bool = False
-    """It has joined, and a call holds the GIL. So it may be waiting, and may have begun more collectives."""
+    """It has a process group, and a call holds the GIL. So it may be waiting, and may have begun more collectives."""
     raised_timeout: float = 0.0
     """The timeout of its process group, if that is above torch's default."""
     stack: str = ""

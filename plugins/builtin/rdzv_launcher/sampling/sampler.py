@@ -164,7 +164,7 @@ class WorkerSampler:
             awaited = Awaited.TASK
         is_late = not is_fresh and sample.is_readable and sample.awaited != Awaited.EXIT
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
-        is_mute = is_late and sample.stage == Stage.JOINED and not is_replaced and not self.signs.state
+        is_mute = is_late and bool(sample.begun) and not is_replaced and not self.signs.state
         has_rested = sample.at - max(sample.counted_at, sample.moved_at) >= BLOCKED_SECONDS
         self._note(
             counted=sample.counted_at or NEVER,
