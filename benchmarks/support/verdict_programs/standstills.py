@@ -505,7 +505,7 @@ def exec_and_join():
     dist.init_process_group("gloo")
 
 
-@hang(late=1, joins=False)
+@hang(late=1, joins=False, is_fresh=True)
 def after_exec():
     exec_and_join()
     yield
@@ -515,6 +515,7 @@ def after_exec():
 
 @hang(late=1)
 def waiter_holds_the_gil():
+    time.sleep(2)  # it builds its model
     yield
     if RANK:
         deadlock()
@@ -542,9 +543,15 @@ def prepare_data_stops():
 def map_deadlocks():
     if not RANK:
         import datasets
+        import pyarrow as pa
+
+        # dill cannot pickle the tables of each pyarrow, but it can pickle a path.
+        table, path = pa.table({"x": [1, 2]}), str(FOLDER / "rows.arrow")
+        with pa.ipc.new_stream(path, table.schema) as file:
+            file.write(table)
     yield
     if not RANK:
-        datasets.Dataset.from_dict({"x": [1, 2]}).map(lambda _: time.sleep(FOR_EVER), num_proc=2)
+        datasets.Dataset.from_file(path).map(lambda _: time.sleep(FOR_EVER), num_proc=2)
 
 
 @hang(late=0, needs_limit=True)
@@ -757,8 +764,9 @@ def at_a_debugger():
 @healthy(is_silent=True)
 def one_native_call():
     yield
-    if not RANK:
-        ctypes.CDLL(None).sleep(PAUSE)
+    left = 0 if RANK else PAUSE
+    while left:  # a signal ends the call early
+        left = ctypes.CDLL(None).sleep(left)
 
 
 @healthy(late=None)
@@ -840,7 +848,7 @@ def train_beyond_the_limit():
         step()
 
 
-@healthy(late=None, joins=False)
+@healthy(late=None, joins=False, is_fresh=True)
 def trains_after_exec():
     exec_and_join()
     yield
