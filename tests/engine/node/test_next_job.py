@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rdzv_core.errors import RendezvousClosedError, RendezvousGracefulExitError, RendezvousStateError
-from rdzv_core.events import OtherJobFound, RunClosed
+from rdzv_core.events import OtherJobFound, RoundDecided, RunClosed
 from rdzv_engine.machine.jobs import Job
 from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
 from rdzv_engine.machine.register import Exclusion
@@ -77,6 +77,7 @@ def test_whatever_comes_after_a_job_without_nodes_runs(first, then, size, option
     new = start(hall, then, size, typed=typed, **options)
     hall.advance(1 if how == "left" and len(first) == 2 else 30)
     assert rounds(new) == {number}
+    assert not [e for _, e in hall.events if isinstance(e, RoundDecided) and e.round == 1 and e.left]
 
 
 def test_a_dead_spare_gets_no_place_in_the_next_job():

@@ -106,7 +106,8 @@ class LeaderEvents:
             self._tell(HostCrowded, host=host, launchers=launchers, max_nodes=most)
 
     def _round(self, register: Register, view: View, seats: Sequence[str], last: RoundFaults) -> None:
-        old = view.members or {}
+        is_same_job = view.register is not None and view.register.life == register.life
+        old = (view.members or {}) if is_same_job else {}
         joined = sorted((n for n in seats if n not in old), key=view.hosts.__getitem__)
         self._tell(
             RoundDecided,
