@@ -129,8 +129,8 @@ class CommandDiffers(Event):
     level = logging.WARNING
     template = (
         "The members of round {round} of run '{run_id}' have another command, working directory or master than this "
-        "node. If this is another job, give it its own id: unless a round takes this node, its program does not run, "
-        "and it exits with 1"
+        "node. If they were killed, this node begins a new job as soon as they count as dead. If they run another "
+        "job, give this one its own id: unless a round takes this node, its program does not run, and it exits with 1"
     )
 
     round: int

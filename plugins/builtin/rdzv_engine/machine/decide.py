@@ -147,7 +147,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     register = view.register
     if register is not None:
         if _is_abandoned(register, view, rules):
-            why = "all its nodes had gone, and another job has come"
+            why = "all nodes of the job were gone or silent, and another job has taken the run id"
             return _close(replace(register, lost=register.world), "failed", why, timers, fresh)
         if register.rules != rules:
             return Decision(timers=timers, why="the run uses other settings")

@@ -190,7 +190,8 @@ def follow(me: Me, stored: Register | None, known: Register | None, page: PageLo
         return _ended(me, known, known.closed or unseen, page)
     if stored.closed is not None:
         if known is None and me.joining and not stored.closed.by_hand:
-            return BeginAnew(life=stored.life, why=f"the run has ended: {stored.closed}")
+            why = "its last job was stopped" if stored.is_abandoned else f"the run has ended: {stored.closed}"
+            return BeginAnew(life=stored.life, why=why)
         return _ended(me, stored, stored.closed, page)
     if me.seat is not None:
         return _in_round(me.seat, stored)

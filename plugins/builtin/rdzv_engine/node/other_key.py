@@ -61,7 +61,7 @@ class OtherKey:
         return False
 
     def _closed(self) -> Register:
-        reason = "its job had another run key, and no node any more"
+        reason = "it had another run key, and no node was left"
         closed = Closed(by=self._reporter.node_id, outcome="ended", reason=reason, at=self._clock.wall())
         life, write_id = word(self._chance), word(self._chance)
         return Register(life=life, revision=1, write_id=write_id, rules=self._settings.rules, closed=closed)
@@ -70,7 +70,7 @@ class OtherKey:
         run, seconds = self._settings.run_id, self._settings.closed_ttl
         return (
             f"Run '{run}' {'has nodes' if has_nodes else 'had a job'} with another run key than this node, or only one "
-            "of the two has a key. To join that job, set the RDZV_RUN_KEY of its nodes, or remove it if they have "
-            f"none. When its nodes have gone, a new job waits at most {seconds:g} s (closed_ttl) for the id; "
-            f"`rdzv free {run}` frees it at once."
+            "of the two has a key. To join that job, set the RDZV_RUN_KEY or RDZV_RUN_KEY_FILE of its nodes, or "
+            f"remove it if they have none. When its nodes have gone, a new job waits at most {seconds:g} s "
+            f"(closed_ttl) for the id; `rdzv free {run}` frees it at once."
         )
