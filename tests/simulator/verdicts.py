@@ -62,7 +62,7 @@ class Verdicts:
         self.world = world
         plan = world.plan
         is_plain = len(plan.faults) == 1 and not any(place.flaps or place.min_nodes for place in plan.nodes)
-        self._only = plan.faults[0] if is_plain and not plan.uneven and not plan.reruns else None
+        self._only = plan.faults[0] if is_plain and not (plan.uneven or plan.reruns or plan.next_job) else None
         self._failures = 0
         self._warned: Crew | None = None
         """The workers that were at work when a notice was given."""
