@@ -42,6 +42,11 @@ SECOND = "INFO Round 2 begins with 2 nodes; gpu-1 has node rank 0."
 
 SCENES = {
     "a healthy job": ([*FIRST, *ends(7800, 1)], "success", [*START, "INFO Succeeded after 1 round in 2 h 10 min."]),
+    "after the rounds of a killed job": (
+        [at(0, events.MembersLost, round=7, lost=1, hosts=("gpu-2",)), *FIRST, *ends(7800, 1)],
+        "success",
+        [*START, "INFO Succeeded after 1 round in 2 h 10 min."],
+    ),
     "a loss": (
         [
             *FIRST,
