@@ -92,11 +92,6 @@ class TCPBootstrap:
         self._connected, self._connected_round = "", 0  # the newest that it has reached the store of
 
     @property
-    def local_addr(self) -> str:
-        """The address of this node; empty until it is given or found."""
-        return self._local_addr
-
-    @property
     def _published_addr(self) -> str:
         return self._other_addr or self._local_addr
 
