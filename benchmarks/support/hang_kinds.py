@@ -37,9 +37,7 @@ TIMEOUT, PAUSE, STALL = 10, 3, 12
 START, GRACE = 120, 60
 """Seconds for a job to import its libraries, and to end after a verdict."""
 
-REPORT = re.compile(
-    r"^\[rdzv\] (.{19}).* (?:is delayed|has stalled \(a hang\)): (?:rank \d+ on (\S+) has kept)?(.*)", re.MULTILINE
-)
+REPORT = re.compile(r"\[rdzv\] (.{19}).* (?:is delayed|has stalled \(a hang\)): (?:rank \d+ on (\S+) has kept)?(.*)")
 """The time of a line in the log, the host that it says the others wait for, and the rest."""
 
 LONG_TIMEOUT, IDLE_PROCESSES = 300, 1000
@@ -110,7 +108,7 @@ class Trial:
         statuses = [node.process.poll() for node in job.nodes.values()]
         log = "".join(node.log() for node in job.nodes.values())
         grace = GRACE if since is None or not KINDS[self._kind].hangs or "Restarting the workers" in log else 0
-        limit = (STALL + 1 if self._has_both else PAUSE) * self._timeout + grace
+        limit = (STALL * self._has_both + PAUSE) * self._timeout + grace
         if None in statuses and time.time() < (since or self._began + START) + limit:
             return None
         events = history(job.endpoint, job.run_id, job.backend)
