@@ -249,7 +249,7 @@ def test_torchrun_finds_what_an_extra_installed(python, dist, torch_alone, tmp_p
     before = set(run(python, "-m", "pip", "freeze").split())
     run(python, "-m", "pip", "-q", "install", "--find-links", dist, f"rdzv-core[{extra}]==0.1.*", cwd=tmp_path)
     worker = tmp_path / "worker.py"
-    worker.write_text("import os; print('rank', os.environ['RANK'], 'of', os.environ['WORLD_SIZE'])")
+    worker.write_text(r"import os; os.write(1, 'rank {RANK} of {WORLD_SIZE}\n'.format_map(os.environ).encode())")
     try:
         came = set(run(python, "-m", "pip", "freeze").split()) - before
         assert not [line for line in came if line.startswith(("torch", "nvidia-cu", "triton"))]
