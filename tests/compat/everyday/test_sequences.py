@@ -31,6 +31,13 @@ ALLOWED = [
     ),
     Allowed(
         version="57c7267",
+        sequences="ctrl_c|sigterm|sigkill other_arguments|other_program|other_size",
+        facts=r"next.*\.round_decided\.\d\.left\.length",
+        ours=0,
+        reason="It listed the nodes of the old job as gone from the new one.",
+    ),
+    Allowed(
+        version="57c7267",
         sequences="override one_node|other_size",
         facts=r".*MASTER_PORT",
         ours="as typed",
