@@ -330,6 +330,29 @@ def test_a_job_of_one_node_and_a_launcher_in_a_worker_keep_torchs_rendezvous(job
     ]
 
 
+TIMEOUTS = {"RDZV_HANG_TIMEOUT": "5m", "RDZV_STALL_TIMEOUT": "1h"}
+NAMED = "--rdzv-backend=rdzv-c10d --rdzv-endpoint=localhost:0 --rdzv-id=one"
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "second_line"),
+    [
+        (NAMED, {"RDZV_OVERRIDE": ""}, "joins run"),
+        (NAMED, {"RDZV_OVERRIDE": "", **TIMEOUTS}, "joins run"),
+        ("--standalone", {"RDZV_MAX_RESTARTS": "1"}, "RDZV_OVERRIDE replaces .* checkpoint"),
+        ("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint"),
+    ],
+)
+def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, second_line):
+    program = "from rdzv_core import worker; worker.progress(1)"
+    node = job.run("node", ["torchrun", *flags.split(), "--no-python", sys.executable, "-c", program], **variables)
+    job.expect_to_end_well()
+    lines = [line for line in node.log().splitlines() if line.startswith("[rdzv]")]
+    *start, _end = (line for line in lines if not re.search("wait|next round", line, re.IGNORECASE))  # a busy host
+    assert len(start) == 3
+    assert all(map(re.search, ["backend 'c10d'", second_line, "Round 1 begins"], start)), start
+
+
 def test_without_the_variable_torch_loads_nothing_of_the_core_and_keeps_its_registry():
     program = """if True:
         import sys, torch.distributed.run

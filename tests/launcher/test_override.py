@@ -224,7 +224,7 @@ def test_how_to_end_the_job_in_place_of_a_restart(nodes, variables, said):
     assert (said in text, bool(text)) == (True, bool(said))
 
 
-@pytest.mark.parametrize(("signs", "levels"), [(Signs(), ["INFO", "WARNING"]), (Signs(calls=1), ["INFO"])])
+@pytest.mark.parametrize(("signs", "levels"), [(Signs(), ["WARNING"]), (Signs(calls=1), [])])
 def test_only_the_first_restart_of_workers_without_steps_is_a_warning(signs, levels):
     watcher, said = RestartWarning({}, "Do this instead."), []
     for number in range(1, 4):

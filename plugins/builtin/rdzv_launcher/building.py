@@ -64,7 +64,8 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
         print_errors_without_trace()
         raise
     print_errors_without_trace()
-    logger.info("%s: %s", name_release(), override.summary)
+    if not override.is_single_node:  # its search for a run may wait for the backend
+        logger.info("%s: %s", name_release(), override.summary)
     try:
         if len(override.run_ids) == 1:
             return _build_for_run(override, params.backend, override.run_ids[0])
@@ -121,11 +122,23 @@ def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, overr
     from rdzv_launcher.ready_file import keep_ready_file
     from rdzv_launcher.recorder import TorchRecorder
 
+    if override is not None:
+        _log_override(override, handler)
     handler.observe(Observers(events=log_of(handler)))
     handler.observe(Observers(events=TorchRecorder()))
     if ready_file := handler.options["ready_file"]:
         handler.observe(Observers(events=keep_ready_file(ready_file)))
     return TorchrunHandler(handler, name, has_default_id=has_default_id, override=override)
+
+
+def _log_override(override: Override, handler: DynamicRendezvousHandler) -> None:
+    """Say that the workers may now restart. A job of one node gets a single line, in place of that on joining."""
+    sentences = [override.summary] if override.is_single_node else []
+    if instead := override.describe_alternative(handler.options, agent.max_restarts()):
+        sentences += ["A restart runs the script from its first line, so it must load its last checkpoint.", instead]
+    if sentences:
+        logger.info("%s", " ".join(sentences))
+    log_of(handler).shows_joining = not override.is_single_node
 
 
 def _make_log_visible() -> None:

@@ -91,6 +91,7 @@ class NodeLog:
     def __init__(self, outcome: Callable[[], str | None], clock: Callable[[], float] = time.monotonic) -> None:
         self._outcome = outcome
         self.experience = Experience(clock)
+        self.shows_joining = True
         self._cause = ""
         """Why the round ends, as the log has said."""
         self._has_said_why = False
@@ -122,7 +123,7 @@ class NodeLog:
             case RoundDecided() | MembersLost() | NodeDrained():
                 is_news = False
             case NodeJoining():
-                is_news = not event.last_round
+                is_news = self.shows_joining and not event.last_round
             case RoundStalled() if self._cause and event.reason not in self._cause:  # the stacks have shown more
                 self._cause = event.reason
                 return logging.INFO, event.sentence

@@ -72,9 +72,14 @@ class Override:
     summary: str
     """For the log."""
 
+    @property
+    def is_single_node(self) -> bool:
+        """The job has at most one node."""
+        return self.parameters.max_nodes == 1
+
     def describe_alternative(self, options: Mapping[str, Any], restarts: int | None) -> str:
         """Say how to end the job in place of a restart; nothing if it is set to. ``restarts`` is the typed number."""
-        if self.parameters.max_nodes == 1:
+        if self.is_single_node:
             crash = f"To end the job at a crash instead, set {MAX_RESTARTS}=0."
             hang = "After a hang it restarts, by default until five rounds in a row have got no further."
             has_restarts = restarts if self.max_restarts is None else self.max_restarts
@@ -182,7 +187,7 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
         watches_master=not clean(params.endpoint).endswith(":0") and _may_be_master(params, master),
         job=Job(),
         may_share_id=False,
-        summary=f"{_replaces(params)} {backend} {where}: one node, {', '.join(protections(variables))}.",
+        summary=f"{_replaces(params)} {backend} {where}, for {', '.join(protections(variables))}.",
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from logging import INFO, WARNING
+from logging import WARNING
 from typing import Any
 
 from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
@@ -20,10 +20,7 @@ class RestartWarning(Watcher):
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
         self._starts += 1
-        if self._starts == 1:
-            text = "A restart runs the script from its first line, so it must load its last checkpoint by itself."
-            yield Say(INFO, f"{text} {self._instead}")
-        elif self._starts == 2 and not self._has_steps:
+        if self._starts == 2 and not self._has_steps:
             text = (
                 "The workers start again from the first line of the script. They report no steps, so nobody sees "
                 "whether they resume. If they do not load their last checkpoint, they may overwrite or delete it."

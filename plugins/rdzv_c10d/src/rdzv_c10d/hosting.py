@@ -291,7 +291,8 @@ class EndpointSource(Source):
         self._had_store, self._lost_since = True, None
         self._hosted = HostedStore(server, own_host, self._run_id, self.stay)
         reason = self._checks[address].reason
-        logger.info("run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
+        level = logging.INFO if self.target.max_nodes > 1 else logging.DEBUG
+        logger.log(level, "run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
         if self.target.max_nodes > 1:
             self._advise_host()
         return True
