@@ -342,7 +342,7 @@ class _Reader:
 
     def _address(self, text: str, *, one_of_many: bool) -> Address:
         if not text and one_of_many:
-            self._refuse("an address in the list is empty; is there a comma too many?")
+            self._refuse("an address in the list is empty; is there an extra comma?")
         host, port = self._split(text)
         if not host:
             self._refuse("the host part is empty; is a variable unset?")

@@ -95,8 +95,8 @@ def clean_secret(text: str, source: str) -> str:
     text = _strip(text)
     if _is_quoted(text):
         raise ValueError(
-            f"{source}: the value is in quotes, which no shell has removed. Remove them. If they belong to the secret, "
-            "write %22 for a double quote and %27 for a single one, in the endpoint or in --rdzv-conf."
+            f"{source}: the value is in quotes. Remove them. If they belong to the secret, write %22 for a double "
+            "quote and %27 for a single one, in the endpoint or in --rdzv-conf."
         )
     return text
 

@@ -86,7 +86,7 @@ class RoundAwaited(Event):
         else:
             return f"Run '{self.run_id}' has {count_nodes(self.here)}. The leader's log says what it waits for"
         if self.others:
-            what += f". Started with another --nnodes, and not counted: {some(self.others, MANY_NODES)}"
+            what += f". Started with a different --nnodes, and not counted: {some(self.others, MANY_NODES)}"
         if self.after_loss:
             what += (
                 ". A lost node needs a replacement: start the same torchrun command on any machine, or end the job "
@@ -128,9 +128,10 @@ class CommandDiffers(Event):
 
     level = logging.WARNING
     template = (
-        "The members of round {round} of run '{run_id}' have another command, working directory or master than this "
-        "node. If they were killed, this node begins a new job as soon as they count as dead. If they run another "
-        "job, give this one its own id: unless a round takes this node, its program does not run, and it exits with 1"
+        "The members of round {round} of run '{run_id}' have a different command, working directory or master address "
+        "than this node. If they were killed, this node starts a new job as soon as they count as dead. If they run "
+        "another job, give this one its own id. If no round admits this node, it exits with 1 without running its "
+        "program"
     )
 
     round: int
@@ -142,8 +143,8 @@ class OtherJobFound(Event):
 
     level = logging.WARNING
     template = (
-        "Run '{run_id}' has a job with {difference}. Waiting up to {patience:.0f} s to see whether its nodes live: "
-        "if they do, this node is refused"
+        "Run '{run_id}' has a job with {difference}. Waiting up to {patience:.0f} s to see whether its nodes are "
+        "alive: if they are, this node is refused"
     )
 
     difference: str
@@ -228,7 +229,7 @@ class NodeDrained(Event):
     """Somebody has asked this node to leave the run, and to stay out."""
 
     level = logging.WARNING
-    template = "This node leaves the run for good: {reason}"
+    template = "This node leaves the run permanently: {reason}"
 
     reason: str
 

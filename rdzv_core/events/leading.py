@@ -238,7 +238,7 @@ class RecordIgnored(Event):
     """The store has a record of a node that cannot be read, or cannot be true."""
 
     level = logging.WARNING
-    template = "The run goes on without node {ignored}, whose record is wrong: {reason}"
+    template = "The run continues without node {ignored}, whose record is invalid: {reason}"
 
     ignored: str
     """The id of that node."""

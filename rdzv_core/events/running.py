@@ -30,9 +30,9 @@ class RoundDisturbed(Event):
 
     def _text(self) -> str:
         if self.outlook == "failing":
-            return f"Round {self.round} cannot go on, and a node has no restart left ({self.reason})"
+            return f"Round {self.round} cannot continue, and a node has no restart left ({self.reason})"
         if self.outlook == "short":
-            return f"Round {self.round} cannot go on until enough nodes are here ({self.reason})"
+            return f"Round {self.round} cannot continue until enough nodes are here ({self.reason})"
         if self.cause == "stall":
             places = self.reason.removeprefix("no worker progresses: ")
             return f"Round {self.round} has stalled (a hang): {places}. Restarting the workers"
@@ -55,7 +55,7 @@ class ProgressResumed(Event):
     """How many steps the workers must do a second time; None if their steps do not show that."""
 
     def _text(self) -> str:
-        steps = f", and {counted(self.repeated, 'step')} to do again" if self.repeated else ""
+        steps = f", and {counted(self.repeated, 'step')} to repeat" if self.repeated else ""
         return self.template.format(**self._facts()) + steps
 
 
@@ -65,9 +65,9 @@ class StartedOver(Event):
 
     level = logging.WARNING
     template = (
-        "Round {round} begins at step {step}, although round {last_round} reached step {reached:,}. "
-        "Unless the program counts anew in each epoch or phase, that work is lost. The likely cause: no checkpoint "
-        "is loaded. The script may not look for one, or look in another folder, or none was saved yet. "
+        f"Round {{round}} begins at step {{step}}, although round {{last_round}} reached step {{reached:,}}. Unless "
+        "the program resets its step count in each epoch or phase, that work is lost. The likely cause: no "
+        "checkpoint is loaded. The script may not look for one, or look in another folder, or none was saved yet. "
         f"{see('It starts from step 0')}"
     )
 
@@ -110,7 +110,7 @@ class NodeSuperseded(Event):
     """The others formed a new round without this node."""
 
     level = logging.WARNING
-    template = "The job has gone on without this node, which is in round {round}: {reason}"
+    template = "The job has continued without this node, which is in round {round}: {reason}"
 
     round: int
     """The round that this node is in."""
@@ -167,7 +167,7 @@ class StoreLost(Event):
 
     def _text(self) -> str:
         lost = f"This node cannot reach the {self.backend} store"
-        workers = "; its workers go on" if self.at_work else ""
+        workers = "; its workers keep running" if self.at_work else ""
         retries = f"; retrying for {self.patience:.0f} s" if self.patience > 0 else ""
         return f"{lost}{workers}{retries}: {self.error}"
 

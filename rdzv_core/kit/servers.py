@@ -310,7 +310,9 @@ def serve(
         server = make(host=given.host, port=given.port)
         with server:
             if "@" not in server.endpoint and not is_loopback(given.host):
-                sys.stderr.write("There is no password: whoever reaches this address can read and change everything.\n")
+                sys.stderr.write(
+                    "There is no password: anyone who can reach this address can read and change everything.\n"
+                )
             sys.stdout.write(f"ready at {server.endpoint}\n")
             sys.stdout.flush()
             while server.pid is not None:

@@ -79,7 +79,7 @@ class StoreTLS:
             raise RendezvousConnectionError(f"TLS is required, but {store} has none: {cause}.", permanent=True)
         if not self._has_warned:
             self._has_warned = True
-            logger.warning("Whoever reaches %s can read and write it, since it has no TLS: %s.", store, cause)
+            logger.warning("Anyone who can reach %s can read and write it, since it has no TLS: %s.", store, cause)
 
     def export(self, arguments: Mapping[str, str]) -> None:
         """Put the key of ``arguments`` into the environment, where torch finds it in workers. Remove the last one."""

@@ -25,7 +25,7 @@ _EXPECTED: dict[Kind, str] = {
     "integer": "a whole number",
     "flag": "true or false",
     "choice": "one of",
-    "text": "a text that is not empty",
+    "text": "a non-empty string",
     "ports": "a port, or a range of ports such as 29500-29599",
 }
 _PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")
@@ -77,9 +77,9 @@ class Option:
     def __post_init__(self) -> None:
         for name in (self.name, *self.aliases):
             if not re.fullmatch(r"[a-z][a-z0-9_]*", name):
-                raise ValueError(f"An option cannot be named '{name}'; use small letters, digits and '_'.")
+                raise ValueError(f"An option cannot be named '{name}'; use lowercase letters, digits and '_'.")
             if name in RESERVED:
-                raise ValueError(f"An option cannot be named '{name}': torch takes that name for itself.")
+                raise ValueError(f"An option cannot be named '{name}': torch reserves that name.")
         if bool(self.choices) != (self.kind == "choice") and self.kind != "duration":
             raise ValueError(f"Option '{self.name}': choices and kind 'choice' come together.")
         if {self.minimum, self.above, self.maximum} != {None} and self.kind not in ("duration", "integer"):

@@ -77,14 +77,14 @@ def test_nodes_can_meet(redis: RedisServer, examine, capsys: pytest.CaptureFixtu
     status, found = examine(f"redis://localhost:{redis.port}")
     assert status == 0
     assert found[:4] == [
-        ("ok", "name", "The name 'localhost' leads to 127.0.0.1. DNS took N ms."),
+        ("ok", "name", "The name 'localhost' resolves to 127.0.0.1. DNS took N ms."),
         ("ok", "port", f"This node can connect to localhost:{redis.port}."),
         ("ok", "address", "Other nodes reach this one at 127.0.0.1. Reverse DNS for it took N ms."),
         ONLY_HERE,
     ]
-    assert found[4] == ("ok", "access", "The store answers, and lets this node in (backend 'redis').")
+    assert found[4] == ("ok", "access", "The store answers, and accepts this node (backend 'redis').")
     assert [finding for finding in found if finding[1] != "torchrun"][-3:] == [
-        ("ok", "run key", "Nodes ignore what others write, because a run key is set."),
+        ("ok", "run key", "A run key is set, so nodes ignore unsigned data."),
         ("ok", "latency", "A call to the store takes N ms, the median of 9."),
         ("ok", "round trip", "A node joined a trial run, and left it."),
     ]
@@ -131,7 +131,7 @@ def test_an_unknown_name(examine):
     status, found = examine("redis://zeta.invalid")
     (level, check, text), *others = found
     assert (status, level, check, others) == (1, "failure", "name", [])
-    assert text.startswith("This node does not find the name 'zeta.invalid': ")
+    assert text.startswith("This node cannot resolve the name 'zeta.invalid': ")
 
 
 @pytest.mark.parametrize("scheme", ["redis", "etcd"])

@@ -26,7 +26,7 @@ NOTICED = {
     "terminal_state>last_state": "the agent's exit barrier",
     r"result.=.agent\.run\(\)>agent.run()": "how the launcher ends",
     r"rdzv_handler\.shutdown>rdzv_handler.close": "how the launcher ends",
-    r"\brun_id\b>job_id": "how the launcher makes up a run id",
+    r"\brun_id\b>job_id": "how the launcher generates a run id",
     "_remaining_restarts>_left": "how the agent watches its workers how workers learn of restarts",
     "subprocess_handlers>children": "the processes of the workers",
     "_pcontext>_processes": "where workers record their errors",

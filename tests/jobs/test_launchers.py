@@ -190,7 +190,7 @@ def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_o
     changed = start(job, "changed", STATIC, 1, *training(job), "--linger=0")
     assert job.statuses("early", "changed") == {"early": 1, "changed": 1}
     assert "run like_nccl.py, and this node would run obedient.py" in early.log()
-    assert "this node would run it with other arguments" in changed.log()
+    assert "this node would run it with different arguments" in changed.log()
     assert (early.lives(), changed.lives()) == (0, 0)
 
     start(job, "right", STATIC, 1)
@@ -207,10 +207,10 @@ def test_a_program_that_dials_the_typed_master_gets_a_warning(job):
     first = start(job, "first", STATIC, 0, str(WORKERS / "snippet.py"), program)
     start(job, "other", STATIC, 1, "--no-python", "true")
     job.wait(lambda: "is open" in first.log(), "a wait for the port")
-    assert "dials the typed master" not in first.log()
+    assert "the master address on the command line" not in first.log()
     (job.folder / "dial").touch()
     job.expect_to_end_well()
-    assert f"dials the typed master {job.endpoint}" in first.log()
+    assert f"connects to {job.endpoint}, the master address on the command line" in first.log()
 
 
 HANGS_ONCE = """
@@ -282,7 +282,7 @@ def test_a_second_job_of_one_node_with_the_same_port_gets_a_free_one(job):
     second, told = job.run("second", [*launcher, ""]), job.run("told", [*launcher, "", f"tcp://{job.endpoint}"])
     assert job.statuses("second", "told") == {"second": 0, "told": 1}
     assert first.progress()[0]["master"] == job.endpoint != second.progress()[0]["master"]
-    assert ["cannot have port" in node.log() for node in (first, second, told)] == [False, True, True]
+    assert ["cannot use port" in node.log() for node in (first, second, told)] == [False, True, True]
     assert "Pass env://" in told.log()
 
 
@@ -331,14 +331,15 @@ def test_a_job_of_one_node_and_a_launcher_in_a_worker_keep_torchs_rendezvous(job
 
 
 TIMEOUTS = {"RDZV_HANG_TIMEOUT": "5m", "RDZV_STALL_TIMEOUT": "1h"}
+NO_OVERRIDE = {"RDZV_OVERRIDE": "", "RDZV_RUN_ID": ""}
 NAMED = "--rdzv-backend=rdzv-c10d --rdzv-endpoint=localhost:0 --rdzv-id=one"
 
 
 @pytest.mark.parametrize(
     ("flags", "variables", "second_line"),
     [
-        (NAMED, {"RDZV_OVERRIDE": ""}, "joins run"),
-        (NAMED, {"RDZV_OVERRIDE": "", **TIMEOUTS}, "joins run"),
+        (NAMED, NO_OVERRIDE, "joins run"),
+        (NAMED, NO_OVERRIDE | TIMEOUTS, "joins run"),
         ("--standalone", {"RDZV_MAX_RESTARTS": "1"}, "RDZV_OVERRIDE replaces .* checkpoint"),
         ("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint"),
     ],
@@ -349,7 +350,7 @@ def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, sec
     job.expect_to_end_well()
     lines = [line for line in node.log().splitlines() if line.startswith("[rdzv]")]
     *start, _end = (line for line in lines if not re.search("wait|next round", line, re.IGNORECASE))  # a busy host
-    assert len(start) == 3
+    assert len(start) == 3, "\n".join(start)
     assert all(map(re.search, ["backend 'c10d'", second_line, "Round 1 begins"], start)), start
 
 

@@ -33,7 +33,7 @@ def run(job_over_any_store: MakeJob):
         for number, name in enumerate(names, 1):
             job.local_addr = f"127.0.0.{number}"
             job.start(name)
-            job.wait(lambda: job.backend != "rdzv-c10d" or host(job), "the store")
+            job.wait(lambda: job.backend != "rdzv-c10d" or nnodes == "1" or host(job), "the store")
         job.wait(lambda: all(node.progress("ready") for node in job.nodes.values()), "all workers")
         return job, *job.nodes.values()
 
@@ -159,7 +159,7 @@ def test_a_second_job_with_the_default_id_is_refused_and_a_spare_is_not(run):
     spare, other = job.start("spare"), job.start("other", "--another-experiment")
     assert job.statuses("other") == {"other": 1}
     assert "Give each job its own --rdzv-id" in other.log()
-    says(job, spare, "If it is a job of its own")
+    says(job, spare, "If this is a separate job")
     ends(a)
     job.expect_to_end_well("a", "spare")
     assert "which has ended without it" in spare.log()
@@ -168,18 +168,18 @@ def test_a_second_job_with_the_default_id_is_refused_and_a_spare_is_not(run):
 def test_a_spare_whose_command_no_member_has_run_does_not_exit_with_0(run):
     job, a = run("1", "a")
     spare, other = job.start("spare"), job.start("other", "--another-experiment")
-    says(job, other, "have another command")
+    says(job, other, "have a different command")
     says(job, spare, "is a spare")
     ends(a)
     assert job.statuses() == {"a": 0, "spare": 0, "other": 1}
     assert "this node's program has not run" in other.log()
-    assert "another command" not in spare.log()
+    assert "different command" not in spare.log()
 
 
 def test_a_spare_with_another_command_may_be_needed(run):
     job, a = run("1", "a")
     other = job.start("other", "--its-own-argument")
-    says(job, other, "have another command")
+    says(job, other, "have a different command")
     a.kill()
     job.wait(lambda: other.progress("ready"), "its worker")
     ends(other)
@@ -193,4 +193,4 @@ def test_a_spare_may_differ_if_the_members_do(job_over_any_store: MakeJob):
     says(job, spare := job.start("spare", "--shard=spare"), "is a spare")
     ends(a), ends(b)
     job.expect_to_end_well()
-    assert "another command" not in spare.log()
+    assert "different command" not in spare.log()

@@ -22,7 +22,7 @@ pytestmark = [
 ]
 
 PAGE = Path(__file__).parents[2] / "docs" / "resumable.md"
-LAST_LINE = "The training of run '{}' has left out about {} samples after a restart. See docs/resumable.md."
+LAST_LINE = "The training of run '{}' has skipped about {} samples after a restart. See docs/resumable.md."
 
 COMMON = """
 import glob, os, signal, sys, threading, torch
@@ -131,7 +131,7 @@ def expect_warning(job: Job, names: str, left_out: int) -> None:
         assert warning in PAGE.read_text()
         assert "A STEP BEGINS" not in node.log().partition("Round 2 begins")[2].split(warning)[0]
         last = node.log().splitlines()[-2].partition(" WARNING ")[2]
-        assert (last == LAST_LINE.format(job.run_id, left_out)) if left_out else "has left out" not in last
+        assert (last == LAST_LINE.format(job.run_id, left_out)) if left_out else "has skipped" not in last
     events = [event for event in history(job.endpoint, job.run_id, "redis") if event["event"] == "training_changed"]
     assert (events[0]["round"], events[0]["left_out"]) == (2, left_out)
     assert events[0]["reason"] in warning

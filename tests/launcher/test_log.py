@@ -60,9 +60,9 @@ SCENES = {
         [
             *START,
             "WARNING Restarting the workers of round 1 (lost: gpu-2 (rank 1)).",
-            "INFO Round 2 has other nodes (new: gpu-3; gone: gpu-2).",
+            "INFO Round 2 has different members (new: gpu-3; gone: gpu-2).",
             SECOND,
-            "INFO Round 2 progresses: the restart cost 35.0 s, and 12 steps to do again.",
+            "INFO Round 2 progresses: the restart cost 35.0 s, and 12 steps to repeat.",
             "INFO Succeeded after 2 rounds in 10 min; 35 s were lost to 1 restart.",
         ],
     ),
@@ -90,7 +90,7 @@ SCENES = {
             *ends(9, 1, "failed", f"{CRASH}; no restart was left"),
         ],
         "failed",
-        [*START, f"WARNING Round 1 cannot go on, and a node has no restart left ({CRASH})."],
+        [*START, f"WARNING Round 1 cannot continue, and a node has no restart left ({CRASH})."],
     ),
     "a better cause is news": (
         [

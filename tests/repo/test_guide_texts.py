@@ -30,14 +30,14 @@ def test_only_the_helper_names_an_entry_and_always_by_a_literal():
 @pytest.mark.parametrize(
     "words",
     [
-        "Started with another --nnodes, and not counted",
+        "Started with a different --nnodes, and not counted",
         "A lost node needs a replacement",
         "next round cannot start yet",
         "a job of fixed size waits for no replacement",
         "gives up round",
         "cannot reach rank 0",
         "has finished, and waits for the end of round",
-        "has gone on without this node",
+        "has continued without this node",
         "has stalled",
         "ends to admit",
         "changes the training",

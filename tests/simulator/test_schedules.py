@@ -103,5 +103,5 @@ def test_a_node_that_is_seated_at_its_deadline_keeps_its_record_on_a_slow_store(
     plan = Plan(seed=5763, nodes=nodes, min_nodes=1, max_nodes=5, collective="independent", faults=faults, **times)
     outcome = play(replace(plan, last_call=1.0, regroup=0.5), transcript=True)
     assert outcome.ok, story(outcome)
-    assert [line for line in outcome.transcript if "was seated at the last moment" in line]
+    assert [line for line in outcome.transcript if "got a rank just before the timeout" in line]
     assert not [line for line in outcome.transcript if "NOT KNOWN" in line]

@@ -67,7 +67,7 @@ def _drain(given: Namespace) -> None:
                 node.node_id or node.host for node in nodes_named(given.node, seen.kept_out) if node.state == "drained"
             ]
             if not drained:
-                raise ValueError(f"Run '{given.run}' does not keep '{given.node}' out.")
+                raise ValueError(f"Run '{given.run}' has not drained '{given.node}'.")
             undo_drain(handler.backend, *drained)
             _say(f"'{given.node}' may join run '{given.run}' again. Start its launcher if it has exited.")
             return
@@ -125,7 +125,7 @@ def free_command(parser: ArgumentParser) -> Action:
 def _free(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         seen = look(handler.backend)
-        _confirm(given, f"Delete what the store holds of run '{given.run}'? {seen.sentence}")
+        _confirm(given, f"Delete the stored data of run '{given.run}'? {seen.sentence}")
         handler.backend.forget()
     _say(f"Run '{given.run}' and its history are deleted.")
 
@@ -152,7 +152,7 @@ def _confirm(given: Namespace, question: str) -> None:
     if given.yes:
         return
     if not sys.stdin.isatty():
-        raise ValueError("This needs a yes, and there is no terminal to ask on: add --yes.")
+        raise ValueError("This command needs confirmation, but there is no terminal: add --yes.")
     try:
         agreed = input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
     except EOFError:  # Ctrl-D

@@ -313,8 +313,8 @@ def _encode(value: object, form: type[_Form], limit: int, what: str, **stored: o
 
 def _unfit(what: str, why: str) -> RendezvousStateError:
     return RendezvousStateError(
-        f"The {what} that this node would write could not be read by the others ({why}). Check what --local-addr, "
-        f"--rdzv-conf and hook plugins say of this node."
+        f"The {what} that this node would write could not be read by the others ({why}). Check the values from "
+        "--local-addr, --rdzv-conf and hook plugins."
     )
 
 

@@ -117,7 +117,7 @@ class NodeLog:
                 self._cause = event.reason
                 return logging.WARNING if event.cause in _FAULTS else event.level, event.sentence
             case RoundDecided() if event.round > 1 and event.changes:
-                return event.level, f"Round {event.round} has other nodes ({event.changes})."
+                return event.level, f"Round {event.round} has different members ({event.changes})."
             case NodeLeft():
                 return self._last_line(event.sentence)
             case RoundDecided() | MembersLost() | NodeDrained():

@@ -187,7 +187,7 @@ def test_a_name_that_dns_does_not_know(open_source):
 def test_a_name_that_dns_does_not_know_yet_is_resolved_again(open_source, here, caplog):
     port = here.rpartition(":")[2]
     source = open_source(f"localhost.localdomain:{port}", Pretended("127.0.0.1", "::1", late=3), is_host=None)
-    with caplog.at_level(logging.INFO, "rdzv_core.c10d"):
+    with caplog.at_level(logging.DEBUG, "rdzv_core.c10d"):
         connect(source, 60.0).set("key", b"value")
     assert source.hosts
     assert any("does not yet host the store" in line for line in logged(caplog))

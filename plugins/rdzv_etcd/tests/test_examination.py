@@ -63,7 +63,7 @@ def test_a_right_to_the_runs_of_others(guarded_etcd, examine):
     status, said = examine(f"etcd://wide:secret@{guarded_etcd.endpoint}")
     assert status == 0
     assert "warning  rights      The user 'wide' may read keys outside 'rdzv/'" in said
-    assert "'etcdctl user get wide --detail' lists its rights." in said
+    assert "'etcdctl user get wide --detail' lists its permissions." in said
 
 
 def test_a_right_is_missing(guarded_etcd, trainer, examine):

@@ -55,7 +55,7 @@ def test_all_faults_are_named(check, tmp_path: Path):
     reason = check(
         command=command, memory="999TiB", shm="999T", disk="9999T", disk_path=tmp_path, folders=tmp_path / "gone"
     )
-    assert reason.startswith("it is not fit (command: ib0 is down; memory: ")
+    assert reason.startswith("it is unhealthy (command: ib0 is down; memory: ")
     for part in ("available, 1,022,976.00 GiB needed", "free in /dev/shm", f"free in {tmp_path}", "gone (No such file"):
         assert part in reason
 
@@ -75,7 +75,7 @@ def test_which_failures_of_a_command_may_pass(check, tmp_path: Path, status: int
 
 @pytest.mark.parametrize("command", ["sleep 999", "yes", "trap '' TERM; sleep 999 | cat"])
 def test_a_command_without_an_end_has_failed(check, command: str):
-    assert check(command=command, timeout=0.2) == "it is not fit (command: no answer within 0.2 s)"
+    assert check(command=command, timeout=0.2) == "it is unhealthy (command: no answer within 0.2 s)"
 
 
 @pytest.mark.parametrize(("text", "size"), [("1G", 10**9), ("1.5 GiB", 3 * 2**29), ("8Mi", 2**23), ("2kb", 2000)])
@@ -109,12 +109,12 @@ def test_a_size_needs_a_unit(check):
 )
 def test_gpus(check, install, gpus: list | None, fault: str | None):
     install(gpus)
-    assert check(gpus=2) == (fault and f"it is not fit (GPUs: {fault})")
+    assert check(gpus=2) == (fault and f"it is unhealthy (GPUs: {fault})")
 
 
 def test_links_that_all_gpus_lack(check, install):
     install([WELL, {}])
-    assert check(gpus=1, nvlinks=18) == "it is not fit (GPUs: GPU 0 has 2 of 18 NVLinks)"
+    assert check(gpus=1, nvlinks=18) == "it is unhealthy (GPUs: GPU 0 has 2 of 18 NVLinks)"
 
 
 @pytest.mark.parametrize(

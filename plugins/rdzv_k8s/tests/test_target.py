@@ -44,7 +44,7 @@ def test_the_pod_completes_the_endpoint(account, text, endpoint, token):
     [
         ("", "only set in a pod"),
         ("http://localhost:1", "localhost:1/NAMESPACE"),
-        ("k8s://localhost/a/../b", "is no namespace"),
+        ("k8s://localhost/a/../b", "is not a valid namespace"),
         ("https://sesame@localhost", "takes no user"),
     ],
 )

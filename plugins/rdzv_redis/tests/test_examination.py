@@ -13,7 +13,7 @@ from rdzv_core.endpoint import Endpoint
 
 from .conftest import ACL_PASSWORD, ACL_USER
 
-OPEN = "warning  password    The server lets everybody in without a password: all who reach it can stop jobs."
+OPEN = "warning  password    The server accepts clients without a password: anyone who can reach it can stop jobs."
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def test_a_user_with_any_password(own_server, change_user, elsewhere, examine):
     assert "warning  password" not in examine(where)[1]
     change_user("nopass")
     said = examine(where)[1]
-    assert "warning  password    The server lets the user 'trainer' in with any password." in said
+    assert "warning  password    The server accepts the user 'trainer' with any password." in said
 
 
 @pytest.mark.parametrize(

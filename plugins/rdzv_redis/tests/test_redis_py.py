@@ -81,7 +81,7 @@ def test_a_client_of_a_cluster_remaps_addresses(connect, cluster, run_id):
         (lambda: redis.Redis(redis_connect_func=print), {}, "setting redis_connect_func"),
         (redis.Redis, {"redis_password": "word"}, "Set it on the client"),
         (object, {}, "Expected an endpoint"),
-        (lambda: "rediss://db?ssl_password=word", {}, "ssl_password, which only a client"),
+        (lambda: "rediss://db?ssl_password=word", {}, "ssl_password, which needs a redis-py client"),
         (str, {"credential_provider": "no_such_module:Tokens"}, "No module named"),
         (str, {"credential_provider": "builtins:object"}, "get_credentials"),
         (str, {"credential_provider": f"{__name__}:Tokens", "redis_password": "word"}, "Remove one"),

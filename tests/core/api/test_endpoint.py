@@ -121,7 +121,7 @@ def test_lists():
     several = parse("h1:1,[2001:db8::1],h3", allow_list=True)
     assert [str(a) for a in several.addresses] == ["h1:1", "[2001:db8::1]:6379", "h3:6379"]
     assert str(parse("redis://u:p@h1,h2:2/0", allow_list=True)) == "redis://u:***@h1:6379,h2:2/0"
-    with pytest.raises(ValueError, match="a comma too many"):
+    with pytest.raises(ValueError, match="an extra comma"):
         parse("h1:1,", allow_list=True)
 
 

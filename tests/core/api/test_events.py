@@ -203,8 +203,8 @@ class TestEveryEvent:
         (
             events.RoundAwaited,
             {"here": 1, "present": ("gpu-a",), "others": ("gpu-b",), "patience": 90.0},
-            "Run 'job-7' waits for 2 more nodes: 1 of at least 3 are here (gpu-a). Started with another --nnodes, and "
-            "not counted: gpu-b. Giving up in 90 s.",
+            "Run 'job-7' waits for 2 more nodes: 1 of at least 3 are here (gpu-a). Started with a different --nnodes, "
+            "and not counted: gpu-b. Giving up in 90 s.",
         ),
         (
             events.RoundDecided,
@@ -249,7 +249,7 @@ class TestEveryEvent:
         (
             events.StoreLost,
             {},
-            "This node cannot reach the redis store; its workers go on; retrying for 300 s: connection refused.",
+            "This node cannot reach the redis store; its workers keep running; retrying for 300 s: connection refused.",
         ),
         (
             events.StoreLost,

@@ -329,7 +329,7 @@ def test_a_secret_is_never_shown():
     assert "hunter2" not in describe(values) + repr(values)
     assert "password=*** (config)" in describe(values)
     assert "hunter2" not in refusal({"pasword": "hunter2"})
-    assert refusal({"password": 5}) == "Option 'password': the value given is not a text that is not empty."
+    assert refusal({"password": 5}) == "Option 'password': the value given is not a non-empty string."
     assert "hunter2" not in refusal({"db": "redis://u:hunter2@h"})
 
 
@@ -356,15 +356,15 @@ def test_doubts():
 
 @pytest.mark.parametrize("name", ["backend", "endpoint", "run_id", "min_nodes", "max_nodes", "local_addr"])
 def test_names_that_torch_takes_cannot_be_declared(name: str):
-    with pytest.raises(ValueError, match="torch takes that name"):
+    with pytest.raises(ValueError, match="torch reserves that name"):
         Option(name=name, kind="text", sentence="x")
-    with pytest.raises(ValueError, match="torch takes that name"):
+    with pytest.raises(ValueError, match="torch reserves that name"):
         Option(name="x", aliases=(name,), kind="text", sentence="x")
 
 
 @pytest.mark.parametrize("name", ["", "Big", "a-b", "1a", "a b"])
 def test_names_are_plain(name: str):
-    with pytest.raises(ValueError, match="small letters"):
+    with pytest.raises(ValueError, match="lowercase letters"):
         Option(name=name, kind="text", sentence="x")
 
 

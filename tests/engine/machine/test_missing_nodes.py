@@ -55,8 +55,8 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
         ),
         (
             view(record("a"), record("b", min_nodes=3, max_nodes=3)),
-            "waiting: 1 of at least 2 nodes (a (host-a, pid 7)); with another --nnodes than 2:4: 1 (b "
-            "(host-b, pid 7)). Start all nodes with the same --nnodes.",
+            "waiting: 1 of at least 2 nodes (a (host-a, pid 7)); with an --nnodes other than 2:4: 1 (b (host-b, pid "
+            "7)). Start all nodes with the same --nnodes.",
         ),
         (
             view(record("a", claim=Claim(round=9, round_id="elsewhere")), record("b")),

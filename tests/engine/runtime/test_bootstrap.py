@@ -309,7 +309,7 @@ def test_when_all_allowed_ports_are_taken_the_error_says_how_many_it_takes(free_
         with pytest.raises(RendezvousConnectionError) as told:
             guest.joins().result(within=SOON)
     text = told.value.message
-    assert f"no port of bootstrap_ports ({free_ports[0]}-{free_ports[1]}) can be had on this machine" in text
+    assert f"no port of bootstrap_ports ({free_ports[0]}-{free_ports[1]}) is free on this machine" in text
     assert "Address already in use" in text
     assert "allow at least two for each agent of a machine" in text
     assert told.value.permanent

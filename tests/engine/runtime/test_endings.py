@@ -339,7 +339,7 @@ def test_a_second_join_of_one_handler_takes_the_place_of_the_first(party: Party)
     first = guest.joins()
     party.seen(guest)
     second = guest.joins()
-    with pytest.raises(RendezvousError, match=r"Another next_rendezvous\(\) of this handler has begun"):
+    with pytest.raises(RendezvousError, match=r"Another next_rendezvous\(\) of this handler was called"):
         first.result(within=SOON)
     (theirs,) = party.meet(other)
     assert {second.result(within=SOON).rank, theirs.rank} == {0, 1}
@@ -367,7 +367,7 @@ def test_leaving_says_whether_the_store_was_told(party: Party):
     party.meet(guests[1])
     guests[1].line.cut = True
     assert not guests[1].handler.leave("it is time", 0.3)
-    assert "left without being able to say so: the store does not answer" in guests[1].handler.story[-1]
+    assert "left without notifying the other nodes: the store does not answer" in guests[1].handler.story[-1]
 
 
 def test_no_thread_outlives_the_handler(party: Party):

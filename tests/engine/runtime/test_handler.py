@@ -150,8 +150,8 @@ def test_an_endpoint_that_no_other_machine_can_reach_is_doubted(backend: MemoryB
     create_handler(None, backend, RendezvousParameters("memory", "", RUN, 1, 2, "10.0.0.7"), endpoint=endpoint)
     assert "on this machine" not in caplog.text
     create_handler(None, backend, RendezvousParameters("memory", "", RUN, 1, 2), endpoint=endpoint)
-    assert "the endpoint 'localhost:6379' is on this machine, so nodes on other machines do not meet" in caplog.text
-    assert "give all nodes one endpoint that all can reach" in caplog.text
+    assert "the endpoint 'localhost:6379' is on this machine, so nodes on other machines cannot find" in caplog.text
+    assert "use an endpoint that all nodes can reach" in caplog.text
 
 
 def test_an_option_by_name_counts_as_the_argument_does(backend: MemoryBackend):

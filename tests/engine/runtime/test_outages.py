@@ -175,10 +175,10 @@ def test_a_fault_of_ours_is_told_to_whoever_waits_and_is_borne(alone: Guest, cap
     with monkeypatch.context() as faulty:
         faulty.setattr(alone.line, "announce", lambda *args: None)
         for _ in range(2):
-            with pytest.raises(RendezvousError, match="met a fault in the code of rdzv_core: TypeError: ") as told:
+            with pytest.raises(RendezvousError, match="hit an internal error in rdzv_core: TypeError: ") as told:
                 alone.handler.next_rendezvous()
             assert type(told.value) is RendezvousError
-    assert caplog.text.count("the code of rdzv_core interrupted the rendezvous") == 1, "the same one is told once"
+    assert caplog.text.count("error in rdzv_core interrupted the rendezvous") == 1, "the same one is told once"
     assert alone.handler.next_rendezvous().world_size == 1
 
 
@@ -189,7 +189,7 @@ def test_an_unusual_exception_of_a_backend_is_a_fault_like_any_other(alone: Gues
 
     with monkeypatch.context() as faulty:
         faulty.setattr(alone.line, "announce", announce)
-        with pytest.raises(RendezvousError, match=f"met a fault .*{kind.__name__}"):
+        with pytest.raises(RendezvousError, match=f"hit an internal error .*{kind.__name__}"):
             alone.handler.next_rendezvous()
     assert alone.handler.next_rendezvous().world_size == 1
 
@@ -213,7 +213,7 @@ def test_a_fault_of_ours_leaves_the_workers_alone_and_the_node_is_heard_of_again
     assert rests.wait(SOON)
     party.lose(guests[1])
     party.until("it is taken for dead", lambda: guests[0].handler.num_nodes_waiting() > 0)
-    assert "A fault in the code of rdzv_core interrupted" in caplog.text
+    assert "An internal error in rdzv_core interrupted" in caplog.text
     assert guests[1].handler.num_nodes_waiting() == 0
     guests[1].line.cut = False
     may_go_on.set()
@@ -240,7 +240,7 @@ def test_a_fault_that_stays_for_a_ttl_ends_the_node_for_the_others(party: Party,
     party.until("its session has ended", lambda: alone.handler._runner.ended)
     party.until("its record is gone", lambda: not party.records)
     for call in (alone.handler.num_nodes_waiting, alone.handler.next_rendezvous):
-        with pytest.raises(RendezvousError, match="met a fault in the code of tests: ZeroDivisionError"):
+        with pytest.raises(RendezvousError, match="hit an internal error in tests: ZeroDivisionError"):
             call()
 
 
@@ -258,4 +258,4 @@ def test_a_watcher_that_breaks_is_told_and_the_node_goes_on(party: Party, caplog
     assert {info.world_size for info in party.meet(*guests)} == {2}
     guests[0].handler.leave("gone")
     party.until("the other is told", lambda: guests[1].handler.num_nodes_waiting() == 1)
-    party.until("it is logged", lambda: "The watcher of the register ended by a fault of its own" in caplog.text)
+    party.until("it is logged", lambda: "The watcher of the register stopped with an internal error" in caplog.text)

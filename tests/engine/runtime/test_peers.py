@@ -354,7 +354,7 @@ def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
 def test_few_files_are_left_to_the_store(rank_0, monkeypatch, caplog):
     monkeypatch.setattr("rdzv_engine.runtime.peers.raise_file_limit", lambda: 1024)
     assert [rank_0.peers.listen("127.0.0.1", 500) for _ in range(2)] == [0, 0]
-    assert caplog.text.count("it may have 1024 open files, and 500 nodes need 1564") == 1
+    assert caplog.text.count("it is limited to 1024 open files, and 500 nodes need 1564") == 1
 
 
 def test_a_lack_of_files_is_said_once_and_members_are_accepted_later(launcher, rank_0, monkeypatch, caplog):

@@ -134,7 +134,7 @@ def test_a_child_of_fork_neither_hangs_nor_speaks_for_its_parent():
 def test_a_handler_in_a_child_of_fork_says_where_it_lives():
     status, said, errors = run(f"{FORK}\nhandler.next_rendezvous(); child('handler.next_rendezvous()')")
     assert (status, said.splitlines()[0]) == (0, "child 1")
-    assert "lives in the process that made it, not in this child of fork()" in errors
+    assert "belongs to the process that created it, not to this child of fork()" in errors
 
 
 def test_a_handler_that_was_made_before_the_fork_and_not_used_works_in_the_child():

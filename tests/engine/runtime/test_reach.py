@@ -95,6 +95,6 @@ def test_a_node_raises_its_soft_limit_on_open_files():
 @pytest.mark.needs_torch
 def test_a_rank_0_without_a_file_for_each_member_ends(monkeypatch):
     monkeypatch.setattr(bootstrap, "raise_file_limit", lambda: 1024)
-    with pytest.raises(RendezvousConnectionError, match=r"may have 1024 open files.* 2000 nodes.*ulimit") as told:
+    with pytest.raises(RendezvousConnectionError, match=r"limited to 1024 open files.* 2000 nodes.*ulimit") as told:
         tcp().host(replace(seat(1), world=2000))
     assert told.value.permanent

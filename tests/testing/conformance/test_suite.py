@@ -143,7 +143,7 @@ def test_a_call_that_hangs_fails_the_test_by_name(tmp_path: Path, member: str, w
 
 
 def test_a_weakness_in_no_law_is_refused():
-    with pytest.raises(TypeError, match="declares a weakness in 'test_nothing', but there is no such law"):
+    with pytest.raises(TypeError, match="declares a weakness in 'test_nothing', but there is no such conformance test"):
         type("TestMine", (RegisterConformance,), {"weaknesses": {"test_nothing": "a typing error"}})
 
 

@@ -28,7 +28,7 @@ def check_capacity(nodes: int, workers: int, ports: range | None) -> Iterator[Fi
 
 def _check_files(nodes: int, workers: int) -> Finding:
     limit, needed = raise_file_limit(), files_of_rank_0(nodes, workers)
-    text = f"Rank 0 needs {needed} open files for {nodes} nodes and {nodes * workers} workers; it may have {limit}."
+    text = f"Rank 0 needs {needed} open files for {nodes} nodes and {nodes * workers} workers; its limit is {limit}."
     if needed <= limit:
         return Finding(level="ok", check="files", text=text)
     is_hopeless = 2 * nodes > limit  # even with one worker each, and no connections between launchers

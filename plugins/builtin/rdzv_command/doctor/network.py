@@ -38,13 +38,13 @@ def _check_name(host: str) -> Finding:
         return Finding(
             level="failure",
             check="name",
-            text=f"This node does not find the name '{host}': {answer.strerror or answer}.",
+            text=f"This node cannot resolve the name '{host}': {answer.strerror or answer}.",
             advice="Correct the name, or give an IP address.",
         )
     addresses = [*dict.fromkeys(str(entry[4][0]) for entry in answer)]
     if addresses == [host]:
         return Finding(level="ok", check="name", text=f"{host} is an address, and needs no DNS.")
-    text = f"The name '{host}' leads to {', '.join(addresses)}. DNS took {duration(took)}."
+    text = f"The name '{host}' resolves to {', '.join(addresses)}. DNS took {duration(took)}."
     advice = f"Each connection waits for this. Repair DNS, or add '{addresses[0]} {host}' to /etc/hosts on every node."
     return warn_if(took >= SLOW_DNS, "name", text, advice)
 

@@ -23,7 +23,7 @@ def check_access(backend: CoordinationBackend) -> Iterator[Finding]:
     """Check that the store accepts this node."""
     backend.get_state()
     yield Finding(
-        level="ok", check="access", text=f"The store answers, and lets this node in (backend '{backend.name}')."
+        level="ok", check="access", text=f"The store answers, and accepts this node (backend '{backend.name}')."
     )
 
 
@@ -36,7 +36,7 @@ def check_run_key(endpoint: Endpoint | None, own: str, has_key: bool) -> Iterato
     """Warn if other machines reach the store, and no run key is set."""
     is_open = bool(own) and not is_loopback(own)  # a store at localhost may be open to others
     if has_key:
-        yield Finding(level="ok", check="run key", text="Nodes ignore what others write, because a run key is set.")
+        yield Finding(level="ok", check="run key", text="A run key is set, so nodes ignore unsigned data.")
     elif endpoint is not None and (is_open or not endpoint.is_loopback):
         yield Finding(
             level="warning",

@@ -182,7 +182,7 @@ def follow(me: Me, stored: Register | None, known: Register | None, page: PageLo
             return _ended(me, known, known.closed, page)
         return Republish(why=f"the store has lost the register, revision {known.revision}")
     if known is not None and stored.precedes(known):
-        older = f"revision {stored.revision}" if stored.life == known.life else "the life before, which has ended"
+        older = f"revision {stored.revision}" if stored.life == known.life else "the previous job, which has ended"
         return Republish(why=f"the store fell back from revision {known.revision} to {older}")
     if known is not None and stored.life != known.life and (known.closed is not None or stored.after == known.life):
         # This node belongs to a life that has ended: the next one is not for it.
@@ -210,7 +210,7 @@ def _ended(me: Me, register: Register, closed: Closed, page: PageLookup) -> Ende
 
 def _in_round(seat: Seat, register: Register) -> Stay | Superseded:
     if register.life != seat.life:
-        return Superseded(why="the run has begun another life")
+        return Superseded(why="a new job has started with this run id")
     if register.round_id != seat.round_id:
         return Superseded(why=f"round {seat.round} was superseded by round {register.round}")
     return Stay(

@@ -147,9 +147,9 @@ def _why_it_goes_on(counts: Counts) -> str:
         position = min(working, key=lambda position: (position not in behind, position.waits, position.rank))
         return f"rank {position.rank} may be at work{position.sign and f': {position.sign}'}"
     if not counts.is_complete:
-        return "other nodes have not reported a standstill"
+        return "other nodes have not reported a hang"
     if counts.waiting:
-        return "a node that is cut off from the store may be at work"
+        return "a node that is cut off from the store may still be working"
     if any(position.mute for _, position in counts.positions):
         return "all ranks hold the GIL, and may be computing"
-    return "no rank waits for the job itself, as in a collective or for a DataLoader"
+    return "no rank is blocked on another part of the job, such as a collective or a DataLoader"

@@ -26,7 +26,7 @@ def attendance(view: View, rules: Rules, segment: int = 0) -> str:
         parts.append(f"left a moment ago: {len(view.withdrawn)}")
     if others:
         ours = f"{rules.min_nodes}:{rules.max_nodes}"
-        parts.append(f"with another --nnodes than {ours}: {len(others)} ({_named(others)})")
+        parts.append(f"with an --nnodes other than {ours}: {len(others)} ({_named(others)})")
     if leaving:
         parts.append(f"still leaving the run that has ended: {len(leaving)} ({_named(leaving)})")
     if register is not None and standing.inside:

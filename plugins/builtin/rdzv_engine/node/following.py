@@ -133,7 +133,7 @@ class Follower:
 
     def join(self, join: Join) -> None:
         """``next_rendezvous()``."""
-        self.fail(RendezvousError("Another next_rendezvous() of this handler has begun, and takes its place."))
+        self.fail(RendezvousError("Another next_rendezvous() of this handler was called, and replaces this call."))
         now = self._clock.monotonic()
         joining = Joining(promise=join.promise, since=now, deadline=now + join.timeout)
         self.stage = self.workers.end(self.stage).joins(joining)
@@ -193,7 +193,7 @@ class Follower:
         """The join was interrupted: give up the seat, so that the others do not wait for this node."""
         self.fail(RendezvousError("The wait for a round was interrupted."))
         self.stage, self.news = self.stage.leaves(), structs.replace(self.news, waiting=0, restart=None)
-        self._reporter.note("its user was interrupted and does not wait for a round any more")
+        self._reporter.note("the caller was interrupted and no longer waits for a round")
 
     def finish(self, message: Finish) -> None:
         """The workers have succeeded. If those of all members have, so has the job (rule 15)."""

@@ -77,7 +77,7 @@ class JoinTimeout:
         page = yield from read_page(register, self._reporter.node_id)
         if page is None or self._reporter.node_id not in page.ranks:
             return False
-        self._reporter.note("was seated at the last moment; goes on")
+        self._reporter.note("got a rank just before the timeout; continuing")
         self._follower.extend(self._settings.bootstrap_timeout)
         yield from self._stay_present()
         yield from self._follower.react()

@@ -185,7 +185,7 @@ class Losses:
             patience = max(ANSWER_PATIENCE - 2 * OWN_CALLS * delay, ANSWER_CALLS * delay) + self._poll_delay
             due, earliest = self._clock.monotonic() + patience, max(silent.values()) + ANSWER_PATIENCE
             self._questions |= {name: _Question(seq=seq, due=due, earliest=earliest) for name, seq in seqs.items()}
-            self._reporter.note(f"asks whether these silent nodes live: {', '.join(seqs)}")
+            self._reporter.note(f"checks whether these silent nodes are alive: {', '.join(seqs)}")
 
     def _settle(self, questions: dict[str, _Question]) -> Steps[list[Record]]:
         """Check the answers. Withdraw in a later turn, so that a connection that is made meanwhile counts."""

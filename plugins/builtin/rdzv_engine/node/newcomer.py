@@ -113,7 +113,7 @@ class Newcomer:
         self._has_seen_life = not self._suspects.isdisjoint(earlier)
         self._look_at = self._clock.monotonic() + ttl + EXPIRY_DELAY
         if self.is_kept_out and not earlier:
-            what = "other settings" if self._rules != self._settings.rules else "another command or master"
+            what = "other settings" if self._rules != self._settings.rules else "a different command or master address"
             self._reporter.tell(OtherJobFound, difference=what, patience=ttl + EXPIRY_DELAY)
 
     def refusal(self) -> RendezvousStateError:
@@ -126,11 +126,11 @@ class Newcomer:
             )
         elif not self.is_stranger:
             text = (
-                f"Run '{run}' has succeeded, but with another command, working directory or master: this node's "
-                "program has not run. Give each job its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
+                f"Run '{run}' has succeeded, but with a different command, working directory or master address: this "
+                "node's program has not run. Give each job its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
             )
         elif self._kin is Kin.OTHER_COMMAND:
-            ours = "it with other arguments" if job.program in ("", own.program) else own.program
+            ours = "it with different arguments" if job.program in ("", own.program) else own.program
             text = (
                 f"All members of run '{run}' run {job.program or 'their program'}, and this node would run {ours}. "
                 "To join them, start this node with their program and arguments; pass what must differ in an "
@@ -139,14 +139,15 @@ class Newcomer:
             )
         elif own.port and job.port:
             text = (
-                f"Run '{run}' belongs to another job, with the master {job.master}. This command has {own.master}. "
-                "If these are two jobs, give each its own RDZV_RUN_ID. If they are one, give all its nodes the same."
+                f"Run '{run}' belongs to another job, with the master {job.master}. This command has {own.master}. If "
+                "these are two jobs, give each its own RDZV_RUN_ID. If this is one job, give all its nodes the same "
+                "RDZV_RUN_ID."
             )
         else:
             text = (
-                f"Run '{run}' belongs to a job with another command or working directory. Both got this id by default "
-                "or from their launcher, so this node's program has not run. Give each job its own --rdzv-id, or "
-                "RDZV_RUN_ID with RDZV_OVERRIDE."
+                f"Run '{run}' belongs to a job with a different command or working directory, so this node's program "
+                "has not run. Both jobs got this id by default or from their launcher. Give each job its own "
+                "--rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
             )
         if self.is_kept_out and not self._has_seen_life:
             text += f" If that job was just killed, its id is free in {self._rules.ttl:g} s."

@@ -73,7 +73,7 @@ class Requests:
                 yield from self._replica.read()
             register = self._replica.stored
             if close.only_own and not self._owns(register):
-                self._reporter.note("does not close the run: it is in another round, or another life, by now")
+                self._reporter.note("does not close the run: a later round or a new job has started")
                 resolve(close.promise, False)
                 return
             if register is not None and register.closed is not None and (close.only_own or register.closed.by_hand):

@@ -223,7 +223,7 @@ class Session:
                 and isinstance(order, Call)
                 and order.name != "withdraw"
             ):
-                error = RendezvousConnectionError("The time to leave is over.")
+                error = RendezvousConnectionError("Timed out while leaving the run.")
                 continue
             try:
                 answer = yield order
@@ -551,7 +551,7 @@ class Session:
                 self.follower.fail(self._unreachable(now - joining.since))
             self.requests.fail(self._unreachable(now - since), due_by=now)
         if self.leaving is not None and now >= self.leave_by and not self._is_over:
-            self.reporter.note("left without being able to say so: the store does not answer")
+            self.reporter.note("left without notifying the other nodes: the store does not answer")
             self._is_over = True
 
     def _unreachable(self, waited: float) -> RendezvousConnectionError:
@@ -573,8 +573,9 @@ class Session:
         """
         now = self._clock.monotonic()
         fault = RendezvousError(
-            f"The rendezvous of run '{self._settings.run_id}' met a fault in the code of {package}: "
-            f"{type(error).__name__}: {error}. Please report it to the authors of {package}, with the trace in the log."
+            f"The rendezvous of run '{self._settings.run_id}' hit an internal error in {package}: "
+            f"{type(error).__name__}: {error}. Please report it to the authors of {package}, with the traceback from "
+            "the log."
         )
         self._fail_all(fault)
         self.lease.decline("it met a fault of its own")

@@ -142,8 +142,8 @@ class TCPBootstrap:
         needed = STORE_FILES + world + (0 if self._servers else count_open_files())  # the last round's will be closed
         if needed > limit:
             raise RendezvousConnectionError(
-                f"Rank 0 ({self._local_addr}) may have {limit} open files, but needs at least {needed} for {world} "
-                f"nodes, and one more for each worker. {MORE_FILES}",
+                f"Rank 0 ({self._local_addr}) is limited to {limit} open files, but needs at least {needed} for "
+                f"{world} nodes, and one more for each worker. {MORE_FILES}",
                 permanent=True,
             )
 
@@ -156,10 +156,9 @@ class TCPBootstrap:
             last = str(error)  # the error itself would keep our callers' frames alive, and a server in them
         said = f"{self._ports[0]}-{self._ports[-1]}" if self._ports else "any"
         raise RendezvousConnectionError(
-            f"This node is rank 0 and is to open the store of the round, but no port of bootstrap_ports ({said}) can "
-            f"be had on this machine; the last one said: {last}. Each round needs a new one while the one before may "
-            f"still be in use: allow at least two for each agent of a machine, or three "
-            f"with peer_connections.",
+            f"This node is rank 0 and must open the TCPStore of the round, but no port of bootstrap_ports ({said}) is "
+            f"free on this machine; the last error: {last}. Each round needs a new port while the previous one may "
+            "still be in use: allow at least two for each agent of a machine, or three with peer_connections.",
             permanent=True,
         )
 
@@ -201,7 +200,7 @@ class TCPBootstrap:
                 first_line = str(error).partition("\n")[0]
                 raise RendezvousConnectionError(f"{failed}: {first_line}") from error
             raise RendezvousConnectionError(
-                f"{failed}: {difference}. Set TORCH_TCPSTORE_TLS_* alike on all nodes, or on none.", permanent=True
+                f"{failed}: {difference}. Set the same TORCH_TCPSTORE_TLS_* on all nodes, or on none.", permanent=True
             ) from error
 
     def _tls_of(self, seat: Seat) -> dict[str, str]:

@@ -110,7 +110,7 @@ def _doubts_on_reach(params: RendezvousParameters, endpoint: Endpoint | None) ->
     if params.max_nodes == 1 or params.local_addr or endpoint is None or not endpoint.is_loopback:
         return []
     return [
-        f"the endpoint '{endpoint}' is on this machine, so nodes on other machines do not meet this one, or look for "
-        f"rank 0 at their own 127.0.0.1. If there are any, give all nodes one endpoint that all can reach, and "
-        f"--local-addr where a tunnel leads to it."
+        f"the endpoint '{endpoint}' is on this machine, so nodes on other machines cannot find this node. For a job "
+        "on several machines, use an endpoint that all nodes can reach. If the endpoint is a tunnel, set "
+        "--local-addr."
     ]

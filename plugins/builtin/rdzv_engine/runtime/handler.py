@@ -524,8 +524,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._runner.start()
         if not self._runner.is_in_this_process:
             child = RendezvousError(
-                f"This handler of run '{reporter.run_id}' lives in the process that made it, not in this child "
-                f"of fork(). Make a new handler here, or pass the parent's rank and store address to the child."
+                f"This handler of run '{reporter.run_id}' belongs to the process that created it, not to this child "
+                "of fork(). Create a new handler here, or pass the parent's rank and store address to the child."
             )
             raise reporter.sign(child)
         reply: Reply[T] = Reply()

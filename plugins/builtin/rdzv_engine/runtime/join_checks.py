@@ -33,7 +33,7 @@ NEWS_PAUSE = 0.01
 RECHECK_SECONDS = 2.0
 """Seconds after which a node that waits asks its hooks again."""
 
-SHARED_FAULT = "Most hosts fail their checks, so this one stays, and waits up to %.0f s for that to pass: %s."
+SHARED_FAULT = "Most hosts fail their checks, so this one stays, and waits up to %.0f s for the checks to pass: %s."
 
 
 class JoinChecks:

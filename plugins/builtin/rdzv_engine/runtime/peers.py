@@ -148,7 +148,7 @@ class Peers:
         """Accept the launchers of a round with ``world`` members; returns the port, or 0 if that is not possible."""
         limit, needed = raise_file_limit(), files_of_rank_0(world)
         if limit < needed:  # leave the files to the store
-            self._warn_once(f"it may have {limit} open files, and {world} nodes need {needed}")
+            self._warn_once(f"it is limited to {limit} open files, and {world} nodes need {needed}")
             return 0
         return self._do(self._listen, address) or 0
 

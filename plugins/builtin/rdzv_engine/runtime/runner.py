@@ -257,7 +257,7 @@ class Runner:
         package = _package_at_fault(error)
         if repr(error) not in self._logged_faults:
             self._logged_faults.add(repr(error))
-            logger.exception("A fault in the code of %s interrupted the rendezvous; it goes on", package)
+            logger.exception("An internal error in %s interrupted the rendezvous, which continues", package)
             logger.warning("The last messages of this node, oldest first:\n%s", self.session.trace)
         self.session.handle_fault(error, package)
         time.sleep(FAULT_PAUSE)

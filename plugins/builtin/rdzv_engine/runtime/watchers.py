@@ -124,7 +124,7 @@ def _start(what: str, follow: Callable[[], None]) -> None:
             follow()
         except Exception:
             logger.exception(
-                "The watcher of the %s ended by a fault of its own. From now on this node sees changes only at its "
+                "The watcher of the %s stopped with an internal error. From now on this node sees changes only at its "
                 "keep-alives. Please report it.",
                 what,
             )

@@ -42,7 +42,7 @@ class Joining:
         patience = 2 * handler.options["bootstrap_timeout"]
         limit = handler.settings.timeout.join.total_seconds()
         deadline = self._clock() + limit
-        cause = "a member did not come. Check the firewall between the nodes, and their logs"
+        cause = "a member did not connect. Check the firewall between the nodes, and their logs"
         kind: Restart | None = None
         info = handler.next_rendezvous()
         while True:

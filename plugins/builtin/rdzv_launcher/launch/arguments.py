@@ -47,7 +47,7 @@ def choose_run_id(params: Any) -> str:
         return of_slurm
     if is_empty:
         text = (
-            "The run id is empty, so torch makes up another one on each node, and the nodes would never meet. "
+            "The run id is empty, so torch generates a different one on each node, and the nodes would never meet. "
             f"{_GIVE_AN_ID}. If you wrote a variable there, it is not set."
         )
         raise OptionError([text])
@@ -58,8 +58,8 @@ def warn_of_idle_spare(event: Event) -> None:
     """For a run with a default id: jobs that differ only in their environment look like one job with spares."""
     if isinstance(event, NodeSpare) and event.admitted_in is None:
         logger.warning(
-            "This node only waits as a spare of run '%s', which has its id by default. If it is a job of its own, "
-            "give it another --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE.",
+            "This node only waits as a spare of run '%s', which uses a default id. If this is a separate job, give it "
+            "its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE.",
             event.run_id,
         )
 
@@ -111,7 +111,7 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
 def check_without_agent(options: OptionValues) -> None:
     """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
     names = [name for name in set_for_launcher(options) if name not in _WORK_WITHOUT_AGENT]
-    problems = [f"Option '{name}' cannot work: no ElasticAgent of torch asks for the round." for name in names]
+    problems = [f"Option '{name}' cannot work: the handler is not used by torch's ElasticAgent." for name in names]
     if not _ONLY_LIMIT_A_WAIT.issuperset(names) and agent.max_restarts() is not None:
         raise OptionError(problems)
     for problem in problems:

@@ -137,8 +137,8 @@ def _turn_away(selector: selectors.BaseSelector, master: Master) -> None:
                     if not has_warned and connection.recv(1):
                         has_warned = True
                         logger.warning(
-                            "A process on %s dials the typed master %s:%d, where no store listens with RDZV_OVERRIDE. "
-                            "If it is a worker, let it use MASTER_ADDR and MASTER_PORT, as env:// does. If it is a "
-                            "launcher, it lacks the variable.",
+                            "A process on %s connects to %s:%d, the master address on the command line. With "
+                            "RDZV_OVERRIDE, no TCPStore listens there. If it is a worker, let it use MASTER_ADDR and "
+                            "MASTER_PORT, as env:// does. If it is a launcher, set RDZV_OVERRIDE for it too.",
                             *(peer[0], master.typed, master.port),
                         )

@@ -81,7 +81,7 @@ class Override:
         """Say how to end the job in place of a restart; nothing if it is set to. ``restarts`` is the typed number."""
         if self.is_single_node:
             crash = f"To end the job at a crash instead, set {MAX_RESTARTS}=0."
-            hang = "After a hang it restarts, by default until five rounds in a row have got no further."
+            hang = "A hang restarts the workers; by default, five hangs in a row without progress end the job."
             has_restarts = restarts if self.max_restarts is None else self.max_restarts
             has_timeout = options["hang_timeout"] or options["stall_timeout"]
             if not has_timeout:
@@ -108,8 +108,8 @@ class Override:
         address = f"tcp://{self.typed_endpoint}"
         if any(str(word).endswith(address) for word in spec.args):
             text = (
-                f"{OVERRIDE} cannot work: the program is told to meet at {address}, but the job's store is not there. "
-                "Pass env:// in the place of that address."
+                f"{OVERRIDE} cannot work: the program's arguments contain {address}, but the job's TCPStore is not "
+                "there. Pass env:// instead of that address."
             )
             raise OptionError([text])
         spec.master_addr = None  # else it wins over the master of each round
@@ -219,9 +219,9 @@ def _read_store(endpoint: str) -> tuple[str, str]:
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from None
     if not backend:
         text = (
-            f"{OVERRIDE} is {mask_endpoint(endpoint)!r}, which does not tell its backend. Write BACKEND://HOST:PORT, "
-            f"the full path of a folder, or {DYNAMIC} to keep the launcher's endpoint. "
-            f"Installed backends: {', '.join(registry.names()) or 'none'}."
+            f"{OVERRIDE} is {mask_endpoint(endpoint)!r}, which does not name a backend. Write BACKEND://HOST:PORT, "
+            f"the full path of a folder, or {DYNAMIC} to keep the launcher's endpoint. Installed backends: "
+            f"{', '.join(registry.names()) or 'none'}."
         )
         raise OptionError([text])
     return backend, endpoint
@@ -241,11 +241,11 @@ def _choose_run_id(
     if run_id := read_job_id(variables):
         return run_id, "from the scheduler"
     if not master.is_local:
-        return f"{master.short_name}:{master.port}", "from the typed master"
+        return f"{master.short_name}:{master.port}", "from the master address"
     text = (
         f"{OVERRIDE} needs a run id, or this job would mix with others on that store. The launcher gives none, no job "
-        f"of Slurm, Kubernetes, SkyPilot or SageMaker was found, and the master '{master.typed or 'localhost'}' may be "
-        f"that of any job. Set {RUN_ID} to the same name on all nodes."
+        f"of Slurm, Kubernetes, SkyPilot or SageMaker was found, and the master '{master.typed or 'localhost'}' is "
+        f"not unique to this job. Set {RUN_ID} to the same name on all nodes."
     )
     raise OptionError([text])
 

@@ -60,8 +60,8 @@ def _keep_port(port: int, stack: ExitStack) -> Relay | None:
         relay = Relay(listen_everywhere(port))
     except OSError as error:
         logger.warning(
-            "This job cannot have port %d of its command (%s), so its workers get a free one in MASTER_PORT. If the "
-            "script sets that port itself, it may mix with another job: stop it, and choose another port.",
+            "This job cannot use port %d from its command line (%s), so its workers get a free one in MASTER_PORT. If "
+            "the script sets that port itself, it may mix with another job: stop it, and choose another port.",
             port,
             os.strerror(error.errno or 0),
         )

@@ -64,5 +64,5 @@ def warn_of_unused_variables(environ: Mapping[str, str]) -> None:
     variables = read_variables(environ)
     for name, option in COMPANIONS.items():
         if name in variables:
-            text = "%s is not used: it counts only where %s replaces a backend. Use %s."
+            text = "%s is not used: it applies only when %s replaces a backend. Use %s."
             logger.warning(text, name, OVERRIDE, option)

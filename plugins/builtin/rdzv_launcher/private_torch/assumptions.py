@@ -318,11 +318,11 @@ AT_START = (
     Assumption(
         _check_launcher,
         "the module of torchrun",
-        "it exits with 1 in place of other statuses, and with 0 if a worker is stuck",
+        "it exits with 1 instead of other exit codes, and with 0 if a worker is stuck",
         ("fail_when_drained",),
     ),
     Assumption(_check_result, "how the launcher ends", "it may exit with 0 if a worker is stuck"),
-    Assumption(_check_made_up_id, "how the launcher makes up a run id", "an empty --rdzv-id is not refused"),
+    Assumption(_check_made_up_id, "how the launcher generates a run id", "an empty --rdzv-id is not refused"),
     Assumption(_check_error_files, "where workers record their errors", "reports of failures lack the exception"),
     Assumption(_check_stderr_files, "where the stderr of workers goes", "an abort may never count against a host"),
     Assumption(_check_loader_signals, "the signal handlers of DataLoader", "SIGTERM to all processes prevents a save"),

@@ -344,7 +344,7 @@ def _let_exit(since: float, facts: Facts, limits: Limits, *, is_ending: bool) ->
         return Wait(until=since)
     idle = limits.exit_timeout if facts.has_workers else min(limits.exit_timeout, limits.kill_timeout)
     until = min(max(since, facts.wrote_at) + idle, since + max(LONGEST_SAVE, idle))
-    situation = "No next round is in sight" if is_ending else "Too few nodes are here for the next round"
+    situation = "No next round is expected" if is_ending else "Too few nodes are here for the next round"
     why = (
         f"{situation}, so the workers get {idle:g} s to end by themselves (exit_timeout), and longer while they write."
     )

@@ -116,8 +116,8 @@ class Leaving:
             pids = some([str(pid) for pid in supervision.workers.abandon()], 8)
             self.leave(None, order.ending.value, kind="unfit")
             error = RendezvousVetoError(
-                f"SIGKILL has not ended these processes of the workers: {pids}. They may hold a card, so this node "
-                f"has left run '{run}'. Check the kernel's log, and restart the host."
+                f"SIGKILL has not ended these processes of the workers: {pids}. They may hold a GPU, so this node has "
+                f"left run '{run}'. Check the kernel's log, and restart the host."
             )
         else:
             self.leave(None, order.ending.value)

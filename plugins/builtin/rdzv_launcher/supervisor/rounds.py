@@ -156,7 +156,7 @@ class Rounds:
         if not self._handler.options["max_rounds_without_progress"] and not self._has_said_loss_is_free:
             self._has_said_loss_is_free = True
             logger.info(
-                "The loss of a node costs none of --max-restarts. To end a job that only loses nodes, set "
+                "The loss of a node does not count toward --max-restarts. To end a job that keeps losing nodes, set "
                 "max_rounds_without_progress."
             )
 

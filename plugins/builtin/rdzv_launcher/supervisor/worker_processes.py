@@ -233,7 +233,8 @@ class WorkerProcesses:
         logger.warning(text, worker.local_rank, worker.family.first, how, failure.text, trace and f"\n{trace}")
         if failure.evidence is Evidence.ABORTED and not worker.stderr.is_readable:
             logger.info(
-                "An abort blames no host unless its error can be read. To allow that, pass --tee=2 to torchrun."
+                "An abort counts as a host failure only if the launcher can read its error message. To allow that, "
+                "pass --tee=2 to torchrun."
             )
 
     def _reap(self, now: float) -> None:
@@ -335,7 +336,7 @@ class WorkerProcesses:
             time.sleep(0.02 if left else 0)
         if left and (ranks := self.kill()):
             logger.warning(
-                "Killing the processes of rank %s: they have outlived the signal.", ", ".join(map(str, ranks))
+                "Killing the processes of rank %s: they are still running after the signal.", ", ".join(map(str, ranks))
             )
 
 

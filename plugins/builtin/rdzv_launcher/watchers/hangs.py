@@ -47,9 +47,14 @@ _BY_LIMIT = "It is reported, and stall_timeout ends it."
 _GAPS = {
     Gap.BLOCKING_WAIT: f"has TORCH_NCCL_BLOCKING_WAIT=1, so torch shows no pending collective. A hang may look like "
     f"a sleep. {_BY_LIMIT}",
-    Gap.CUDA_GRAPHS: f"replays CUDA graphs. Each replay counts as a move, but a hang inside a graph looks like a "
-    f"sleep. {_BY_LIMIT}",
-    Gap.TRANSFERS: "uses send and recv of NCCL, which torch does not count exactly. A hang in one may name no host.",
+    Gap.CUDA_GRAPHS: (
+        "replays CUDA graphs. Each replay counts as progress, but a hang inside a graph looks like a sleep. "
+        f"{_BY_LIMIT}"
+    ),
+    Gap.TRANSFERS: (
+        "uses send and recv of NCCL, which torch does not count exactly. The report of a hang in these calls may not "
+        "name a host."
+    ),
     Gap.SEQUENCE_NUMBERS: "uses a backend without sequence numbers, so its collectives cannot be counted. To end "
     "hangs, report the steps and set stall_timeout.",
 }
@@ -144,12 +149,12 @@ class Hangs(Watcher):
         has_started = scene.now - scene.round.began > max(self._timeout, START_SECONDS)
         for rank, signs in scene.at_work.items():
             for gap in sorted(signs.gaps):
-                yield from self._once(gap, WARNING, f"sees less here: rank {rank} {_GAPS[gap]}")
+                yield from self._once(gap, WARNING, f"is limited in this job: rank {rank} {_GAPS[gap]}")
             if signs.raised_timeout > self._timeout:
                 text = (
                     f"is {show_duration(self._timeout)}, but the script has raised the timeout of its process group "
-                    f"to {show_duration(signs.raised_timeout)}. If ranks wait so long for one that shows no sign of "
-                    "work, raise hang_timeout too, or call worker.progress(pause=SECONDS)."
+                    f"to {show_duration(signs.raised_timeout)}. If ranks may wait this long for an idle rank, raise "
+                    "hang_timeout too, or call worker.progress(pause=SECONDS)."
                 )
                 yield from self._once("timeout", WARNING, text)
             if signs.blindness == "no counters" and Gap.SEQUENCE_NUMBERS not in signs.gaps:
@@ -184,7 +189,7 @@ def _quiet_seconds(signs: Signs, proof: Proof, scene: Scene) -> float:
 def _name_sign(signs: Signs, since: float) -> str:
     """Of the signs after ``since``, say the first in the table."""
     name = next((name for name in _SIGNS if getattr(signs, name) > since), None)
-    return _SIGNS[name].format(signs.doers.get(name, "it")) if name else "its time has just begun"
+    return _SIGNS[name].format(signs.doers.get(name, "it")) if name else "its timeout has just started"
 
 
 def _essence(standstill: Standstill | None) -> object:
@@ -202,6 +207,6 @@ def _say_why(standstill: Standstill, timeout: float) -> Iterator[Action]:
     still = f"No collective of this node has begun or ended for {standstill.seconds:.0f} s"
     if standstill.overdue:
         remedy = "raise stall_timeout, or announce it with worker.progress(pause=SECONDS)"
-        yield Say(INFO, f"{still}, which is the limit of stall_timeout. If that was a healthy pause, {remedy}.")
+        yield Say(INFO, f"{still}, which is the limit of stall_timeout. If this pause was expected, {remedy}.")
     elif standstill.seconds >= timeout and not any(position.works for position in standstill.positions):
-        yield Say(INFO, f"{still}, and no rank shows a sign of work. If that was a healthy pause, raise hang_timeout.")
+        yield Say(INFO, f"{still}, and all ranks are idle. If this pause was expected, raise hang_timeout.")

@@ -22,8 +22,9 @@ class RestartWarning(Watcher):
         self._starts += 1
         if self._starts == 2 and not self._has_steps:
             text = (
-                "The workers start again from the first line of the script. They report no steps, so nobody sees "
-                "whether they resume. If they do not load their last checkpoint, they may overwrite or delete it."
+                "The workers start again from the first line of the script. They report no steps, so the launcher "
+                "cannot check that they resume. If they do not load their last checkpoint, they may overwrite or "
+                "delete it."
             )
             yield Say(WARNING, f"{text} {self._instead}")
 

@@ -69,7 +69,7 @@ class Resumes(Watcher):
     def close(self) -> Iterator[Action]:
         samples, self._left_out = self._left_out, 0
         if samples:  # the status does not show it, so the end of the log must
-            text = f"The training of run '{self._run_id}' has left out about {samples:,} samples after a restart."
+            text = f"The training of run '{self._run_id}' has skipped about {samples:,} samples after a restart."
             yield Say(WARNING, f"{text} See docs/resumable.md.")
 
     def offer(self, store: Any, /) -> None:

@@ -171,6 +171,6 @@ def _essence(news: WorkersStalled) -> object:
 def _describe(stall: Stall) -> str:
     return (
         f"No worker of this node progresses: rank {stall.rank} has been at step {stall.step:,} for "
-        f"{stall.seconds:.0f} s{stall.state and f' ({stall.state})'}. The job restarts if no node progresses. "
-        "If that is a healthy pause, raise stall_timeout, or call worker.progress(pause=SECONDS) before it."
+        f"{stall.seconds:.0f} s{stall.state and f' ({stall.state})'}. The job restarts if no node progresses. If this "
+        "pause is expected, raise stall_timeout, or call worker.progress(pause=SECONDS) before it."
     )

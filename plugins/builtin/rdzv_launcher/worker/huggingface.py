@@ -153,5 +153,5 @@ def _compare(trainer: Any, batches: int, before: Feed, now: Feed) -> Change:
     if is_near and (keeps_batch or not before.batch):
         return change
     how = " (ignore_data_skip), with as many steps left as before" if args.ignore_data_skip else ""
-    why = f"The checkpoint was saved after {done:,} samples, but the trainer goes on after {goes_on_at:,}{how}."
+    why = f"The checkpoint was saved after {done:,} samples, but the trainer continues after {goes_on_at:,}{how}."
     return replace(change, repeated=max(0, done - goes_on_at), left_out=max(0, goes_on_at - done) + unreached, why=why)

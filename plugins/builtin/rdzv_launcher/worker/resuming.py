@@ -65,7 +65,7 @@ class Change:
             return ""
         return (
             f"The resume after step {self.step:,} changes the training. {' '.join(said)} Keep the global batch "
-            "constant, and let the place in the data follow from the step: see docs/resumable.md."
+            "constant, and compute the data loader position from the step: see docs/resumable.md."
         )
 
 
@@ -75,7 +75,7 @@ def announce(change: Change, left_out: dict[str, int]) -> None:
     if text and os.environ.get("LOCAL_RANK", "0") == "0":
         logger.warning("RendezvousCallback: %s", text)
     if text or total:
-        post(ResumeWarning(text or f"Earlier resumes of this training have left out about {total:,} samples.", total))
+        post(ResumeWarning(text or f"Earlier resumes of this training have skipped about {total:,} samples.", total))
 
 
 def length(thing: Any) -> int:

@@ -347,7 +347,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             text = "No other node hosts the store, so this one does during the check, as it would for a job."
         findings = [Finding(level="ok", check="server", text=text)]
         if (limit := raise_file_limit()) < (needed := files_of_host(nodes)):
-            text = f"The host of a store for {nodes} nodes can need {needed} open files; this node may have {limit}."
+            text = f"The host of a store for {nodes} nodes can need {needed} open files; this node's limit is {limit}."
             findings.append(Finding(level="warning", check="files", text=text, advice=MORE_FILES))
         return tuple(findings)
 

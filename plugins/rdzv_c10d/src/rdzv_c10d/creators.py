@@ -112,7 +112,7 @@ def _warn_of_halves(params: RendezvousParameters, event: Event) -> None:
     if isinstance(event, NodeJoining) and not event.last_round and 2 * params.min_nodes <= params.max_nodes:
         logger.warning(
             "run '%s': the endpoint lists several hosts, and --nnodes=%d:%d allows two halves. If the network splits, "
-            "each half trains as a job of its own. Set the minimum to %d, or use --rdzv-backend=folder.",
+            "each half trains as a separate job. Set the minimum to %d, or use --rdzv-backend=folder.",
             params.run_id,
             params.min_nodes,
             params.max_nodes,

@@ -311,7 +311,7 @@ class EndpointSource(Source):
                 endpoint,
             )
         if (limit := raise_file_limit()) < (needed := files_of_host(nodes)):
-            text = "run '%s': the host of the store may have %d open files, but %d nodes can need %d. %s"
+            text = "run '%s': the host of the store is limited to %d open files, but %d nodes can need %d. %s"
             logger.warning(text, self._run_id, limit, nodes, needed, MORE_FILES)
 
     def _client(self, host: str, port: int) -> Any:

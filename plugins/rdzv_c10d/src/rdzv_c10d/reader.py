@@ -121,8 +121,8 @@ class MembershipReader:
     def _read_entries(self, client: Any, length: int, *also: int) -> dict[int, bytes]:
         if length - self.membership.position > MOST_ENTRIES:
             raise RendezvousStateError(
-                f"The key '{self._keys.log}' says that {length} nodes have joined or left, which cannot be. Another "
-                "program has written it: choose another run id.",
+                f"The key '{self._keys.log}' says that {length} nodes have joined or left, which is impossible. "
+                "Another program has written it: choose another run id.",
                 backend="c10d",
             )
         numbers = [*sorted(self.membership.missing), *range(self.membership.position + 1, length + 1), *also]

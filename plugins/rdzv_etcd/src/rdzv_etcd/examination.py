@@ -73,8 +73,8 @@ def _examine_rights(gateway: Gateway, target: Target) -> Finding:
         level="warning",
         check="rights",
         text=f"The user '{target.cluster.user}' may read keys outside '{target.key_prefix}/', the data of others.",
-        advice=f"'etcdctl user get {target.cluster.user} --detail' lists its rights. Leave only those for the prefix "
-        f"'{target.key_prefix}/'.",
+        advice=f"'etcdctl user get {target.cluster.user} --detail' lists its permissions. Keep only those for the "
+        f"prefix '{target.key_prefix}/'.",
     )
 
 

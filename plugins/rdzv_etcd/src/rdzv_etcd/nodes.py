@@ -187,7 +187,7 @@ class Nodes:
             if monotonic() >= self._warn_at:
                 self._warn_at = monotonic() + _REMINDER
                 logger.warning(
-                    "run '%s' goes on, but cannot form a new round: %s", self._keys.run_id, visible(str(refusal))
+                    "run '%s' continues, but cannot form a new round: %s", self._keys.run_id, visible(str(refusal))
                 )
             return self._stored(node_id, seq) is not None, self._gateway.range("send a keep-alive", signs)[0]
         return reply.succeeded, reply.range(-1)

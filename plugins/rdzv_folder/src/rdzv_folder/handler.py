@@ -56,4 +56,4 @@ class _AloneWarning:
         if not self._is_settled:
             self._is_settled = True
             doubt = doubt_on_sharing(self._backend.folder, self._backend.mount)
-            logger.warning("This node has seen no other in run '%s'. %s", self._backend.run_id, doubt)
+            logger.warning("This node has seen no other node in run '%s'. %s", self._backend.run_id, doubt)

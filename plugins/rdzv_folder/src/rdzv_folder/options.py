@@ -34,7 +34,7 @@ def read_endpoint(endpoint: str) -> str:
     """
     path = os.path.expanduser(re.sub(r"(?i)^(folder|file)://", "", clean(endpoint)))
     if variable := unexpanded(path):
-        raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which no shell has replaced.")
+        raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which was not expanded.")
     if re.match(r"(?i)(folder|file)://\w", clean(endpoint)):
         raise ValueError(f"The endpoint {show(endpoint)} needs a third slash, as in folder:///shared/rdzv.")
     if not path:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 def command(parser: argparse.ArgumentParser) -> Callable[[argparse.Namespace], int]:
     """Check whether this node is fit, as before a join."""
     parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.epilog = "The variables RDZV_HEALTH_* say what to check. Exit status: 0 if this node is fit, else 1."
+    parser.epilog = "The variables RDZV_HEALTH_* say what to check. Exit status: 0 if this node is healthy, else 1."
     return _run
 
 

@@ -84,7 +84,7 @@ def _passing_faults(gpu: Any) -> Iterator[str]:
         yield f"could not join its fabric (NVML error {info.status})"
     for process in _ask(nvml.nvmlDeviceGetComputeRunningProcesses, gpu) or ():
         if _is_foreign(process.pid):
-            yield f"is used by process {process.pid} of somebody else"
+            yield f"is used by process {process.pid}, which is not part of this job"
 
 
 def _ask(function: Callable[..., Any], *arguments: Any) -> Any:

@@ -42,10 +42,10 @@ def rdzv_before_join(options: OptionValues) -> str | None:
         return None
     findings = check_node(options, retry_for=options["health_retry_timeout"], was_fit=_was_fit.is_set())
     if faults := describe_faults(findings):
-        return f"it is not fit ({faults})"
+        return f"it is unhealthy ({faults})"
     _was_fit.set()
     if findings:
-        logger.info("This node is fit: checked %s.", ", ".join(finding.check for finding in findings))
+        logger.info("This node is healthy: checked %s.", ", ".join(finding.check for finding in findings))
     return None
 
 

@@ -11,7 +11,7 @@ from rdzv_core.text import show
 _SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]+)?)\s*([kmgt])(i?)b?", re.IGNORECASE)
 
 OPTIONS: tuple[Option, ...] = (
-    Option(name="health_command", kind="text", sentence="A shell command that exits with 0 if this node is fit."),
+    Option(name="health_command", kind="text", sentence="A shell command that exits with 0 if this node is healthy."),
     Option(name="health_memory", kind="text", sentence="How much memory must be available, such as `64GiB`."),
     Option(name="health_shm", kind="text", sentence="How much of `/dev/shm` must be free, such as `8GiB`."),
     Option(name="health_disk", kind="text", sentence="How much of the disk must be free, such as `100GB`."),

@@ -72,7 +72,7 @@ class _Member:
         store.add("read", 1)
         if str(joined.rank) in bad:  # when it leaves, the others stop waiting for the verdict
             poll(lambda: store.add("read", 0) >= joined.world, stop.wait)
-        logger.info("The usual all-reduce between two nodes: %s.", norm)
+        logger.info("Typical all-reduce between two nodes: %s.", norm)
         for reason in bad.values():
             logger.warning("A node is left out: %s.", reason)
         return str(bad.get(str(joined.rank), ""))

@@ -64,5 +64,5 @@ class ServiceAccount(Credentials):
 def check_token(token: str, source: str) -> str:
     """Return a token that fits into a header, or raise ``ValueError``."""
     if not re.fullmatch(r"[!-~]+", token):
-        raise ValueError(f"{source} has no valid token: it contains blanks or special characters.")
+        raise ValueError(f"{source} has no valid token: it contains spaces or special characters.")
     return token

@@ -86,7 +86,7 @@ def _read_answer(output: bytes, version: str) -> tuple[dict[str, str], str]:
         answer = json.loads(output)
         status, answered_version = dict(answer["status"]), answer["apiVersion"]
     except (ValueError, TypeError, KeyError):
-        raise ValueError("the login failed: the program's output is no ExecCredential in JSON") from None
+        raise ValueError("the login failed: the program's output is not an ExecCredential in JSON") from None
     if answered_version != version:
         raise ValueError(f"the login failed: the program answers with apiVersion {answered_version}, not {version}")
     fields = {"token": status["token"]} if status.get("token") else {}

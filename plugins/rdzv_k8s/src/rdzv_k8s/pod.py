@@ -112,7 +112,9 @@ def _from_variables(kind: str, environ: Mapping[str, str]) -> _Named | None:
     try:
         return _Named(name, str(UUID(uid)))
     except ValueError:
-        raise ValueError(f"{kind}_UID is {show(uid)}, which is no uid. Set it with a fieldRef, or unset it.") from None
+        raise ValueError(
+            f"{kind}_UID is {show(uid)}, which is not a UID. Set it with a fieldRef, or unset it."
+        ) from None
 
 
 def _owner(api_version: str, kind: str, named: _Named | None) -> Owner | None:

@@ -43,7 +43,7 @@ def find_target(
     """
     text = clean(text or "")
     if text == environ.get("PET_RDZV_ENDPOINT") and _FIRST_WORKER.fullmatch(text):
-        logger.info("PET_RDZV_ENDPOINT is not used: %s is a pod of a PyTorchJob, and no API server.", text)
+        logger.info("PET_RDZV_ENDPOINT is not used: %s is a pod of a PyTorchJob, not an API server.", text)
         text = ""
     given = None if text in ("", "k8s://") or text.startswith("k8s:///") else _parse(text)
     server, credentials = _find_server(given and replace(given, path=""), Path(folder), context, environ, as_kubectl)
@@ -51,7 +51,9 @@ def find_target(
     if namespace is None:
         raise ValueError(f"The namespace is unknown. Add it to the endpoint: {str(server).rstrip('/')}/NAMESPACE.")
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
-        raise ValueError(f"{show(namespace)} is no namespace: that has up to 63 small letters, digits and hyphens.")
+        raise ValueError(
+            f"{show(namespace)} is not a valid namespace: use up to 63 lowercase letters, digits and hyphens."
+        )
     credentials.token()
     credentials.tls()
     endpoint = replace(server, path=f"/{namespace}")

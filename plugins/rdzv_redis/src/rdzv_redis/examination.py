@@ -57,11 +57,11 @@ def _examine_protection(link: Link) -> Iterator[Finding]:
     target = replace(target, credential_provider=None, passed_on=anonymous)
     stranger = replace(target, username=None, password=None, password_file=None, ssl_certfile=None, ssl_keyfile=None)
     if _is_open(stranger, link.key):
-        text = "The server lets everybody in without a password: all who reach it can stop jobs."
+        text = "The server accepts clients without a password: anyone who can reach it can stop jobs."
         advice = "Create users as the README of rdzv-redis shows. Then run 'ACL SETUSER default off'."
         yield warning("password", text, advice)
     elif target.username and _is_open(replace(target, password=secrets.token_hex(8)), link.key):
-        text = f"The server lets the user '{target.username}' in with any password."
+        text = f"The server accepts the user '{target.username}' with any password."
         yield warning("password", text, f"Run 'ACL SETUSER {target.username} resetpass >PASSWORD'.")
 
 
@@ -87,7 +87,9 @@ def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
     refusal = _ask(link, "CONFIG", "SET", _NO_SETTING, "")
     if isinstance(refusal, Refusal) and refusal.code == "unknown" and _NO_SETTING in str(refusal):
         text = "This user may run CONFIG SET, and so can change the server for everybody."
-        advice = "Create the user as the README of rdzv-redis shows. If it exists, this takes all other rights away."
+        advice = (
+            "Create the user as the README of rdzv-redis shows. If it exists, this removes all its other permissions."
+        )
         yield warning("rights", text, advice)
     if runs_scripts:
         text = "This user may run EVAL, and so can stop the server with an endless script."

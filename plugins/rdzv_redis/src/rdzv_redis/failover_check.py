@@ -65,7 +65,7 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
     if info or primaries:
         yield from _examine_number(link, min(map(len, groups), default=0))
     if target.mode == "sentinel" and info and replicas and "min_slaves_good_slaves" not in info:
-        text = "A primary that is cut off from the Sentinels goes on taking writes, and its nodes stay with it."
+        text = "A primary that is cut off from the Sentinels keeps accepting writes, and its nodes stay with it."
         yield warning("failover", text, "Set min-replicas-to-write to 1 on each server, and run at least two replicas.")
     if target.mode == "single" and info.get("cluster_enabled") == "1":
         text = "This server is part of a Redis Cluster. If that has several primaries, some runs are on others."
@@ -81,8 +81,10 @@ def _compare_sentinels(target: Target) -> Finding:
         text = f"The Sentinels disagree ({summary(answers)})."
         return Finding(level="failure", check="sentinels", text=text, advice=advice)
     if len(views) < max(len(answers), 3) or any(view.epoch is None for view in views):
-        advice = "List all Sentinels, three or more. Give their user the rights that the README of rdzv-redis shows."
-        return warning("sentinels", f"Too few name a primary and its epoch ({summary(answers)}).", advice)
+        advice = (
+            "List all Sentinels, three or more. Give their user the permissions that the README of rdzv-redis shows."
+        )
+        return warning("sentinels", f"Too few Sentinels name a primary and its epoch ({summary(answers)}).", advice)
     return Finding(level="ok", check="sentinels", text=f"All {len(views)} Sentinels say that {views[0]}.")
 
 
@@ -108,7 +110,9 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
             advice = "Create the user on each server: Redis does not replicate users."
             yield warning("failover", text, advice)
         else:
-            advice = "Make sure that it runs and has this user. A managed service hides its replicas, and does that."
+            advice = (
+                "Make sure that it runs and has this user. A managed service hides its replicas, and does this for you."
+            )
             yield warning("failover", f"{server} was not checked. {error}", advice)
 
 

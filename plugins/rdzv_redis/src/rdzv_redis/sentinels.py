@@ -77,7 +77,7 @@ class Sentinels:
         for sentinel, answer in answers.items():
             if isinstance(answer, Refusal) and answer.code in _LOGIN:
                 answers[sentinel] = Obstacle(
-                    f"the Sentinel {sentinel} does not let this node in. Sentinels have users of their own: see the "
+                    f"the Sentinel {sentinel} refuses this node's login. Sentinels have their own users: see the "
                     f"options sentinel_username, sentinel_password and sentinel_password_file. It said: {answer}",
                     Then.GIVE_UP,
                 )

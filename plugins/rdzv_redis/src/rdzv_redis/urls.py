@@ -80,7 +80,7 @@ def read_url(text: str) -> Url:
     if "credential_provider" in options:
         _refuse(text, "names code to run. Set credential_provider as an option, or RDZV_CREDENTIAL_PROVIDER")
     if unusable := [key for key in options if re.fullmatch("ssl_(ca_path|ca_data|password|.*_flags)", key)]:
-        _refuse(text, f"has the option {unusable[0]}, which only a client of redis-py can bring. Pass such a client")
+        _refuse(text, f"has the option {unusable[0]}, which needs a redis-py client. Pass such a client")
     if options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_") not in ("required", "optional"):
         _refuse(
             text,
@@ -95,8 +95,8 @@ def read_url(text: str) -> Url:
         if not service:
             _refuse(
                 text,
-                f"does not say which primary the Sentinels are to name (Celery's master_name). Write {where.scheme}://"
-                f"{','.join(map(str, where.addresses))}/SERVICE{'/' if path else ''}{path}",
+                "lacks the Sentinel service name (Celery's master_name). Write "
+                f"{where.scheme}://{','.join(map(str, where.addresses))}/SERVICE{'/' if path else ''}{path}",
             )
         others = tuple(pair for pair in where.parameters if _OTHER_KEYS.get(pair[0], pair[0]) != "service")
         where = replace(where, path=f"/{service}/{path}".rstrip("/"), parameters=others)

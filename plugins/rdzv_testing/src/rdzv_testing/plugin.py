@@ -19,7 +19,7 @@ pytest.register_assert_rewrite("rdzv_testing.suite", *_LAWS)
 def pytest_configure(config: pytest.Config) -> None:
     """Register the markers."""
     for module, marker in _LAWS.items():
-        config.addinivalue_line("markers", f"{marker}: a law from {module}")
+        config.addinivalue_line("markers", f"{marker}: a conformance test from {module}")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -106,7 +106,9 @@ class ConformanceSuite:
             name = declared if hasattr(cls, declared) else RENAMED_LAWS.get(declared, declared)
             law = getattr(cls, name, None)
             if law is None or not name.startswith("test_"):
-                raise TypeError(f"{cls.__name__} declares a weakness in {declared!r}, but there is no such law")
+                raise TypeError(
+                    f"{cls.__name__} declares a weakness in {declared!r}, but there is no such conformance test"
+                )
             setattr(cls, name, _expected_to_fail(law, reason, strict=name == declared))
 
     @pytest.fixture

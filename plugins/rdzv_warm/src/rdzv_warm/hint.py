@@ -70,7 +70,7 @@ class _Hint:
         self.is_over.set()
         logger.info(
             "After this restart, a worker needed %.0f s until its first connection. Most programs spend that time on "
-            "imports. To run them ahead, set RDZV_WARM_WORKERS=true.",
+            "imports. To run them in advance, set RDZV_WARM_WORKERS=true.",
             seconds,
         )
 

@@ -433,7 +433,7 @@ def _read(read: Callable[[Json], _T], reply: Json) -> _T:
         return read(reply)
     except MALFORMED as error:
         raise Broken(
-            "its answer has another form than etcd's; if it is not etcd, correct the endpoint",
+            "its answer is not in etcd's format; if it is not etcd, correct the endpoint",
             sent=True,
             has_advice=True,
         ) from error

@@ -34,7 +34,8 @@ class LoginPending(Broken):
 
     def __init__(self) -> None:
         super().__init__(
-            "no answer in time to the login; if it is checking the passwords of many nodes, this one keeps its place",
+            "no answer in time to the login; if it is checking the passwords of many nodes, this node stays in the "
+            "queue",
             sent=False,
             has_advice=True,
             is_busy=True,

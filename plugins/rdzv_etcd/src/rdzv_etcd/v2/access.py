@@ -276,7 +276,7 @@ def _trouble_of(error: Exception, *, tls: bool) -> Broken | None:
     if isinstance(error, etcd.EtcdInsufficientPermissions):
         return Broken(
             "user or password is wrong, or this user may not use these keys. Check RDZV_ETCD_USERNAME and "
-            f"RDZV_ETCD_PASSWORD, and the role's rights on the option key_prefix. It said: {error}",
+            f"RDZV_ETCD_PASSWORD, and the role's permissions on the option key_prefix. It said: {error}",
             sent=False,
             permanent=True,
             is_from_etcd=True,
@@ -298,7 +298,7 @@ def _trouble_of(error: Exception, *, tls: bool) -> Broken | None:
             known = look_up(said)
             return Broken(f"etcd says: {said}", sent=known is None or known.remedy is Remedy.NEXT_MEMBER_UNSURE)
     if isinstance(error, (*MALFORMED, RecursionError)) and not isinstance(error, etcd.EtcdException):
-        return Broken("its answer has another form than etcd's", sent=True)
+        return Broken("its answer is not in etcd's format", sent=True)
     return None
 
 
