@@ -1,4 +1,4 @@
-# Everything is a verb. `make` alone lists the usual ones, and `make help` all.
+# `make` alone lists the common targets, and `make help` lists all.
 # Only test-hosts and test-cluster need root.
 #
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
@@ -8,7 +8,7 @@
 # REPOSITORY=URL      the repository's web page, for the links in what `make dist` builds
 # RUNS=10             how often `make steady` runs the tests
 # EXAMPLES=1000000    how many random inputs each test of `make fuzz` tries
-# ARGS="-k token"     more arguments for the program that the verb runs; for the tests also files and folders
+# ARGS="-k token"     more arguments for the program that the target runs; for the tests also files and folders
 
 SHELL := /bin/sh
 VENV ?= .venv
@@ -30,14 +30,14 @@ unexport PYTHONDONTWRITEBYTECODE
 	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
 	programs hang-libraries simulate-meanwhile FORCE
 
-list_verbs = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+list_targets = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 usual:
-	@$(call list_verbs,demo|check|accept|test|test-all|docs)
-	@echo 'For all other verbs: make help'
+	@$(call list_targets,demo|check|accept|test|test-all|docs)
+	@echo 'For all other targets: make help'
 
-help: ## List all verbs
-	@$(call list_verbs,[a-z-]+)
+help: ## List all targets
+	@$(call list_targets,[a-z-]+)
 
 # The stamp is written last and names the choices that .venv was made with. Asking for another PYTHON or TORCH
 # makes it anew; asking for none keeps them.
@@ -54,7 +54,7 @@ $(STAMP): scripts/venv.sh $(wildcard requirements/*.txt) pyproject.toml $(wildca
 	@PYTHON='$(PYTHON)' TORCH='$(TORCH)' NEEDS_TORCH='$(filter demo,$(MAKECMDGOALS))' sh scripts/venv.sh $(VENV)
 	@echo 'PYTHON=$(PYTHON) TORCH=$(TORCH)' > $@
 
-venv: $(STAMP) ## Make .venv: the core, the plugins, torch, and all that tests and checks need
+venv: $(STAMP) ## Create .venv with the core, the plugins, torch and the development tools
 
 demo: venv ## Train while one node is killed, one joins, one fails at each start, and one is preempted
 	@$(RUN) examples/demo/run.py --backend $(BACKEND) $(ARGS)
@@ -67,11 +67,11 @@ lint: venv
 check: lint ## Lint, format, types, layers, texts, and the tests that need no server: before each commit
 	$(PYTEST) -q $(SPREAD) $(QUICK) $(PURE) $(ARGS)
 
-accept: venv ## Write all generated files anew: tables, stories, the list of public names. Then read the diff
+accept: venv ## Regenerate the tables, the expected logs and the list of public names. Then read the diff
 	RDZV_ACCEPT=1 $(PYTEST) -q $(QUICK) $$(grep -rlw is_accepting --include='test_*.py' tests plugins)
 	@test ! -e .git || git status --short
 
-test: lint servers ## The checks and the tests that find most faults: in minutes
+test: lint servers ## Lint and the quick tests (a few minutes)
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
 test-all: venv servers ## The rest of what CI runs, after `make test`
@@ -90,7 +90,7 @@ test-hiredis: venv servers ## Tests of rdzv-redis with the parser hiredis, insta
 simulate-meanwhile: # on the CPU time that installs and waiting tests leave
 	nice -n 19 $(MAKE) simulate ARGS=
 
-test-lowest: venv servers ## The tests of `make test` with the oldest libraries that we allow, installed into build/
+test-lowest: venv servers ## The tests of `make test` with the oldest supported dependencies, installed into build/
 	@sh scripts/lowest.sh $(VENV) build/lowest
 	PYTHONPATH='$(CURDIR)/build/lowest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
@@ -136,7 +136,7 @@ test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
 	@sh scripts/steady.sh $(RUNS)
 
-simulate: venv ## Play 10,000 random schedules of faults in the simulator
+simulate: venv ## Run 10,000 random fault schedules in the simulator
 	$(RUN) -m tests.simulator --schedules 10000 --processes 2 $(ARGS)
 
 test-exhaustive: venv servers conda ## Not in CI: each server version and setting, each way to install, each upgrade
@@ -144,16 +144,16 @@ test-exhaustive: venv servers conda ## Not in CI: each server version and settin
 	@sh plugins/rdzv_redis/tests/install_valkey_8.sh $(VENV)
 	$(PYTEST) $(SPREAD) -m exhaustive $(ARGS)
 
-fuzz: venv ## Not in CI: give EXAMPLES random inputs to everything that reads what others wrote
+fuzz: venv ## Not in CI: fuzz each parser of external data with EXAMPLES random inputs
 	RDZV_FUZZ_EXAMPLES=$(EXAMPLES) $(PYTEST) $(SPREAD) -m fuzz --timeout 0 $(ARGS)
 
-chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, stores cut off; and a storm (40 minutes)
+chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, backend outages; and a restart storm (40 minutes)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
-verdicts: trainers ## Not in CI: whom real jobs blame, healthy or with a fault (30 minutes)
+verdicts: trainers ## Not in CI: accuracy of bad-host detection on healthy and faulty jobs (30 minutes)
 	$(RUN) -m benchmarks.hangs.verdicts $(ARGS)
 
-bench: venv conda ## What a round costs and how soon it is released, beside the floor and torch; what imports cost
+bench: venv conda ## Benchmark the cost and latency of a round, compared with torch; and import times
 	$(RUN) -m benchmarks.rounds.handlers
 	$(RUN) -m benchmarks.rounds.release
 	$(RUN) -m benchmarks.rounds.crowd --nodes 100 1000 10000
@@ -194,7 +194,7 @@ build/dist-tools/made: requirements/constraints.txt
 dist: build/dist-tools/made ## Build the distributions, core and plugins, from the tracked files into dist/; needs no .venv
 	@sh scripts/dist.sh build/dist-tools/bin/python dist
 
-clean: ## Remove what was built and cached, and .venv
+clean: ## Remove build output, caches and .venv
 	rm -rf $(VENV) dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name '*.egg-info' -prune -exec rm -rf {} +
 	find . -name __pycache__ -prune -exec rm -rf {} +

@@ -382,7 +382,7 @@ class JoinedRound:
     is_current: Callable[[], bool] = field(repr=False)
     """Returns False once the round must restart."""
     was_spare: bool = False
-    """This node has waited as a spare since it came to the barrier."""
+    """This node has waited as a spare since it joined."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

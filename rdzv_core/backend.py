@@ -53,9 +53,9 @@ Token: TypeAlias = Any
 class RendezvousBackend(ABC):
     """Level 1: one register that is written by compare-and-set.
 
-    Its laws, each tested by the conformance suite: a new register is empty. Of several writers with the same token at
-    most one wins, even if their bytes are equal. A stale token never wins, even if the old bytes return or the store is
-    rolled back. A damaged or foreign token loses, without an error. Bytes are stored unchanged.
+    Its guarantees, each tested by the conformance suite: a new register is empty. Of several writers with the same
+    token at most one wins, even if their bytes are equal. A stale token never wins, even if the old bytes return or the
+    store is rolled back. A damaged or foreign token loses, without an error. Bytes are stored unchanged.
     """
 
     options: ClassVar[Sequence[Option]] = ()
@@ -95,7 +95,7 @@ class KeepAliveAnswer:
 
 
 Pulse = KeepAliveAnswer
-"""Its earlier name."""
+"""The former name of :class:`KeepAliveAnswer`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,9 +117,10 @@ class Roster:
     records: tuple[RosterEntry, ...]
     """In order of arrival. With ``base``: only the new or changed ones."""
     withdrawn: frozenset[str]
-    """The ids of all nodes that withdrew within the last TTL. The leader takes them for dead at once.
+    """The ids of all nodes that withdrew within the last TTL. The leader treats them as dead at once.
 
-    A backend may list a node for longer, and may add nodes whose death the store proves. Silence is no proof.
+    A backend may list a node for longer, and may add nodes whose death the store proves. A missed keep-alive is not
+    proof.
     """
     base: Hashable | None = None
     """The version that this answer is a change to; None if the answer is complete."""
@@ -130,7 +131,7 @@ class Roster:
         """Apply this answer to the earlier roster. Return the complete one.
 
         Raises:
-            ValueError: The answer is based on another version than ``earlier``.
+            ValueError: The answer is based on a version other than ``earlier``.
         """
         if self.base is None:
             return self
@@ -144,7 +145,7 @@ class Roster:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Audience:
-    """Which nodes need what of a new round."""
+    """Which nodes read which data of a new round."""
 
     first: str
     """The id of rank 0. The others can do nothing until it has written the register once more."""
@@ -219,7 +220,7 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         """
 
     def count(self) -> int:
-        """Return how many nodes are alive, about: a node that has just died may still count.
+        """Return the approximate number of live nodes: a node that has just died may still count.
 
         A node that waits asks once a minute, so override this if it can cost less than reading the roster.
         """
@@ -259,7 +260,7 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         """Return one page, or None if it does not exist."""
 
     def remember(self, entry: bytes, keep: float) -> None:
-        """Add an entry to the run's history, and keep it for ``keep`` more seconds, also after the run has ended.
+        """Add an entry to the run's history, and keep it for ``keep`` more seconds, even after the run has ended.
 
         An empty entry is not added; it only keeps the history for longer. Of a long history only the last entries are
         kept, at least :data:`HISTORY_LENGTH`. An entry may be lost, but is never added twice.
@@ -274,7 +275,7 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         return None
 
     def remembered_runs(self) -> tuple[str, ...] | None:
-        """Return the ids of all runs that have a history, also ended ones, sorted. None if it cannot list them."""
+        """Return the ids of all runs that have a history, including ended ones, sorted. None if it cannot list them."""
         return None
 
     def expires_in(self) -> float | None:
@@ -285,12 +286,12 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         return None
 
     def examine(self, nodes: int) -> Iterable[Finding]:  # noqa: ARG002 - for those that override it
-        """Check what only this backend knows, for ``rdzv doctor``: the server, its settings, and the user's rights.
+        """Run this backend's checks for ``rdzv doctor``: the server, its settings, and the user's permissions.
 
         Called after :meth:`get_state` has worked. A ``RendezvousError`` counts as a failure.
 
         Args:
-            nodes: How many nodes are to meet.
+            nodes: The number of nodes in the job.
         """
         return ()
 

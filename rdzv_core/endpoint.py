@@ -166,7 +166,7 @@ def read_local_addr(text: str | None) -> str | None:
     """Return the host name or address that a user gave for this node, without brackets. It may be empty.
 
     Raises:
-        ValueError: It is no host name or address.
+        ValueError: It is not a host name or address.
     """
     if text is None:
         return None

@@ -24,12 +24,21 @@ def see(symptom: str) -> str:
 
 
 def visible(text: str) -> str:
-    """Replace characters that a terminal would obey or hide: what others have written ends up in logs and errors."""
+    """Replace control and invisible characters, so that untrusted text is safe in logs and errors."""
     return "".join(c if c.isprintable() else "?" for c in text)
 
 
 class RendezvousError(Exception):
-    """The base class of all errors of a rendezvous.
+    """The base class of all rendezvous errors.
+
+    It is also raised for a bug in rdzv-core or a plugin. The log then has the traceback and the node's last thousand
+    messages: please report both.
+
+    Under torchrun, the handler raises torch's class of the same name, so existing ``except`` clauses still work.
+    torch's classes have the message, but not the attributes. An error that ends torchrun is printed without its
+    traceback, and some errors have their own exit code. Set ``LOGLEVEL=DEBUG`` to see the traceback and ``story``.
+
+    Each argument is also an attribute. ``run_id``, ``node_id`` and ``backend`` are None if unknown.
 
     Args:
         message: What happened, what was expected, and what to do.
@@ -58,27 +67,65 @@ class RendezvousError(Exception):
 
 
 class RendezvousClosedError(RendezvousError):
-    """The run is closed: no further round will complete."""
+    """The run is closed: no further round will complete.
+
+    The job has ended on another node, ``set_closed()`` was called, or the handler was used after ``shutdown()``. The
+    message says which node closed the run, how the job ended, and why.
+
+    A job that has ended can start again immediately with the same run id. After ``set_closed()``, use a different run
+    id, or wait until ``closed_ttl`` has passed since the last node left.
+    """
 
 
 class RendezvousNoProgressError(RendezvousClosedError):
-    """The run is closed, because its job restarted again and again without getting further."""
+    """The leader has closed the run, because the job kept restarting without progress.
+
+    The job crashed, hung or lost a node in ``max_rounds_without_progress`` such rounds, or hung in five in a row. The
+    message names the hosts that failed, each with its reason. If it is always the same host, replace it. Otherwise look
+    for the cause in the program or its data.
+    """
 
 
 class RendezvousVetoError(RendezvousError):
-    """A hook, such as a health check, does not let this node join."""
+    """A hook, such as a health check, does not let this node join. The message gives the hook's reason.
+
+    On Kubernetes, a pod that is deleted or whose Node is tainted also gets this error, so that its Job replaces it.
+    With ``fail_when_drained``, so does any node that was drained or has given notice.
+
+    Repair or replace the node. The job continues without it if enough nodes are left.
+    """
 
 
 class RendezvousTimeoutError(RendezvousError):
-    """A round did not complete, or an answer did not arrive, in time."""
+    """A round did not complete, or an answer did not arrive, in time.
+
+    After ``join_timeout``, the message says which nodes have joined and how many are needed. It also names the nodes
+    that are gone, or still run the workers of the last round. Check the logs of the missing nodes.
+
+    If rounds were formed but a member could not reach rank 0, the message names both hosts and the port. Set
+    ``bootstrap_ports`` to ports that the firewall allows, or ``--local-addr`` to an address that all nodes can reach.
+    """
 
 
 class RendezvousConnectionError(RendezvousError):
-    """The connection to the backend failed.
+    """The backend is unreachable, or did not answer in time.
+
+    Read the last cause in the message, and run ``rdzv doctor`` on this node. Before it raises this error, the node
+    retries with pauses of up to a second. These options limit the retries:
+
+    * A join, if the backend has never answered: ``connect_timeout``.
+    * A join, if it has answered before: the shorter of ``join_timeout`` and ``store_outage_timeout``.
+    * ``is_closed()``: ``heartbeat_timeout``.
+    * ``set_closed()``: ``close_timeout``.
+    * During training: ``store_outage_timeout``. The workers keep running until then.
+
+    A ``permanent`` error fails a join or a call immediately. Examples are a wrong password, a rejected certificate, a
+    missing library, or a different kind of server at the address. During training you have ``store_outage_timeout`` to
+    fix it, and the log repeats the cause every minute.
 
     Attributes:
         maybe_applied: Whether a write may have reached the store. If so, read before you repeat it.
-        permanent: Whether a retry is useless, as with a wrong password: the join fails at once.
+        permanent: Whether a retry cannot help.
     """
 
     def __init__(
@@ -90,12 +137,24 @@ class RendezvousConnectionError(RendezvousError):
 
 
 class RendezvousStateError(RendezvousError):
-    """The stored state cannot be read, or contradicts this node's options."""
+    """The stored state cannot be read, or contradicts this node's options.
+
+    If an option differs, such as ``--nnodes`` or the keep-alive interval, the message shows both values. Give all nodes
+    the same value, or use a different run id. If another program writes to the same keys, change ``key_prefix``.
+    """
 
 
 class RendezvousGracefulExitError(RendezvousError):
-    """The job has ended and did not need this node. This is no failure: exit with status 0."""
+    """The job does not need this node. This is not a failure of the node: exit with status 0.
+
+    The node was a spare when the job ended, or was removed with ``rdzv drain``. Under torchrun, a spare exits with the
+    job's status.
+    """
 
 
 class RendezvousDrainedError(RendezvousVetoError, RendezvousGracefulExitError):
-    """This host is drained for its failures. That is a veto; programs for 0.1.2 catch it as a graceful exit."""
+    """This host was drained because it failed too often.
+
+    For backward compatibility, this is also a :class:`RendezvousGracefulExitError`. If you catch both, catch this one
+    first, and do not exit with 0.
+    """

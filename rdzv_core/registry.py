@@ -46,7 +46,7 @@ class RendezvousHandlerRegistry:
         return self._hooks
 
     def register(self, backend: str, creator: RendezvousHandlerCreator) -> None:
-        """Register the creator of a backend's handlers. Registering it again is no error.
+        """Register the creator of a backend's handlers. Registering it again is not an error.
 
         Raises:
             ValueError: The name is empty, or has another creator.
@@ -81,7 +81,7 @@ class RendezvousHandlerRegistry:
 
         Raises:
             ValueError: The backend is unknown or broken. The text lists the others and says what to install.
-            RuntimeError: The backend's handler has another name.
+            RuntimeError: The backend's handler has a different name.
         """
         creator = self._creator(params.backend)
         options = declared_options(self._hooks)
@@ -148,6 +148,6 @@ def get_rendezvous_handler(params: RendezvousParameters) -> RendezvousHandler:
 
     Raises:
         ValueError: The backend is unknown or broken.
-        RuntimeError: The backend's handler has another name.
+        RuntimeError: The backend's handler has a different name.
     """
     return rendezvous_handler_registry.create_handler(params)

@@ -1,6 +1,6 @@
-"""Reads the texts that people give, and shows them in errors. Core and plugins use it for each text from outside.
+"""Parses user input, and formats it for errors. The core and the plugins use it for all external strings.
 
-Editors, shells and manifests leave marks on a text: a byte order mark, blanks, a line end, or quotes that were meant
+Editors, shells and manifests add stray characters: a byte order mark, spaces, a line end, or quotes that were meant
 for a shell.
 
 ========================================  ==================================================================
@@ -73,7 +73,7 @@ _SECRET_ASSIGNED = re.compile(
 
 
 def clean(text: str) -> str:
-    """Return ``text`` without byte order mark, surrounding blanks and line ends, and without quotes around it."""
+    """Return ``text`` without byte order mark, surrounding spaces and line ends, and without quotes around it."""
     text = _strip(text)
     while _is_quoted(text):
         text = _strip(text[1:-1])
@@ -81,7 +81,7 @@ def clean(text: str) -> str:
 
 
 def clean_secret(text: str, source: str) -> str:
-    """Return a secret without byte order mark, surrounding blanks and line ends.
+    """Return a secret without byte order mark, surrounding spaces and line ends.
 
     Args:
         text: What was given.
@@ -116,7 +116,7 @@ def read_file(option: str, path: str | Path, limit: int) -> bytes:
 
 
 def read_secret_file(option: str, path: str | Path) -> str:
-    """Return the secret in a file: its first line that is not empty, without blanks around it.
+    """Return the secret in a file: its first line that is not empty, without spaces around it.
 
     Args:
         option: The option that names the file, for errors.
@@ -158,7 +158,7 @@ def read_duration(text: str) -> float:
     """Return the seconds of a duration such as ``90``, ``5 min`` or ``1h30m``.
 
     Raises:
-        ValueError: It is no duration.
+        ValueError: It is not a duration.
     """
     words = clean(text).lower()
     sign, words = (-1, words[1:]) if words.startswith("-") else (1, words.removeprefix("+"))

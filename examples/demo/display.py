@@ -33,7 +33,7 @@ class Display:
 
     def progress(self, step: int, steps: int, loss: float, accuracy: float | None, world: int) -> None:
         """Say how far the training is: drawn over itself on a terminal, else now and then a line."""
-        read = "" if accuracy is None else f"  reads {accuracy:.0%}"
+        read = "" if accuracy is None else f"  accuracy {accuracy:.0%}"
         text = f"step {step:>3}/{steps}  loss {loss:.2f}{read}  {world} node{'s'[: world != 1]}"
         if self._is_live:
             done = BAR * step // steps

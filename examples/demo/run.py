@@ -78,13 +78,13 @@ def endpoint_for(backend: str, port: int, folder: Path, plugins: Discovery) -> I
 def main() -> int:
     """Run the demo; 0 if all went as told."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--backend", default="redis", help="where the nodes meet (default: redis)")
+    parser.add_argument("--backend", default="redis", help="the rendezvous backend (default: redis)")
     parser.add_argument("--port", type=int, default=0, help="port of the server (default: a free one)")
     parser.add_argument("--steps", type=int, default=400, help="how long to train (default: 400)")
     parser.add_argument(
-        "--folder", type=Path, help="where logs and checkpoint go, and stay (default: removed at the end)"
+        "--folder", type=Path, help="where to keep logs and the checkpoint (default: removed at the end)"
     )
-    parser.add_argument("--json", action="store_true", help="one JSON object per line instead of words")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     arguments = parser.parse_args()
     if importlib.util.find_spec("torch") is None:
         print("demo: torch is not installed here; `make demo TORCH=yes` lets pip fetch it", file=sys.stderr)

@@ -53,7 +53,7 @@ class Story:
             if bad:
                 raise DemoError(f"{what}: node {bad[0].name} ended with status {bad[0].process.returncode}")
             if time.monotonic() > deadline:
-                raise DemoError(f"{what}: nothing came of it within {PATIENCE:.0f} s")
+                raise DemoError(f"{what}: timed out after {PATIENCE:.0f} s")
             time.sleep(0.05)
         return answer
 
@@ -129,13 +129,13 @@ def kill_rank_0(story: Story) -> None:
     story.display.tell("kill", f"node {victim.name} at step {lost}, launcher and worker with SIGKILL; it had rank 0")
     resumed = story.next_round(killed, "the kill")
     if not 0 < resumed <= lost:
-        raise DemoError(f"training went on from step {resumed}, not from a checkpoint before {lost}")
+        raise DemoError(f"training resumed from step {resumed}, not from a checkpoint before {lost}")
 
 
 def add_a_node(story: Story) -> None:
-    story.chapter = "a node comes in"
+    story.chapter = "a node joins"
     newcomer = story.nodes.start("d")
-    story.display.tell("start", "node d, in the place of the lost one")
+    story.display.tell("start", "node d, to replace the lost node")
     story.next_round(newcomer.began, "its start")
 
 
@@ -148,7 +148,7 @@ def add_a_broken_node(story: Story) -> None:
     failures = node.log.read_text().count(broken.MESSAGE)
     story.display.tell(
         "drained",
-        f"node e is left out after {failures} failures, and exits with {node.process.returncode}",
+        f"node e is drained after {failures} failures, and exits with {node.process.returncode}",
         failures=failures,
     )
     story.next_round(node.began)
@@ -159,7 +159,7 @@ def preempt_a_node(story: Story) -> None:
     story.await_standbys()
     signalled = time.monotonic()
     story.nodes.all["d"].preempt()
-    story.display.tell("preempt", f"node d at step {story.step()}, with SIGTERM; all workers get notice")
+    story.display.tell("preempt", f"node d at step {story.step()}, with SIGTERM; all workers are notified")
     resumed = story.next_round(signalled, "the signal")
     steps = [line for node in story.nodes.all.values() for line in node.diary("step")]
     reached = max((line for line in steps if line["world"] == 3), key=lambda line: line["at"])["step"]
@@ -176,12 +176,12 @@ def finish(story: Story) -> None:
     ends = ", ".join(f"{name} {status}" for name, status in statuses.items())
     tell(
         "end",
-        f"all {story.steps} steps done, and {accuracy:.0%} of unseen digits read; exit statuses: {ends}",
+        f"all {story.steps} steps done, test accuracy {accuracy:.0%}; exit statuses: {ends}",
         statuses=statuses,
         accuracy=accuracy,
     )
     if any(statuses.values()):
-        raise DemoError(f"not every node ended well: {ends}")
+        raise DemoError(f"some nodes failed: {ends}")
 
 
 CHAPTERS = (meet, kill_rank_0, add_a_node, add_a_broken_node, preempt_a_node, finish)

@@ -1,4 +1,4 @@
-"""The command ``rdzv``: see the runs on a store and end them, check a store, or start one.
+"""The command ``rdzv``: inspect and manage runs, check a backend, or start a development server.
 
 A plugin adds a command with an entry point in the group ``rdzv_core.commands``: a function that declares its arguments
 on an ``ArgumentParser``, and returns an :data:`Action`. Its docstring is the help.

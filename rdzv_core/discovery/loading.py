@@ -17,7 +17,13 @@ log = logging.getLogger(__package__)
 
 
 class PluginError(ValueError):
-    """A plugin is unknown or broken, or several have its name. A ``ValueError``, as torch's for unknown backends."""
+    """A plugin is not installed or cannot be imported, or several distributions use its name.
+
+    The message names the distributions and says what to install. If two plugins have the same name, uninstall one. A
+    failed import is the ``__cause__`` of this error. Like torch's error for an unknown backend, it is a ``ValueError``.
+
+    A broken plugin that was not requested is only logged, unless ``RDZV_STRICT_PLUGINS=1`` is set.
+    """
 
     __module__ = "rdzv_core.discovery"  # where users import it from; Python prints it
 
@@ -68,7 +74,7 @@ class Discovery:
         return tuple(failure for failure in tuple(self._failures.values()) if group in (None, failure.group))
 
     def refresh(self) -> None:
-        """Notice what was installed since the first look, as in a notebook."""
+        """Find plugins that were installed since the first lookup, as in a notebook."""
         importlib.invalidate_caches()
         self._offers.clear()
 

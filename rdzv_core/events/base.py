@@ -44,7 +44,7 @@ class Event:
 
     @property
     def sentence(self) -> str:
-        """What happened, and what follows, for people: the line in the log."""
+        """The human-readable message, as in the log."""
         text = self._text()
         return text if text[-1] in ".?!" else f"{text}."
 

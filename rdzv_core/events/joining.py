@@ -18,7 +18,7 @@ class NodeJoining(Event):
     last_round: int = 0
     """The last round that it has left; 0 if none."""
     left: int = 0
-    """The first name of ``last_round``. Give either one."""
+    """The former name of ``last_round``. Give either one."""
 
     def __post_init__(self) -> None:
         for name in ("last_round", "left"):
@@ -49,7 +49,7 @@ class RoundAwaited(Event):
     present: tuple[str, ...]
     """Their addresses. Only the leader knows them."""
     others: tuple[str, ...]
-    """The addresses of nodes that were started with another ``--nnodes``, and do not count."""
+    """The addresses of nodes that were started with a different ``--nnodes``, and do not count."""
     patience: float
     """Seconds until this node gives up."""
     after_loss: bool = False
@@ -124,7 +124,7 @@ class NodeSpare(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandDiffers(Event):
-    """This node waits beside a round whose members all run another command."""
+    """This node is waiting, and all members of the current round run a different command."""
 
     level = logging.WARNING
     template = (
@@ -139,7 +139,7 @@ class CommandDiffers(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OtherJobFound(Event):
-    """The run has a job that this node cannot join. This node waits to learn whether that job still lives."""
+    """The run has a job that this node cannot join. This node waits to learn whether that job is alive."""
 
     level = logging.WARNING
     template = (
@@ -198,7 +198,7 @@ class RoundGivenUp(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinGivenUp(Event):
-    """This node stops waiting for a round, without one."""
+    """This node gives up waiting for a round."""
 
     level = logging.DEBUG  # the caller of next_rendezvous() gets the error
     template = "Node {node_id} gives up joining run '{run_id}' ({error}): {reason}"

@@ -57,7 +57,7 @@ class RoundDecided(Event):
     idle: float = 0.0
     """Seconds since this leader first saw that the round before must end."""
     short: float = 0.0
-    """For how many of them too few nodes were there."""
+    """The part of ``idle`` during which there were too few nodes."""
 
     @property
     def changes(self) -> str:
@@ -113,7 +113,7 @@ class RoundStalled(Event):
     """The cause; empty if no single host can be named."""
     reason: str
     seconds: float = 0.0
-    """For how long no worker had moved when the leader ended the round; 0 if that is not known."""
+    """For how long no worker had progressed when the leader ended the round; 0 if that is not known."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +142,7 @@ class NodeSlow(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RanksWaiting(Event):
-    """Ranks have not moved for ``hang_timeout``. The ``reason`` says where they are, and why the round goes on."""
+    """Ranks made no progress for ``hang_timeout``. ``reason`` says where they are, and why no restart follows."""
 
     level = logging.WARNING
     template = "Round {round} is delayed: {reason}"
@@ -235,7 +235,7 @@ class HostCrowded(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecordIgnored(Event):
-    """The store has a record of a node that cannot be read, or cannot be true."""
+    """The store has a record of a node that is unreadable or invalid."""
 
     level = logging.WARNING
     template = "The run continues without node {ignored}, whose record is invalid: {reason}"

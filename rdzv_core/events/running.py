@@ -26,7 +26,7 @@ class RoundDisturbed(Event):
     cause: str = ""
     """``loss``, ``failure``, ``stall``, ``unreachable``, ``request`` (also after a notice) or ``admission``."""
     standstill: float = 0.0
-    """After a stall: the seconds for which the workers of this node had not moved when it last reported that."""
+    """After a stall: the seconds for which the workers of this node had made no progress when it last reported that."""
 
     def _text(self) -> str:
         if self.outlook == "failing":
@@ -61,7 +61,7 @@ class ProgressResumed(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartedOver(Event):
-    """The workers of this node begin at step 0 or 1, although an earlier round has got far."""
+    """The workers of this node begin at step 0 or 1, although an earlier round reached a much later step."""
 
     level = logging.WARNING
     template = (
@@ -81,7 +81,7 @@ class StartedOver(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingChanged(Event):
-    """A trainer's callback has found that the global batch or the place in the data is not that of the checkpoint."""
+    """A trainer's callback found that the global batch or the data loader position differs from the checkpoint."""
 
     level = logging.DEBUG  # the callback has warned on each node
     template = "In round {round}, the trainer's callback warns: {reason}"
@@ -90,7 +90,7 @@ class TrainingChanged(Event):
     rank: int
     reason: str
     left_out: int = 0
-    """About how many samples all resumes of this training have left out."""
+    """About how many samples all resumes of this training have skipped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,7 +223,7 @@ class RunClosed(Event):
     """How the job ended, in a word; ``closed`` if it was closed by hand."""
     reason: str
     life: str = ""
-    """Tells this job from others with the same run id."""
+    """Distinguishes this job from others with the same run id."""
     round: int = 0
     """Its last round; 0 if there was none, or if it is not known."""
 
@@ -233,7 +233,7 @@ class RunClosed(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeLeft(Event):
-    """This node left the run; the others may go on."""
+    """This node left the run; the others may continue."""
 
     reason: str
     kind: LeaveKind = "other"

@@ -1,6 +1,6 @@
-"""How long a client waits for a slow server, and when it takes a connection for dead.
+"""How long a client waits for a slow server, and when it treats a connection as dead.
 
-A caller whose time is over only stops waiting. The connection, or the attempt to make one, goes on for the next caller.
+A caller that times out only stops waiting. The connection, or the attempt to make one, continues for the next caller.
 All times are those of ``time.monotonic()``.
 """
 
@@ -35,7 +35,7 @@ _INSISTS: ContextVar[bool] = ContextVar("insists", default=False)
 
 
 class DnsTimeout(TimeoutError):
-    """The time of a caller is over, and the attempt to connect still waits for DNS. It reaches only plugins."""
+    """The caller has timed out, and the attempt to connect still waits for DNS. It reaches only plugins."""
 
 
 @contextmanager
@@ -67,7 +67,7 @@ class Patience:
 
     Attributes:
         ttl: Of this node's record. Set it with each keep-alive: the node must leave a dead server well within it.
-        delay: Seconds that the server has needed for an answer of late.
+        delay: Seconds that the server has needed for recent answers.
     """
 
     def __init__(self, timeout: float, *, is_balanced: bool = False) -> None:
@@ -78,7 +78,7 @@ class Patience:
         self._late_at = -math.inf
 
     def note_answer(self, seconds: float) -> None:
-        """An answer has taken so long."""
+        """Record how long an answer took."""
         self.delay = min(max(seconds, self.delay / 2), self._longest / 2)
 
     def wait_for(self, call: Future[Any], deadline: float) -> bool:

@@ -1,6 +1,6 @@
 """What the ``torch.distributed.Store`` classes of plugins have in common: the keys of one run, on a server.
 
-torch's C++ side sets three traps. It calls some methods by two names. It does not keep the Python half of a store
+torch's C++ side has three pitfalls. It calls some methods by two names. It does not keep the Python half of a store
 alive. It passes values as bytes, and wants bytes back.
 """
 
@@ -194,10 +194,10 @@ def addend(amount: SupportsIndex) -> int:
 
 
 def key_list(keys: Iterable[str | bytes]) -> list[str]:
-    """Return the keys as a list of texts.
+    """Return the keys as a list of strings.
 
     Raises:
-        TypeError: They are one text, whose letters would pass for keys. Or a key is neither text nor bytes.
+        TypeError: A single string was given instead of a list. Or a key is neither text nor bytes.
     """
     if isinstance(keys, (str, bytes)):
         raise TypeError(f"Expected a list of keys, not {keys!r}; for one key write [{keys!r}].")

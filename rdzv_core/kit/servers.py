@@ -302,7 +302,7 @@ def serve(
         description="Run a development server on this machine. Its data is lost when this program ends.",
     )
     parser.add_argument("--host", default="127.0.0.1", help="an address of this machine (default: %(default)s)")
-    parser.add_argument("--port", type=int, default=0, help="default: a free one")
+    parser.add_argument("--port", type=int, default=0, help="the port (default: a free one)")
     given = parser.parse_args(arguments)
 
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -368,7 +368,7 @@ def spawn(
 ) -> subprocess.Popen[bytes]:
     """Start a program that ends with this process.
 
-    On Linux the kernel kills it when the *thread* that called this ends. Elsewhere it goes on if this process is
+    On Linux the kernel kills it when the *thread* that called this ends. Elsewhere it continues if this process is
     killed.
 
     Args:

@@ -35,7 +35,7 @@ def call_store(
 
     Args:
         call: The call. It should end soon after the event is set.
-        go_on: Returns whether to go on waiting.
+        go_on: Returns whether to keep waiting.
         grace: Seconds to wait for the result after the event is set.
 
     Returns:

@@ -52,7 +52,7 @@ class StoreTLS:
         return bool(self._key) and torch_has_tls() and not _variables_of_user()
 
     def secured(self, *purpose: str) -> dict[str, str]:
-        """The arguments of a ``TCPStore`` with TLS. Each ``purpose`` has another key."""
+        """The arguments of a ``TCPStore`` with TLS. Each ``purpose`` has a different key."""
         assert self._key
         label = "".join(f"{len(part)}:{part}" for part in ("rdzv-core TCPStore", *purpose))
         return {"tls_psk": _OURS + hkdf(self._key.encode(), label.encode()).hex()}

@@ -1,6 +1,6 @@
 """A TCP connection, with or without TLS, on which each step has a deadline.
 
-A socket's timeout counts for each piece anew, so a server that answers byte by byte could hold a call for ever.
+A socket's timeout restarts with each chunk, so a server that answers byte by byte could hold a call forever.
 Deadlines are times of ``time.monotonic()``. Each failure is an ``OSError``.
 """
 
@@ -71,7 +71,7 @@ class Stream:
         After the deadline, one more call returns what has arrived. So a loop of reads ends even if the data does not.
 
         Raises:
-            TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline goes on.
+            TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline continues.
         """
         while deadline > self._missed:
             if monotonic() >= deadline:

@@ -42,7 +42,7 @@ _libuv_refused = threading.Event()
 NO_TORCH = 'torch is not installed: pip install "rdzv-core[torch]", or install your own build of torch.'
 
 PORT_TAKEN = (errno.EADDRINUSE, errno.EACCES)
-"""What listening at a port that is in use, or needs more rights, fails with."""
+"""The error numbers for a port that is in use or needs more privileges."""
 
 BACKLOG = 65535
 """Connections that may wait to be accepted: all nodes connect at the same moment. The kernel may allow fewer."""
@@ -80,7 +80,7 @@ def listen_everywhere(port: int) -> socket.socket:
     """Listen on a port of all interfaces, with IPv4 and IPv6. Port 0 means any free port.
 
     Raises:
-        OSError: The port is in use, or needs more rights.
+        OSError: The port is in use, or needs more privileges.
     """
     if socket.has_dualstack_ipv6():
         try:
@@ -119,7 +119,7 @@ def listen(address: str, port: int) -> socket.socket:
     ``/etc/hosts``, other machines may know another one: listen on all interfaces.
 
     Raises:
-        OSError: The port is in use, or needs more rights; or this machine does not have the address.
+        OSError: The port is in use, or needs more privileges; or this machine does not have the address.
     """
     if "%" in address:  # create_server() drops the scope
         return listen_everywhere(port)

@@ -47,8 +47,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     _seconds(
         "join_timeout",
         600.0,
-        "How long a node waits for a round to start. While it is a spare, because the job already has its maximum of "
-        "nodes, the time does not count. Under torchrun the default is 900 s.",
+        "How long a node waits for a round to start. Time spent as a spare does not count. Under torchrun the default "
+        "is 900 s.",
         aliases=("timeout",),
     ),
     _seconds(
@@ -69,14 +69,13 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=3,
         minimum=1,
         maximum=1000,
-        sentence="How many keep-alives in a row a node must miss to count as dead; that time is its TTL. Values below "
-        "3 mean 3.",
+        sentence="How many keep-alives in a row a node must miss to count as dead. This number times "
+        "`keep_alive_interval` is the TTL. Values below 3 mean 3.",
     ),
     _seconds(
         "regroup_timeout",
         Derived("0 s; 1 s if several nodes were lost", lambda _: 0.0),
-        "How long to wait for more nodes after a restart, once all remaining nodes of the last round have joined "
-        "again. It then replaces `last_call_timeout`.",
+        "Replaces `last_call_timeout` after a restart, once all surviving nodes have rejoined.",
         or_zero=True,
     ),
     _seconds(
@@ -88,19 +87,19 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     _seconds(
         "bootstrap_timeout",
         60.0,
-        "How long the members of a new round wait for the address of rank 0 before they give the round up.",
+        "How long the members of a new round wait for the address of rank 0 before they abandon the round.",
     ),
     Option(
         name="bootstrap_ports",
         kind="ports",
-        sentence="The ports for rank 0's stores, if a firewall blocks others; by default any free port. Each round "
-        "opens a new store while the last one may still be in use: allow at least three for each `torchrun` on "
-        "a machine, or two without `peer_connections`.",
+        sentence="The ports on which rank 0 listens, for use behind a firewall; by default any free port. Allow at "
+        "least three per `torchrun` on a machine, or two without `peer_connections`: the TCPStores of two "
+        "rounds may overlap.",
     ),
     _seconds(
         "leave_timeout",
         Derived("half of `join_timeout`", lambda v: v["join_timeout"] / 2),
-        "How long a node may take to stop its workers when a round has to restart. After that, the others go on "
+        "How long a node may take to stop its workers when a round has to restart. After that, the others continue "
         "without it.",
     ),
     Option(
@@ -110,34 +109,35 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         unit="s",
         minimum=0,
         sentence="How long a launcher whose workers have finished waits for the other nodes; by default until the job "
-        "ends. It then exits with 75, unless they need its store.",
+        "ends. After the timeout it exits with 75, unless it hosts the TCPStore that they use.",
     ),
     _seconds(
         "exit_timeout",
         20.0,
-        "How long torchrun's workers may take to end by themselves if no next round will come, or none can form yet. "
-        "While they write files or have announced a pause, they get up to 5 minutes.",
+        "How long workers get to exit on their own when the job ends, or when no new round can start yet. Workers "
+        "that are writing files or have announced a pause get up to 5 minutes.",
         or_zero=True,
         needs_launcher=True,
     ),
     _seconds(
         "kill_timeout",
         2.0,
-        "The time between SIGTERM and SIGKILL for torchrun's workers after a loss, a failure or a stall. Those that "
-        "write files or have announced a pause get torch's 30 s. If you set `--shutdown-timeout`, that is the default.",
+        "The time between SIGTERM and SIGKILL for workers after a node loss, a crash or a hang. Workers that are "
+        "writing files or have announced a pause get torch's 30 s. If you set `--shutdown-timeout`, its value is the "
+        "default.",
         or_zero=True,
         needs_launcher=True,
     ),
     _seconds(
         "connect_timeout",
         300.0,
-        "How long a join tries to reach a store that has never answered.",
+        "How long a node retries its first connection to the backend.",
     ),
     _seconds(
         "store_outage_timeout",
         300.0,
-        "How long a store that has answered before may be unreachable, or refuse this node, until a running job or "
-        "a join gives up.",
+        "How long the backend may be unreachable, or refuse this node, before the node gives up. Applies after the "
+        "first connection.",
     ),
     Option(
         name="store_poll_interval",
@@ -145,19 +145,19 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=0.5,
         unit="s",
         minimum=0.05,
-        sentence="The longest pause between two reads of a level-1 backend, which must poll; at most a third of the "
-        "TTL. A longer pause saves requests, and slows each restart. Other backends refuse this option.",
+        sentence="The longest polling interval of a level-1 backend; at most a third of the TTL. A longer interval "
+        "saves requests but slows down restarts. Other backends reject this option.",
     ),
     _seconds(
         "closed_ttl",
         60.0,
-        "How long a run id cannot be used after `set_closed()` or `rdzv close`, counted from when the last node "
-        "leaves. After a job has succeeded or failed, you can use its id again at once.",
+        "How long a run id stays blocked after `set_closed()` or `rdzv close`, from when the last node leaves. The id "
+        "of a job that has succeeded or failed can be reused immediately.",
     ),
     _seconds(
         "history_ttl",
         7 * 86400.0,
-        "How long the store keeps the history of the run that `rdzv history` shows, after the run has ended. 0: none.",
+        "How long the backend keeps the data for `rdzv history` after the run has ended. 0: no history.",
         or_zero=True,
     ),
     Option(
@@ -165,18 +165,19 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="choice",
         default="always",
         choices=RESTARTS,
-        sentence="What the other nodes do when a node is lost. `always`: restart their workers, and wait for new nodes "
-        "if too few are left. `if_possible`: restart if enough nodes are left, else let the workers go on. `never`: "
-        "let them go on. If they come to their end without the lost member, the job has failed.",
+        sentence="Whether workers restart when a node is lost. `always`: restart, and wait for new nodes if too few "
+        "are left. `if_possible`: restart only if enough nodes are left. `never`: keep running. If the "
+        "workers finish without a restart, the job counts as failed.",
     ),
     Option(
         name="placement",
         kind="choice",
         default="natural",
         choices=PLACEMENTS,
-        sentence="How nodes get their ranks: `sorted` by address as text; `natural` by address, with numbers compared "
-        "as numbers; `stable`, where nodes keep their last ranks; `hint` by `rank_hint`; `domain`, where the nodes "
-        "of one `domain` have consecutive ranks. Slurm and Kubernetes can make `hint` the default; see their guides.",
+        sentence="How node ranks are assigned. `sorted`: by address, as text. `natural`: by address, with `node2` "
+        "before `node10`. `stable`: nodes keep their previous ranks. `hint`: by `rank_hint`. `domain`: nodes "
+        "of the same `domain` get consecutive ranks. On Slurm and Kubernetes the default can be `hint`; see "
+        "their guides.",
     ),
     Option(
         name="rank_hint",
@@ -189,15 +190,15 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     Option(
         name="domain",
         kind="text",
-        sentence="The part of the network that this node is in, such as its rack or switch. If it is not set: the "
-        "switch in `SLURM_TOPOLOGY_ADDR`, or the attribute `domain` of a hook.",
+        sentence="The network domain of this node, such as its rack or switch. Defaults to the switch in "
+        "`SLURM_TOPOLOGY_ADDR`, or the `domain` attribute from a hook.",
     ),
     Option(
         name="segment",
         kind="integer",
         minimum=1,
-        sentence="With `placement=domain`: a round takes exactly so many nodes of a domain, or none. Other nodes wait "
-        "as spares.",
+        sentence="With `placement=domain`: a round takes exactly this many nodes from a domain, or none. Other nodes "
+        "wait as spares.",
     ),
     Option(
         name="hang_timeout",
@@ -205,8 +206,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="duration",
         unit="s",
         above=0,
-        sentence="How long ranks may wait for each other or for a DataLoader, while no rank shows a sign of work, "
-        "before the round restarts. It works with any program.",
+        sentence="Restart the workers if ranks wait this long for each other or for a DataLoader while all ranks are "
+        "idle. Needs no change to the script.",
     ),
     Option(
         name="stall_timeout",
@@ -215,17 +216,17 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         choices=("auto",),
         unit="s",
         above=0,
-        sentence="How long no worker may call `worker.progress()` before the round restarts. `auto`: a multiple of the "
-        "usual time between steps. With `hang_timeout`, it also limits a program without such calls that has no "
-        "collective for so long.",
+        sentence="Restart the workers if none calls `worker.progress()` for this long. `auto`: a multiple of the "
+        "typical step time. If the script never calls it and `hang_timeout` is set, this limits the time "
+        "between collectives instead.",
     ),
     Option(
         name="drain_bad_nodes",
         needs_launcher=True,
         kind="flag",
         default=False,
-        sentence="Whether to leave out a host that fails again and again, and to end a job that gets nowhere. It sets "
-        "the defaults of `max_node_failures` and `max_rounds_without_progress`.",
+        sentence="Whether to drain hosts that fail repeatedly, and to end a job that makes no progress. Sets the "
+        "defaults of `max_node_failures` and `max_rounds_without_progress`.",
     ),
     Option(
         name="max_node_failures",
@@ -233,19 +234,20 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=Derived("3 with `drain_bad_nodes`, else 0", lambda v: 3 if v["drain_bad_nodes"] else 0),
         minimum=0,
         maximum=10,
-        sentence="A host that caused a failure or a stall in so many rounds within `failure_window` is drained, if "
-        "enough nodes are left. 0: never.",
+        sentence="Drain a host that causes this many crashes or hangs within `failure_window`, if enough nodes are "
+        "left. 0: never.",
     ),
     Option(
         name="max_rounds_without_progress",
         kind="integer",
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
-        sentence="The job ends on all nodes after so many rounds that failed, stalled or lost a node, and reached no "
-        "new step. Without `worker.progress()`, rounds of less than a minute count. 0: never. The default outlasts "
-        "a fault of two minutes. If the option is not set, five such rounds in a row that hang end any job.",
+        sentence="End the job after this many rounds that crash, hang or lose a node before they reach a new step. "
+        "Without `worker.progress()`, rounds shorter than a minute count. 0: never. A value of 5 tolerates "
+        "an outage of two minutes. If the option is not set, five hangs in a row without progress still end "
+        "the job.",
     ),
-    _seconds("failure_window", 3600.0, "For how much time of training a failure counts against its host."),
+    _seconds("failure_window", 3600.0, "How long a failure counts against its host, in training time."),
     Option(
         name="drain_stragglers",
         kind="flag",
@@ -257,14 +259,15 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         name="fail_when_drained",
         kind="flag",
         default=False,
-        sentence="Whether a node that is drained or has given notice fails, so that a scheduler replaces it: torchrun "
-        "exits with 69 instead of 0. It also exits with 143 after any SIGTERM, and with 75 after a timeout. In a pod, "
-        "the backend for Kubernetes makes `true` the default.",
+        sentence="Whether a drained or preempted node exits with 69 instead of 0, so that a scheduler replaces it. "
+        "torchrun then also exits with 143 after any SIGTERM, and with 75 after a timeout. Defaults to "
+        "`true` in a pod with the Kubernetes backend.",
     ),
     _seconds(
         "leave_notice",
         0.0,
-        "How long the workers of all nodes get to save their work when this node gets SIGTERM. 0: it leaves at once.",
+        "How long the workers of all nodes get to save a checkpoint when this node receives SIGTERM. 0: the node "
+        "leaves immediately.",
         or_zero=True,
         needs_launcher=True,
     ),
@@ -272,8 +275,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         name="notice_command",
         needs_launcher=True,
         kind="text",
-        sentence="A command that the launcher runs again and again. When it exits with 0, this node gives notice and "
-        "leaves.",
+        sentence="A shell command that the launcher polls to detect preemption. When it exits with 0, this node "
+        "notifies all workers and leaves.",
     ),
     WARM_WORKERS,
     Option(
@@ -286,22 +289,22 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         name="lock_files",
         kind="flag",
         default=True,
-        sentence="Whether each node locks a file in the temporary folder. If a launcher was killed and you start it "
-        "again on the same host, the new one then knows at once that the old one is dead, and does not wait for a TTL.",
+        sentence="Whether each node holds a lock file in the temporary folder. A launcher that is restarted on the "
+        "same host then detects the death of the old one without waiting for the TTL.",
     ),
     Option(
         name="peer_connections",
         kind="flag",
         default=True,
-        sentence="Whether the nodes of a round hold connections to rank 0. If a launcher is killed, the others see "
-        "this at once, and do not wait for a TTL.",
+        sentence="Whether nodes keep a connection to rank 0. They then detect a killed launcher without waiting for "
+        "the TTL.",
     ),
     Option(
         name="run_key",
         kind="text",
         secret=True,
-        sentence="A secret that all nodes of the run have. Each signs what it stores, and rejects what is not signed "
-        "with it. Set it in the environment: other users can read a command line.",
+        sentence="A secret shared by all nodes of the run. Nodes sign their data with it, and reject data without "
+        "that signature. Set it in the environment: other users can read a command line.",
     ),
     Option(
         name="run_key_file",
@@ -314,14 +317,13 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default="auto",
         choices=("auto", "required", "off"),
         sentence="TLS for the TCPStores of a run, with keys that are derived from the `run_key`; needs torch 2.16. "
-        "`auto`: if all nodes can. `required`: a node fails otherwise.",
+        "`auto`: use TLS if all nodes support it. `required`: fail without TLS.",
     ),
     Option(
         name="allow_default_run_id",
         kind="flag",
         default=False,
-        sentence="Whether to allow the run id `none`, which torchrun uses without `--rdzv-id`, on a store that is not "
-        "on this machine.",
+        sentence="Whether to allow torchrun's default run id, `none`, with a backend on another machine.",
     ),
 )
 """The options that all backends have."""

@@ -72,7 +72,7 @@ class Option:
     secret: bool = False
     """Whether to hide the value everywhere."""
     needs_launcher: bool = False
-    """Only a launcher can follow it. A program that sets it, and uses the handler alone, gets a warning."""
+    """The option works only under a launcher. A program that sets it, and uses the handler alone, gets a warning."""
 
     def __post_init__(self) -> None:
         for name in (self.name, *self.aliases):

@@ -18,7 +18,10 @@ OF_TORCHS_BACKENDS = frozenset(
 
 
 class OptionError(ValueError):
-    """One or more options are wrong.
+    """One or more options are misspelled or have an invalid value. The message lists them all, and hides secrets.
+
+    Other invalid arguments, such as an endpoint without a host, raise a plain ``ValueError``, as in torch. Under
+    torchrun, they raise an ``OptionError`` too.
 
     Attributes:
         problems: One sentence per fault, with the option, its value and what was expected.

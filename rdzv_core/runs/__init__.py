@@ -1,4 +1,4 @@
-"""Look at runs from outside: what they do, and what has happened to them."""
+"""Read the status and the history of runs without joining them."""
 
 from rdzv_engine.runs import (
     Account,

@@ -217,7 +217,7 @@ def test_it_helps_without_loading_what_it_does_not_need():
     program = "import sys\nfrom rdzv_core.command import main\ntry: main(['--help'])\nexcept SystemExit: pass\n"
     program += "print(sorted({'torch', 'redis', 'msgspec', 'pluggy', 'asyncio'} & {*sys.modules}))"
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=True)
-    assert "List the runs on a store" in said.stdout
+    assert "List the runs on a backend" in said.stdout
     assert said.stdout.splitlines()[-1] == "[]"
 
 

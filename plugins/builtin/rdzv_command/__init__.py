@@ -18,7 +18,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command.
 
     Returns:
-        The exit status: 0 if all went well, 1 if it failed, 2 for a wrong command line.
+        The exit status: 0 on success, 1 on failure, 2 for a usage error.
     """
     words = command_first(sys.argv[1:] if arguments is None else arguments)
     _mend_streams()

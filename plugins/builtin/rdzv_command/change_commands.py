@@ -18,7 +18,7 @@ NOTICE = Option(
     name="notice",
     kind="duration",
     minimum=0,
-    sentence="first give all workers this time to save their work, such as 60s",
+    sentence="first give all workers this long to save a checkpoint, such as 60s",
 )
 
 
@@ -42,10 +42,10 @@ def drain_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv drain``."""
     _add_arguments(parser)
     parser.add_argument("node", metavar="NODE", type=clean, help="a host or a node id, as in `rdzv show`; or a pod")
-    parser.add_argument("--reason", type=visible, help="why, for the logs of all nodes")
+    parser.add_argument("--reason", type=visible, help="the reason, shown in the logs of all nodes")
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--notice", metavar="TIME", type=_notice, help=NOTICE.sentence)
-    either.add_argument("--undo", action="store_true", help="let it join again")
+    either.add_argument("--undo", action="store_true", help="let the node join again")
     return _drain
 
 
@@ -136,7 +136,7 @@ def _say(text: str) -> None:
 
 def _add_arguments(parser: ArgumentParser) -> None:
     add_store_arguments(parser, run=True)
-    parser.add_argument("--yes", action="store_true", help="do not ask")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _who() -> str:

@@ -16,14 +16,14 @@ def earlier_commands(add_store_arguments: Callable[..., None]) -> dict[str, Call
     def dashboard(parser: ArgumentParser) -> Action:
         """Show the runs on a store in a browser, and to Prometheus."""
         add_store_arguments(parser)
-        parser.add_argument("--port", type=int, default=7398, help="its port on this machine (default: %(default)s)")
+        parser.add_argument("--port", type=int, default=7398, help="the local port (default: %(default)s)")
         serve = import_module("rdzv_dashboard").serve
         return lambda given: serve(given.endpoint, given.backend, given.port)
 
     def timeline(parser: ArgumentParser) -> Action:
         """Draw the history of a run as an SVG picture."""
         add_store_arguments(parser, run=True)
-        parser.add_argument("-o", "--output", metavar="FILE", help="where to write it (default: standard output)")
+        parser.add_argument("-o", "--output", metavar="FILE", help="the output file (default: standard output)")
         draw = import_module("rdzv_dashboard").timeline
         return lambda given: draw(given.endpoint, given.backend, given.run, given.output)
 

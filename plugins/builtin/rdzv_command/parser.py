@@ -14,19 +14,19 @@ from rdzv_core.discovery.extras import Installation
 from rdzv_core.text import clean, mask_secrets
 
 Action: TypeAlias = Callable[[Namespace], "int | None"]
-"""Runs a command, and returns its exit status. A ``ValueError`` is a sentence for the user."""
+"""Runs a command, and returns its exit status. The message of a ``ValueError`` is shown to the user."""
 
 _READ, _CHANGE = "read_commands", "change_commands"
 OWN = {
-    "list": (_READ, "List the runs on a store"),
-    "show": (_READ, "Show what a run is doing or how it has ended, and its nodes"),
-    "watch": (_READ, "Show a run until Ctrl-C"),
-    "history": (_READ, "List the rounds of a run and why each began, or why none did, until a day after its end"),
+    "list": (_READ, "List the runs on a backend"),
+    "show": (_READ, "Show the status and the nodes of a run"),
+    "watch": (_READ, "Show the live status of a run, until Ctrl-C"),
+    "history": (_READ, "Show the rounds of a run and the cause of each restart"),
     "restart": (_CHANGE, "Restart the workers of a run in a new round"),
     "close": (_CHANGE, "End a run on all its nodes"),
-    "free": (_CHANGE, "Delete what the store holds of a run without nodes, so that its id can be used again"),
-    "drain": (_CHANGE, "Take a host or a node out of a run, and keep it out"),
-    "doctor": ("doctor.command", "Check whether nodes can meet on a store, from this machine"),
+    "free": (_CHANGE, "Delete the data of a run that has no live nodes, so that its id can be reused"),
+    "drain": (_CHANGE, "Remove a host or a node from a run, and keep it from rejoining"),
+    "doctor": ("doctor.command", "Check the backend, the network and torchrun from this machine"),
     "serve": ("serve", "Start a server for development"),
 }
 """The core's commands, each with the module that has its function ``NAME_command``, and its help."""
@@ -43,9 +43,9 @@ def add_store_arguments(parser: ArgumentParser, *, run: bool = False, json: bool
     parser.add_argument(
         "--endpoint",
         default=os.environ.get("RDZV_ENDPOINT") or (override if "/" in override else None),
-        help="where the nodes meet: BACKEND://HOST:PORT (default: $RDZV_ENDPOINT, or $RDZV_OVERRIDE)",
+        help="the rendezvous endpoint: BACKEND://HOST:PORT (default: $RDZV_ENDPOINT, or $RDZV_OVERRIDE)",
     )
-    parser.add_argument("--backend", help="the name of the backend, if the endpoint does not tell it")
+    parser.add_argument("--backend", help="the name of the backend, if the endpoint has no scheme")
     if json:
         parser.add_argument("--json", action="store_true", help="print JSON")
     if run:
@@ -68,8 +68,8 @@ def make_parser(chosen: str) -> ArgumentParser:
     """
     parser = _Parser(
         prog="rdzv",
-        description="See the runs on a store and end them, check a store, or start one.",
-        epilog="Exit status: 0 if all went well, 1 if it failed, 2 for a wrong command line.",
+        description="Inspect and manage runs, check a backend, or start a development server.",
+        epilog="Exit status: 0 on success, 1 on failure, 2 for a usage error.",
     )
     if chosen not in OWN:
         parser.add_argument("--version", action="version", version=f"rdzv {Installation.read().version}")

@@ -28,7 +28,7 @@ LONGEST_SENTENCE = 160
 def list_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv list``."""
     add_store_arguments(parser, json=True)
-    parser.add_argument("-a", "--all", action="store_true", help="also those of which only the history is left")
+    parser.add_argument("-a", "--all", action="store_true", help="include ended runs that still have a history")
     return _list
 
 

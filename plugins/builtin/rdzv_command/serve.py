@@ -24,5 +24,5 @@ def serve_command(parser: ArgumentParser) -> Action:
         return serve(discovery.load(SERVERS, given.server), given.options, program=f"rdzv serve {given.server}")
 
     parser.add_argument("server", metavar="SERVER", type=installed, choices=names, help="one of: %(choices)s")
-    parser.add_argument("options", nargs=REMAINDER, metavar="...", help="its options; --help lists them")
+    parser.add_argument("options", nargs=REMAINDER, metavar="...", help="options of the server; --help lists them")
     return start

@@ -1,6 +1,6 @@
 """Finds out from this machine whether nodes can meet at a store: the checks of ``rdzv doctor``.
 
-They use the store as a job does, so they also find missing rights. What only a backend knows, it says itself in
+They use the store as a job does, so they also find missing permissions. A backend adds its own checks in
 :meth:`rdzv_core.backend.CoordinationBackend.examine`.
 """
 

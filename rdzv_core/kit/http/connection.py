@@ -32,7 +32,7 @@ class Connection:
     With ``patience``, a request may last beyond its deadline, as long as that allows.
 
     Attributes:
-        is_late: The time of a request was over before its answer was complete. See ``drop_late_answer()``.
+        is_late: A request timed out before its answer was complete. See ``drop_late_answer()``.
         has_tls: Making it has cost the server a handshake.
         asked_at: When its last request was sent.
         heard_at: When the server last sent something, or ``asked_at`` if that is later.

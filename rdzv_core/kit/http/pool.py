@@ -133,7 +133,7 @@ class Pool:
                 held.idle.pop().close()
 
     def close_late(self) -> None:
-        """Give the late answers up. Call it when another server has done the work, so that this one cancels it."""
+        """Abandon the late answers. Call it when another server has done the work, so that this one cancels it."""
         held = self._held.get()
         with held.lock:
             for connections in (held.late, held.silent):

@@ -5,7 +5,7 @@ compare-and-set of the whole value, and each wait polls. This is slower than a c
 
 * *No clocks are compared.* A reader treats a record as expired when it has seen no keep-alive for the record's TTL, on
   its own clock. Its next write drops the record, and the node learns that it is unknown. (:mod:`.watch`)
-* *No write is repeated blindly.* Each operation leaves a random word, its stamp, in the value. If the answer to a write
+* *No write is repeated blindly.* Each operation leaves a nonce, its stamp, in the value. If the answer to a write
   is lost, the operation looks for its stamp first. (:mod:`.value`, :mod:`.backend`)
 * *Writers back off.* A writer that loses a race waits for a random time, which grows with each loss. When 128 nodes
   join at once, each needs four to five writes. (:mod:`.backoff`)

@@ -70,9 +70,9 @@ def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
     first, second, third, *_ = (int(step) for *_, step in rounds)
     assert first < second <= third < 400, "each goes on from a checkpoint; two may begin before the third is there"
     assert re.search(r"training \d+\.\d s after the kill", said)
-    assert int(re.search(r"all 400 steps done, and (\d+)% of unseen digits read", said)[1]) > 90
+    assert int(re.search(r"all 400 steps done, test accuracy (\d+)%", said)[1]) > 90
     assert "exit statuses: " + ", ".join(f"{name} 0" for name in survivors) in said
-    assert "node e is left out after 3 failures, and exits with 69" in said
+    assert "node e is drained after 3 failures, and exits with 69" in said
     assert re.search("starts (warm|before its standby was ready)", (tmp_path / "node-d.log").read_text())
     assert ": 0 steps were lost" in said
     assert said.endswith("\ndemo: ok\n")

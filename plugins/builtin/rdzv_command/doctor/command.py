@@ -29,7 +29,7 @@ def doctor_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv doctor``."""
     add_store_arguments(parser, json=True)
     add = parser.add_argument
-    add("--nodes", type=_count, default=2, metavar="N", help="how many nodes are to meet (default: %(default)s)")
+    add("--nodes", type=_count, default=2, metavar="N", help="number of nodes in the job (default: %(default)s)")
     add("--nproc-per-node", type=_count, default=WORKERS, metavar="N", help="workers per node (default: %(default)s)")
     add("--local-addr", type=clean, metavar="ADDRESS", help="the address of this node, as for torchrun")
     add("--bootstrap-ports", metavar="FIRST-LAST", help="the ports of a job (default: RDZV_BOOTSTRAP_PORTS, or any)")
@@ -39,9 +39,9 @@ def doctor_command(parser: ArgumentParser) -> Action:
         const="",
         type=clean,
         metavar="NAME",
-        help="also test the paths to and from a second node that runs the same command; NAME tells pairs apart",
+        help="also test connections to and from a second node that runs the same command; NAME identifies the pair",
     )
-    add("--wait", type=_count, default=300, metavar="SECONDS", help="for the second node (default: %(default)s)")
+    add("--wait", type=_count, default=300, metavar="SECONDS", help="time to wait for the peer (default: %(default)s)")
     return _doctor
 
 

@@ -13,11 +13,11 @@ from rdzv_engine.for_command import DynamicRendezvousHandler
 
 
 def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None = None) -> Iterator[Finding]:
-    """Check the store of ``handler``, whose run must be a new one. The first check that fails is the last.
+    """Check the store of ``handler``, whose run must be a new one. Stops at the first check that fails.
 
     Args:
         handler: Its node does not join.
-        nodes: How many nodes are to meet.
+        nodes: The number of nodes in the job.
         local_addr: The address of this node; None to find it as a job does.
     """
     backend, endpoint = handler.backend, handler.endpoint

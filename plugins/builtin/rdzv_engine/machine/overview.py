@@ -53,7 +53,7 @@ class Overview:
     nodes: tuple[NodeOverview, ...]
     """By rank; then those without one, in order of arrival."""
     kept_out: tuple[NodeOverview, ...] = ()
-    """The drained and the unfit."""
+    """The nodes that are drained or have failed a health check."""
     outcome: str = ""
     """How it has ended: ``success``, ``failed``, ``ended``, ``closed`` by hand, or ``gave up`` waiting."""
     since: str = ""

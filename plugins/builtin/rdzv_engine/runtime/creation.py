@@ -49,7 +49,7 @@ def open_handler(
         params: Run, numbers of nodes, local address, and options.
         connect: Gets the values of the backend's options. Returns the backend, and the endpoint of its store, by which
             this node finds its own address; None if the store has no address.
-        options: The backend's options, besides those of every handler. Each hides a newer one of the same name.
+        options: The backend's options, besides those of every handler. They win if a name is in both.
         store: See :meth:`DynamicRendezvousHandler.from_backend`.
         kind: The class of the handler.
         defaults: Values for options of the handler that the user has not set, such as ``rank_hint``.
@@ -97,7 +97,7 @@ def create_handler(
     endpoint: Endpoint | None = None,
     kind: type[DynamicRendezvousHandler] = DynamicRendezvousHandler,
 ) -> DynamicRendezvousHandler:
-    """Make a handler over a backend that is there already, as torch's function of this name does.
+    """Make a handler over an existing backend, as torch's function of this name does.
 
     ``backend_options`` replaces the ``options`` of the backend's class; see :func:`open_handler`.
     """

@@ -107,9 +107,9 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     Attributes:
         endpoint: Where the store is; None if the backend has none.
-        options: The options of the handler and of hook plugins, as they were understood.
+        options: The options of the handler and of hook plugins, after parsing.
         round: The number of the round that this node last returned from; 0 before the first.
-        follows_loss: The round that this node was in before that one has lost a member.
+        follows_loss: Whether this node's previous round lost a member.
     """
 
     def __init__(
@@ -154,8 +154,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             run_id: The run that the node is to join.
             store: A c10d ``Store`` to return, scoped per round; None for a new TCPStore of rank 0 each round.
             backend: Level 1 or 2; a level-1 backend is wrapped in :class:`rdzv_core.RegisterCoordination`.
-            min_nodes: The fewest nodes that make a round.
-            max_nodes: The most nodes in a round.
+            min_nodes: The minimum number of nodes in a round.
+            max_nodes: The maximum number of nodes in a round.
             local_addr: Where other nodes reach this one; None finds the address that leads to the store.
             timeout: Join, last call, close and heartbeat.
             keep_alive_interval: Seconds between keep-alives.
@@ -251,7 +251,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @gained("timeout")
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
-        """Go to the barrier, and return when a round has completed with this node.
+        """Join the rendezvous, and block until a round has completed with this node.
 
         Args:
             timeout: Seconds to wait; None for ``join_timeout``.
@@ -295,15 +295,15 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @gained("reason")
     def set_closed(self, reason: str = "set_closed() was called") -> None:
-        """Close the run for everybody, whatever round it is in. The others are told the ``reason``."""
+        """Close the run for all nodes, in any round. The other nodes receive the ``reason``."""
         timeout = self.options["close_timeout"]
         self._ask(partial(Close, "closed", mask_secrets(reason), False, timeout), timeout)
 
     def num_nodes_waiting(self) -> int:
         """The number of waiting and lost nodes. If it is not 0, the round must restart.
 
-        Answers from what was last pushed, without I/O. Raises only if the store has been away for longer than
-        ``store_outage_timeout``, or the session has ended by a fault of its own.
+        Uses cached state, without I/O. Raises only if the store has been unreachable for longer than
+        ``store_outage_timeout``, or the session has ended with an internal error.
         """
         if self._session.failure is not None:
             raise self._session.failure
@@ -313,14 +313,14 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """End the job: close the run if it is still in the round that this node last returned from; then leave.
 
         Returns:
-            Whether the store took note of it in time.
+            Whether the backend confirmed it in time.
         """
         return self.end("ended", "shutdown() was called")
 
     def observe(self, observers: Observers) -> None:
-        """Let ``observers`` watch this node, and ask them; call it before the first join.
+        """Register the callbacks in ``observers``. Call it before the first join.
 
-        Each call adds to the earlier ones. The first veto counts, and the last placement that has an opinion.
+        Each call adds to the earlier ones. The first veto wins, and so does the last placement that returns an order.
         """
         if observers.events is not None:
             self._session.reporter.also_tell(observers.events)
@@ -333,7 +333,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     # --- what a launcher can tell more ---------------------------------------------------------------------
 
     def note_launcher(self) -> None:
-        """Say before the first join that a launcher follows the options that need one. Otherwise the join warns."""
+        """Declare that a launcher implements the launcher-only options. Otherwise the first join warns about them."""
         self._unfollowed.clear()
 
     @gained("close", "kind")
@@ -361,7 +361,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @gained("kind")
     def leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> bool:
-        """Withdraw this node, and end the session; the run goes on. Returns whether the store was told in time."""
+        """Withdraw this node, and end the session; the run continues. Returns whether the backend got it in time."""
         if not self._runner.started or not self._runner.is_in_this_process:
             return True
         self.post_leave(reason, timeout, kind=kind)
@@ -376,7 +376,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._runner.post(Leave(mask_secrets(reason), timeout, kind))
 
     def abandon(self) -> None:
-        """Give back the seat that this node has or waits for: its user was interrupted, and will not take it."""
+        """Give up this node's current or pending place in a round, because the caller was interrupted."""
         self._joined_well = False
         self._runner.post(Abandon())
 
@@ -385,28 +385,28 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """Tell the others that this node's workers have finished by themselves; then wait for the :attr:`outcome`.
 
         Args:
-            count: How many members the caller knows this of, for example from a barrier.
-            rejoins: The caller joins again if :meth:`num_nodes_waiting` asks for that. Otherwise the others go on
+            count: How many members are known to have finished, for example from a barrier.
+            rejoins: The caller joins again if :meth:`num_nodes_waiting` asks for that. Otherwise the others continue
                 without this node, and the job fails if they are too few.
         """
         self._runner.post(Finish(count, rejoins))
 
     @property
     def may_finish(self) -> bool:
-        """Whether workers that end well now have finished. After a notice, or the loss of a peer, they must restart."""
+        """Whether workers that exit with 0 now count as finished. After a notice or a node loss, they must restart."""
         return self.notice is None and (not self.news.waiting or self.news.is_planned)
 
     @property
     def outcome(self) -> str | None:
-        """How the job has ended, as far as is known without asking; None if it has not.
+        """How the job has ended, according to cached state; None if it has not.
 
-        It is ``success``, ``failed``, ``no progress``, ``closed`` (by hand), or ``ended`` if nobody has said how.
+        It is ``success``, ``failed``, ``no progress``, ``closed`` (by hand), or ``ended`` if the outcome is unknown.
         """
         return self.news.outcome
 
     @property
     def news(self) -> News:
-        """All that this node knows about its round without asking, as of one moment. For rdzv-core's own launcher."""
+        """A snapshot of the cached state of this node's round. For rdzv-core's own launcher."""
         return self._session.follower.news
 
     @gained("advanced")
@@ -423,25 +423,25 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @gained("silent")
     def report_stall(self, stall: Stall | None, *, silent: bool = False) -> None:
-        """Say that the workers do not progress; None when they do again, or are ``silent`` about their progress.
+        """Report that the workers do not progress; None when they do again, or are ``silent`` about their progress.
 
         The round restarts when some nodes have stalled, and all others are silent.
         """
         self._runner.post(WorkersStalled(stall, silent))
 
     def report_standstill(self, standstill: Standstill | None, *, is_last: bool = False) -> None:
-        """Say that the workers' counts of collectives stand still; None when they change again.
+        """Report that the workers' collective counters have stopped; None when they change again.
 
         Once the round must restart, only a report with ``is_last`` counts.
         """
         self._runner.post(WorkersCounted(standstill, is_last))
 
     def report_pace(self, seconds: float) -> None:
-        """Say how long this node's own work in a step usually takes. Each new value costs a write."""
+        """Report how long this node's own work in a step usually takes. Each new value costs a write."""
         self._runner.post(WorkersPaced(seconds))
 
     def report_resumed(self, rank: int, seconds: float) -> None:
-        """Say that the workers of this node, which has ``rank``, progress again after a restart of so many seconds."""
+        """Report that the workers of this node, which has ``rank``, make progress again, and the downtime."""
         self._session.reporter.tell(ProgressResumed, round=self.round, rank=rank, outage=seconds)
 
     def report_event(self, kind: type[Event], /, **facts: object) -> None:
@@ -449,11 +449,11 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._session.reporter.tell(kind, round=self.round, **facts)
 
     def report_saved(self) -> None:
-        """Say that the workers have saved their work after a :attr:`notice`."""
+        """Report that the workers have saved their work after a :attr:`notice`."""
         self._runner.post(WorkersSaved())
 
     def give_notice(self, seconds: float, reason: str) -> None:
-        """Say that this node leaves within so many seconds. Safe in a signal handler.
+        """Announce that this node leaves within this many seconds. Safe in a signal handler.
 
         The round restarts when all members have saved, or when the time is over. The next join of this node then
         raises ``RendezvousGracefulExitError``; with ``fail_when_drained``, ``RendezvousVetoError``.
@@ -470,7 +470,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @property
     def round_is_current(self) -> bool:
-        """Whether the round that this node last returned from goes on, as far as is known without asking."""
+        """Whether the round that this node last returned from continues, according to cached state."""
         return not self._runner.ended and self.news.closed is None and self.num_nodes_waiting() == 0
 
     stands = round_is_current  # its first name
@@ -487,13 +487,13 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @property
     def restart_is_planned(self) -> bool:
-        """The round is to restart although all members are at work, as far as is known without asking."""
+        """Whether the round will restart although all members are healthy, according to cached state."""
         stored = self._session.replica.stored
         return stored is not None and stored.planned and stored.closed is None
 
     @property
     def released(self) -> str | None:
-        """After :meth:`finish`: why this node's round is over; None while it goes on."""
+        """After :meth:`finish`: why this node's round is over; None while it continues."""
         news = self.news
         return news.reason if news.is_over and self._session.follower.stage.done else None
 

@@ -37,7 +37,7 @@ _STOP_SECONDS = 30.0
 
 
 def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) -> None:
-    """Say that this worker progresses. Call it in every worker, once in each step.
+    """Report that this worker makes progress. Call it in every worker, once in each step.
 
     Args:
         step: The number of the step, best counted over the whole job. None keeps the last one.
@@ -74,10 +74,10 @@ def _expect_steps() -> None:
 
 
 def notice() -> Notice | None:
-    """Return why and by when the workers are stopped; None if no node has given notice.
+    """Return the preemption notice, with its reason and deadline; None if there is none.
 
     The workers of a job may first see a notice in different steps. With ``leave_notice``, the first call starts a
-    thread, which lets this worker outlive a SIGTERM that is sent to all processes.
+    thread, which lets this worker survive a SIGTERM that is sent to all processes.
     """
     _slot()  # a worker that only asks for notices offers its stacks too
     board = _board()
@@ -88,7 +88,7 @@ def notice() -> Notice | None:
 
 
 def saved(*, wait: bool = False) -> None:
-    """After a notice, say that this worker may be stopped. The job restarts when all have said so.
+    """After a notice, report that this worker has saved. The job restarts when all workers have.
 
     Args:
         wait: Sleep until the launcher ends this process, so that no step runs twice. Use it only if all workers call

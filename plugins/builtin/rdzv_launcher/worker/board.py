@@ -59,7 +59,7 @@ class Notice(NamedTuple):
 
     reason: str
     deadline: float
-    """When at the latest, as ``time.monotonic()``."""
+    """When the workers are stopped at the latest, as ``time.monotonic()``."""
 
     @property
     def seconds_left(self) -> float:

@@ -19,7 +19,7 @@ C10D_OPTIONS: tuple[Option, ...] = (
         name="is_host",
         kind="flag",
         sentence="Whether this node hosts the store. By default the node that has the endpoint's address hosts it. "
-        "With `true` it is an error if this node cannot.",
+        "With `true`, failing to host it is an error.",
     ),
     Option(
         name="read_timeout",

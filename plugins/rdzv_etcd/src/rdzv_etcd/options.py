@@ -26,8 +26,7 @@ ETCD_OPTIONS: tuple[Option, ...] = (
         name="ca_cert",
         kind="text",
         aliases=("cacert",),
-        sentence="A file with the certificates of the authorities to trust with `https`; by default those of the "
-        "system.",
+        sentence="The CA certificate file for `https`; by default the system's CAs.",
     ),
     Option(
         name="ssl_cert",
@@ -42,7 +41,7 @@ ETCD_OPTIONS: tuple[Option, ...] = (
         default=True,
         sentence="Whether the certificate of an etcd server must name the host of the endpoint.",
     ),
-    Option(name="etcd_username", kind="text", sentence="The user, if the endpoint names none."),
+    Option(name="etcd_username", kind="text", sentence="The user name, if the endpoint has none."),
     Option(
         name="etcd_password",
         kind="text",
@@ -70,7 +69,7 @@ ETCD_OPTIONS: tuple[Option, ...] = (
         kind="text",
         default="rdzv",
         aliases=("etcd_prefix",),
-        sentence="The beginning of every key; `/RUN_ID/` follows.",
+        sentence="The prefix of every key; `/RUN_ID/` follows.",
     ),
 )
 """The options of ``etcd-v3``, besides those of the handler."""

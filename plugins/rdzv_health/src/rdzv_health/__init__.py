@@ -1,4 +1,4 @@
-"""Keeps nodes that are not fit out of a run. ``rdzv --help`` imports this module, so it imports little."""
+"""Keeps unhealthy nodes out of a run. ``rdzv --help`` imports this module, so it imports little."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 
 def command(parser: argparse.ArgumentParser) -> Callable[[argparse.Namespace], int]:
-    """Check whether this node is fit, as before a join."""
+    """Run the health checks of this node."""
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.epilog = "The variables RDZV_HEALTH_* say what to check. Exit status: 0 if this node is healthy, else 1."
     return _run

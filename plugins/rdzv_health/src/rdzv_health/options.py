@@ -15,37 +15,40 @@ OPTIONS: tuple[Option, ...] = (
     Option(name="health_memory", kind="text", sentence="How much memory must be available, such as `64GiB`."),
     Option(name="health_shm", kind="text", sentence="How much of `/dev/shm` must be free, such as `8GiB`."),
     Option(name="health_disk", kind="text", sentence="How much of the disk must be free, such as `100GB`."),
-    Option(name="health_disk_path", kind="text", default=".", sentence="A folder on that disk."),
+    Option(
+        name="health_disk_path", kind="text", default=".", sentence="A folder on the disk that `health_disk` checks."
+    ),
     Option(
         name="health_folders",
         kind="text",
-        sentence="Folders that must be readable in time, such as shared ones; separated by colons.",
+        sentence="Folders that must be readable, such as shared mounts; separated by colons.",
     ),
     Option(
         name="health_gpus",
         kind="integer",
         minimum=1,
-        sentence="How many GPUs this node must have. It turns on all checks of GPUs.",
+        sentence="How many GPUs this node must have. Setting it enables all GPU checks.",
     ),
     Option(
         name="health_nvlinks",
         kind="integer",
         minimum=0,
-        sentence="How many active NVLinks each GPU must have. If it is not set: as many as the best GPU of its kind.",
+        sentence="How many active NVLinks each GPU must have. Defaults to the highest count among this node's GPUs of "
+        "the same kind.",
     ),
     Option(
         name="health_pairs",
         kind="choice",
         default="never",
         choices=("never", "after_failure", "always"),
-        sentence="In which rounds pairs of members measure their network. Set it alike on all nodes.",
+        sentence="In which rounds to test the network between pairs of nodes. Use the same value on all nodes.",
     ),
     Option(
         name="health_pair_factor",
         kind="integer",
         default=4,
         minimum=2,
-        sentence="A pair is bad if it is so many times slower than the usual one.",
+        sentence="A pair fails the test if it is this many times slower than the typical pair.",
     ),
     Option(
         name="health_timeout",
@@ -53,7 +56,7 @@ OPTIONS: tuple[Option, ...] = (
         default=10.0,
         unit="s",
         above=0,
-        sentence="A check that takes longer has failed.",
+        sentence="Timeout of one check. A check that times out fails.",
     ),
     Option(
         name="health_retry_timeout",
@@ -61,7 +64,7 @@ OPTIONS: tuple[Option, ...] = (
         default=30.0,
         unit="s",
         minimum=0,
-        sentence="How long a fault that may pass is checked again before the node leaves.",
+        sentence="How long to retry a check after a failure that may be temporary, before the node leaves.",
     ),
 )
 

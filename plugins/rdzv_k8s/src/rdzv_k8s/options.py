@@ -38,6 +38,6 @@ K8S_OPTIONS: tuple[Option, ...] = (
         kind="text",
         default="cloud.google.com/impending-node-termination aws-node-termination-handler/spot-itn "
         "node.kubernetes.io/out-of-service",
-        sentence="Keys of taints, separated by blanks or commas. A pod leaves the run when its Node gets one of them.",
+        sentence="Taint keys, separated by spaces or commas. A pod leaves the run when its Node gets one of them.",
     ),
 )

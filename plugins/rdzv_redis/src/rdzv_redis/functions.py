@@ -23,7 +23,9 @@ def main(arguments: list[str] | None = None) -> int:
         description="Install the functions of rdzv-redis on a server. Its users then need neither EVAL nor SCRIPT.",
     )
     parser.add_argument(
-        "endpoint", nargs="?", help="the server, as in --rdzv-endpoint, but with an administrator; or RDZV_REDIS_URL"
+        "endpoint",
+        nargs="?",
+        help="the server, as in --rdzv-endpoint, with an administrator's login (default: $RDZV_REDIS_URL)",
     )
     parser.add_argument("--print", action="store_true", help="print the Lua source, and install nothing")
     given = parser.parse_args(arguments)

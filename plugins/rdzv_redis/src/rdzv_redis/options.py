@@ -13,10 +13,10 @@ def _text(name: str, sentence: str, *, default: str | None = None, secret: bool 
 
 REDIS_OPTIONS: tuple[Option, ...] = (
     _text("redis_url", "The URL of the server, if the endpoint is empty; by default `localhost:6379`.", secret=True),
-    _text("redis_username", "The user, if the endpoint names none."),
+    _text("redis_username", "The user name, if the endpoint has none."),
     _text("redis_password", "The password, if the endpoint has none. Set it in the environment.", secret=True),
     _text("password_file", "A file whose first line is the password, if no other is given. Read for each connection."),
-    _text("credential_provider", "`MODULE:NAME` of a `CredentialProvider` of redis-py, or of what makes one."),
+    _text("credential_provider", "`MODULE:NAME` of a `CredentialProvider` of redis-py, or of a factory for one."),
     Option(
         name="read_timeout",
         kind="duration",
@@ -32,10 +32,10 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         kind="integer",
         default=64,
         minimum=1,
-        sentence="Has no effect: all threads of a client share one connection, or two.",
+        sentence="Has no effect: all threads of a client share one or two connections.",
     ),
-    _text("key_prefix", "The beginning of every key and channel, as in `rdzv:{job-7}:register`.", default="rdzv"),
-    _text("ssl_ca_certs", "A file with the only authorities to trust with `rediss://`; by default the system's."),
+    _text("key_prefix", "The prefix of every key and channel, as in `rdzv:{job-7}:register`.", default="rdzv"),
+    _text("ssl_ca_certs", "The CA certificate file for `rediss://`. It replaces the system's CAs."),
     _text("ssl_certfile", "A file with the certificate of this client, if the server asks for one."),
     _text("ssl_keyfile", "A file with the private key of `ssl_certfile`, not encrypted; by default that file itself."),
     Option(

@@ -27,7 +27,7 @@ Then replace SQLite by your store, in {module}.py and back_door.py.
 
 
 def command(parser: ArgumentParser) -> Callable[[Namespace], None]:
-    """Write a backend that works, to start your own from."""
+    """Generate a working backend as a template for your own."""
     parser.add_argument("name", metavar="NAME", help="the name for --rdzv-backend")
     folder = parser.add_argument("folder", metavar="[FOLDER]", help="where to write the files (default: rdzv-NAME)")
     folder.required = False  # not nargs="?": before Python 3.13, argparse then refuses it after an option

@@ -10,6 +10,6 @@ OPTIONS: tuple[Option, ...] = (
         kind="flag",
         default=False,
         needs_launcher=True,
-        sentence="Whether torchrun's next workers run their imports ahead, to restart sooner.",
+        sentence="Whether standby processes run the script's imports in advance, so that workers restart faster.",
     ),
 )
