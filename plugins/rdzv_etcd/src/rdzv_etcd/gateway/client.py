@@ -25,6 +25,7 @@ from rdzv_core.kit.http import Connection
 from rdzv_core.kit.patience import Patience, insisting, waiting_until
 
 from .cluster import Cluster, host_and_port
+from .cluster_id import check_cluster_id, cluster_id_in
 from .errors import Broken, EtcdError, Refusal, broken_by, broken_by_page
 from .leases import LONGEST_LEASE, new_lease_id
 from .login import Login, LoginPending
@@ -279,7 +280,9 @@ class Gateway(Unpicklable):
     # -- one try on one member
 
     def _ask(self, member: int, method: str, data: bytes, deadline: float) -> Any:
-        return self._logged_in(member, deadline, lambda token: self._ask_with(member, method, data, token, deadline))
+        reply = self._logged_in(member, deadline, lambda token: self._ask_with(member, method, data, token, deadline))
+        check_cluster_id(self.cluster, member, cluster_id_in(reply))
+        return reply
 
     def _logged_in(self, member: int, deadline: float, call: Callable[[str | None], _T]) -> _T:
         """Make a call with the token, and once more with a new one if etcd asks for that."""

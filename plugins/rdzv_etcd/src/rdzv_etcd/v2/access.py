@@ -9,6 +9,7 @@ a thread. A caller whose time is over only stops waiting.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from random import SystemRandom
@@ -22,6 +23,7 @@ from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.patience import Patience
 
 from ..gateway.cluster import Cluster
+from ..gateway.cluster_id import check_cluster_id
 from ..gateway.errors import Broken, EtcdError, broken_by, broken_by_page
 from ..gateway.messages import MALFORMED
 from ..gateway.refusals import Remedy, look_up
@@ -185,9 +187,19 @@ class Access:
         if not self.patience.wait_for(answer, deadline):
             late[member] = answer
             raise Broken(_NO_ANSWER, sent=True)
+        if not errors or _is_refusal(errors[0]):
+            self._check_cluster_id(member)
         if errors:
             raise errors.pop()
         return answer.result()
+
+    def _check_cluster_id(self, member: int) -> None:
+        found = self._clients[member].expected_cluster_id or ""  # that of its last answer
+        try:
+            if self._own and re.fullmatch("[0-9a-f]+", found):
+                check_cluster_id(self._own.cluster, member, int(found, 16))
+        except EtcdError as error:
+            raise RendezvousConnectionError(str(error), permanent=True, backend="etcd-v2") from error
 
     def read(self, what: str, key: str, **how: Any) -> Any:
         """Read a key or a directory, from a quorum; None if it does not exist."""
