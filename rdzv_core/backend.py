@@ -266,6 +266,13 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         kept, at least :data:`HISTORY_LENGTH`. An entry may be lost, but is never added twice.
         """
 
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Like :meth:`remember` for ``new``, and delete the entry ``old`` if it is there. Need not be atomic.
+
+        One node of a job keeps its last sign of life in the history this way. By default nothing is stored, so the
+        summary cannot tell when a job was killed.
+        """
+
     def history(self) -> tuple[bytes, ...]:
         """Return the entries of :meth:`remember`, oldest first; none if the backend keeps no history."""
         return ()

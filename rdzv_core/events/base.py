@@ -44,7 +44,12 @@ class Event:
 
     @property
     def sentence(self) -> str:
-        """The human-readable message, as in the log."""
+        """The human-readable message. It names the run and the node, so a hook can forward it."""
+        return f"Run '{self.run_id}', node {self.node_id}: {self.log_line}"
+
+    @property
+    def log_line(self) -> str:
+        """The same for the log of the node, or the history of the run."""
         text = self._text()
         return text if text[-1] in ".?!" else f"{text}."
 
@@ -80,10 +85,10 @@ def fan_out(*sinks: EventSink) -> EventSink:
 
 
 def log_events(logger: logging.Logger) -> EventSink:
-    """Make a sink that logs each event's sentence; its values are in ``record.rdzv_event``."""
+    """Make a sink that logs each event; its values are in ``record.rdzv_event``."""
 
     def write(event: Event) -> None:
         if logger.isEnabledFor(event.level):
-            logger.log(event.level, "%s", event.sentence, extra={"rdzv_event": event.to_dict()})
+            logger.log(event.level, "%s", event.log_line, extra={"rdzv_event": event.to_dict()})
 
     return write

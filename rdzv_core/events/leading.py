@@ -114,6 +114,12 @@ class RoundStalled(Event):
     reason: str
     seconds: float = 0.0
     """For how long no worker had progressed when the leader ended the round; 0 if that is not known."""
+    step: int = 0
+    """The furthest step of the workers; 0 if they report none."""
+
+    def _text(self) -> str:
+        step = f"the job stopped at step {self.step:,}"
+        return f"{Event._text(self)}; {step}" if self.step and step not in self.reason else Event._text(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

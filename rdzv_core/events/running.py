@@ -53,6 +53,8 @@ class ProgressResumed(Event):
     """The round of that call; 0 if it is not known."""
     repeated: int | None = None
     """How many steps the workers must do a second time; None if their steps do not show that."""
+    repeated_seconds: float = 0.0
+    """How long these steps take at the pace before the restart; 0 if that is not known."""
 
     def _text(self) -> str:
         steps = f", and {counted(self.repeated, 'step')} to repeat" if self.repeated else ""

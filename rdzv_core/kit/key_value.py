@@ -288,9 +288,14 @@ class KeyValueBackend(CoordinationBackend):
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the run's history."""
+        self.replace_entry(b"", entry, keep)
+
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Add an entry to the history, and delete another."""
 
         def add(held: _History | None) -> _History | None:
-            entries = [*(() if held is None else held.entries), *([bytes(entry)] if entry else [])]
+            entries = [entry for entry in (held.entries if held else ()) if entry != old]
+            entries += [bytes(new)] if new else []
             while len(entries) > HISTORY_LENGTH or sum(map(len, entries)) > HISTORY_BYTES:
                 del entries[0]
             return _History(entries=tuple(entries), ttl=keep if held is None else max(keep, held.ttl))

@@ -18,12 +18,14 @@ from rdzv_core.events import (
     MembersLost,
     RoundCompleted,
     RoundDecided,
+    RoundStalled,
     RunClosed,
 )
-from rdzv_core.runs import look, read_history, sentences
+from rdzv_core.runs import JobStopped, look, note_namesake, read_history, read_namesakes, sentences
 from rdzv_engine.machine.register import Page, Register
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.node.node_lists import publish
+from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import encode_register
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
@@ -115,6 +117,16 @@ def remembering(*events: Event) -> MemoryBackend:
             "The job ended at 15:31:07 UTC (success): done?. Kept out: gpu-2.",
         ),
         ([FIRST, LOSS, SECOND], "lost", f"{LOST}: gpu-1. Last failure: lost gpu-2 (15:31:07 UTC)."),
+        (
+            [FIRST, LOSS, JobStopped(**ABOUT, round=1, reason="")],
+            "lost",
+            "All nodes are lost since 15:31:07 UTC: gpu-1, gpu-2.",
+        ),
+        (
+            [FIRST, RoundStalled(**ABOUT, round=1, host="", reason="2 ranks are in f")],
+            "lost",
+            f"{LOST}: gpu-1, gpu-2. Last failure: a hang: 2 ranks are in f (15:31:07 UTC).",
+        ),
         ([veto("gpu-3"), FIRST, LOSS, END, replace(FIRST, round_id="r3")], "lost", f"{LOST}: gpu-1, gpu-2."),
         ([veto("gpu-2"), veto("gpu-3"), FIRST], "lost", f"{LOST}: gpu-1, gpu-2. Unfit: gpu-3."),
         ([veto("gpu-3"), veto("gpu-3")], "unfit", "No node is here. Unfit: gpu-3."),
@@ -161,3 +173,19 @@ def test_the_history_names_the_host_of_each_node_once():
         "Round 1 begins with 2 nodes; node n1 (gpu-1) has node rank 0.",
         "The node on gpu-3 may not join: no disk.",
     ]
+
+
+def test_an_ended_run_says_that_it_needs_its_key():
+    backend = remembering()
+    SignedBackend(backend, "a", "right").remember(json.dumps(END.to_dict()).encode(), 600.0)
+    assert look(SignedBackend(backend, "a", "right")).state == "ended"
+    for seen in map(look, (backend, SignedBackend(backend, "a", "wrong"))):
+        assert (seen.state, "RDZV_RUN_KEY" in seen.sentence) == ("unreadable", True)
+
+
+def test_a_history_names_its_last_namesakes():
+    backend = remembering(FIRST)
+    for port in (*range(10), 9):
+        note_namesake(backend, f"a@{port}", 600.0)
+    assert read_namesakes(backend.history()) == [f"a@{port}" for port in range(2, 10)]
+    assert list(read_history(backend)) == [FIRST]

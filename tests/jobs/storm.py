@@ -25,7 +25,7 @@ from tests.jobs.looking import rdzv
 
 MEMBERS, WORKERS = 3, 2
 VETERAN = "n0"
-"""This launcher is never ended or blamed, so that it shows what grows."""
+"""This launcher is neither ended nor blamed while the storm rages, so that it shows what grows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,12 +79,20 @@ class Storm:
             for episode in self._lot.sample(EPISODES, len(EPISODES)):
                 if self.round >= rounds:
                     return
-                first, self._causes, self._waited = self.round, [], 0.0
-                self.truth.episodes.append(f"round {first}: {episode.__name__}")
-                episode(self)
-                self._await_calm()
-                self._add_times(first)
+                self._play(episode)
                 yield
+
+    def black_out(self) -> None:
+        """Play the outages of all nodes, each with a fault after it. They end the veteran, so they come last."""
+        for episode in (Storm.all_hosts_die, Storm.host_dies, Storm.all_hosts_get_sigterm, Storm.card_fails):
+            self._play(episode)
+
+    def _play(self, episode: Callable[[Storm], None]) -> None:
+        first, self._causes, self._waited = self.round, [], 0.0
+        self.truth.episodes.append(f"round {first}: {episode.__name__}")
+        episode(self)
+        self._await_calm()
+        self._add_times(first)
 
     def end(self) -> int:
         """Let the job finish, and return its last step."""
@@ -373,6 +381,25 @@ class Storm:
         with self._store_away():
             self.worker_is_killed()
             self.job.let_pass(1.5)
+
+    # --- outages of all nodes ----------------------------------------------------------------------------
+
+    def all_hosts_die(self) -> None:
+        self._requeue(signal.SIGKILL, -signal.SIGKILL)
+
+    def all_hosts_get_sigterm(self) -> None:
+        self._requeue(signal.SIGTERM, 143)
+
+    def _requeue(self, number: int, status: int) -> None:
+        self.job.let_pass(3.0)
+        for node in self.alive:
+            self._signal(node, number)
+            self._statuses[node.name] = status
+        for node in self.alive:
+            node.process.wait(60)
+        self._count("outage")
+        self._restarts("outage")
+        self.job.let_pass(20.0)
 
 
 EPISODES = (

@@ -79,6 +79,7 @@ def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):
     start(job, "b", HEAD + "def load(): time.sleep(600)\nload()")
     job.wait(lambda: "in load\n" in job.nodes["b"].log(), "the stack of the silent worker")
     wait_for_history(job, "has stalled")
+    wait_for_history(job, "the job stopped at step 2")
 
 
 @pytest.mark.parametrize("steps", ["[8, 9, 0, 1]", "[20 - life]"], ids=["counts anew", "resumes elsewhere"])

@@ -19,6 +19,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.command import main as rdzv
 from rdzv_core.kit.servers import free_port
+from rdzv_core.runs import open_run, read_namesakes
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node
 from tests.jobs.looking import rounds, steps_in, wait_for_world
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
@@ -156,6 +157,8 @@ def test_a_second_job_with_a_taken_id_runs_and_keeps_its_run_when_the_first_has_
             start(job, name, STATIC, rank, *program, END=str(job.folder / names)) for rank, name in enumerate(names)
         ]
         job.wait(lambda nodes=nodes: all("trains as 101" in node.log() for node in nodes), "the job")
+    with open_run(job.environment["RDZV_OVERRIDE"], "101") as handler:
+        job.wait(lambda: read_namesakes(handler.backend.history()), "the note of the second job")
     assert rdzv(["show", "101", f"--endpoint={job.environment['RDZV_OVERRIDE']}"]) == 0
     (other,) = re.findall(r"these runs: (101@\S+)\.\n", capsys.readouterr().out)
     assert rdzv(["history", "101", f"--endpoint={job.environment['RDZV_OVERRIDE']}"]) == 0

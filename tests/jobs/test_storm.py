@@ -114,6 +114,7 @@ def test_storm(store: Store, make_job: MakeJob):
             (job.folder / "episodes").write_text("\n".join(storm.truth.episodes))
             (job.folder / "samples").write_text("\n".join(map(json.dumps, samples)))
             (job.folder / "history").write_bytes(b"\n".join(events))
+        storm.black_out()
         last = storm.end()
     seconds, truth = time.monotonic() - storm.began, storm.truth
     account = history(store.endpoint, job.run_id, store.backend)[-1]

@@ -58,6 +58,15 @@ def test_steps_that_are_done_twice(before: Signs, after: Signs, repeated: int | 
     assert [action.facts["repeated"] for action in look(downtime, 21, after)] == [repeated]
 
 
+def test_repeated_steps_take_as_long_as_before_without_the_warm_up():
+    downtime = begun(Downtime)
+    for calls, second in ((1, 1), (2, 100)):
+        look(downtime, second, Signs(stepped=second, first_step=10, step=10 * calls, calls=calls))
+    list(downtime.end(scene(115, Signs(stepped=115, first_step=10, step=70, calls=7))))
+    (action,) = look(downtime, 120, Signs(stepped=120, first_step=60, step=60, calls=1))
+    assert (action.facts["repeated"], action.facts["repeated_seconds"]) == (20, 6.0)
+
+
 def test_a_first_step_of_0_says_nothing_until_the_second():
     downtime, first = begun(Downtime), Signs(stepped=14, first_step=0, step=0, calls=1)
     list(downtime.end(scene(10, Signs(stepped=10, first_step=0, step=57, calls=58))))

@@ -53,7 +53,9 @@ SCENES = {
             at(60, events.MembersLost, round=1, lost=1, hosts=("gpu-2",)),
             restarts(60, "loss", "lost: gpu-2 (rank 1)"),
             *begins(62, 2, joined=("gpu-3",), left=("gpu-2",)),
-            at(90, events.ProgressResumed, round=2, rank=0, outage=35.0, last_round=1, repeated=12),
+            at(
+                90, events.ProgressResumed, round=2, rank=0, outage=35.0, last_round=1, repeated=12, repeated_seconds=14
+            ),
             *ends(600, 2),
         ],
         "success",
@@ -63,7 +65,8 @@ SCENES = {
             "INFO Round 2 has different members (new: gpu-3; gone: gpu-2).",
             SECOND,
             "INFO Round 2 progresses: the restart cost 35.0 s, and 12 steps to repeat.",
-            "INFO Succeeded after 2 rounds in 10 min; 35 s were lost to 1 restart.",
+            "INFO Succeeded after 2 rounds in 10 min; 35 s were lost to 1 restart, "
+            "plus 12 repeated steps (about 14 s).",
         ],
     ),
     "a hang without steps": (

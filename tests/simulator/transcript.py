@@ -52,7 +52,7 @@ class Transcript:
 
     def event(self, node: Node, event: Event) -> None:
         """A session tells something."""
-        self._say(node, f"event: {event.sentence}")
+        self._say(node, f"event: {event.log_line}")
 
     def pushed(self, node: Node, state: bytes) -> None:
         """The watcher of the register brings news."""

@@ -6,23 +6,23 @@ import select
 import sys
 import time
 from argparse import ArgumentParser, Namespace
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import asdict, replace
-from textwrap import shorten
 from typing import Any
 
 from rdzv_command.parser import Action, add_store_arguments
-from rdzv_command.screen import account_lines, print_json, screen, table
+from rdzv_command.screen import account_lines, print_json, run_table, screen
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
-from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, sentences
-from rdzv_core.text import some
+from rdzv_core.kit.dialling import in_thread
+from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, read_namesakes, sentences
 
 SECONDS = 1.0
 """Between two looks of ``rdzv watch``."""
 
-LONGEST_SENTENCE = 160
-"""Characters about one run in ``rdzv list``."""
+DOUBT_SECONDS = 1.0
+"""How long ``rdzv show`` tries to list a store that lacks the run. A wrong endpoint fails at once."""
 
 
 def list_command(parser: ArgumentParser) -> Action:
@@ -41,26 +41,31 @@ def _list(given: Namespace) -> None:
         if ended is None:
             sys.stderr.write(f"rdzv: the backend '{handler.get_backend()}' cannot list the runs that have ended\n")
         found = {run: _look_at_listed(given, run, handler.backend) for run in sorted({*runs, *(ended or ())})}
+    # The history of an unknown run holds only the notes of its namesakes.
+    found = {run: (seen, account) for run, (seen, account) in found.items() if run in runs or seen.state != "unknown"}
     if given.json:
-        print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, seen in found.items()])
+        print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, (seen, _) in found.items()])
     elif found:
-        rows = [
-            (visible(run), seen.label, str(seen.alive), shorten(seen.sentence, LONGEST_SENTENCE, placeholder=" ..."))
-            for run, seen in sorted(found.items(), key=lambda item: (not item[1].since, item[1].since))
-        ]
-        sys.stdout.write("\n".join(table(("RUN", "STATE", "NODES", ""), rows)) + "\n")
+        sys.stdout.write("\n".join(run_table(found)) + "\n")
     else:
         sys.stderr.write(f"rdzv: there are no runs{'' if given.all else '; --all lists those that have ended'}\n")
 
 
-def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> Overview:
+def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> tuple[Overview, Account | None]:
     """One run that cannot be read does not end the list. A store that no longer answers does."""
     try:
         with open_run(given.endpoint, run, given.backend) as handler:
-            return look(handler.backend)
+            seen, entries = look(handler.backend), () if given.json else _history_if_readable(handler.backend)
+            return seen, read_account(entries, time.time() if seen.alive else None)
     except (RendezvousError, ValueError) as error:
         store.runs()
-        return Overview(state="unreadable", sentence=visible(str(error)), nodes=())
+        return Overview(state="unreadable", sentence=visible(str(error)), nodes=()), None
+
+
+def _history_if_readable(backend: CoordinationBackend) -> tuple[bytes, ...]:
+    with suppress(RendezvousError):  # the present is worth showing without the past
+        return backend.history()
+    return ()
 
 
 def show_command(parser: ArgumentParser) -> Action:
@@ -74,7 +79,7 @@ def _show(given: Namespace) -> int:
         seen = look(handler.backend)
         if seen.state == "unknown":
             seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
-        if namesakes := _name_namesakes(given.run, handler.backend):
+        if namesakes := _name_namesakes(_history_if_readable(handler.backend)):
             seen = replace(seen, sentence=f"{seen.sentence} {namesakes}")
     if given.json:
         print_json({"run": given.run, **asdict(seen)})
@@ -83,20 +88,16 @@ def _show(given: Namespace) -> int:
     return int(seen.state in ("unknown", "unreadable"))
 
 
-def _name_namesakes(run: str, store: CoordinationBackend) -> str:
+def _name_namesakes(entries: tuple[bytes, ...]) -> str:
     """With ``RDZV_OVERRIDE``, a job whose id was taken has added something to it."""
-    with suppress(RendezvousError):
-        known = {*(store.runs() or ()), *(store.remembered_runs() or ())}
-        if others := sorted(other for other in known if other.startswith(f"{run}@")):
-            return f"Other jobs with this id are these runs: {visible(some(others, 8))}."
-    return ""
+    others = ", ".join(sorted(read_namesakes(entries)))
+    return others and f"Other jobs with this id are these runs: {visible(others)}."
 
 
 def _doubt_on_store(store: CoordinationBackend) -> str:
     """A mistyped endpoint may look like an empty store until its runs are listed."""
-    try:
-        store.runs()
-    except RendezvousError as error:
+    listing = in_thread(store.runs)
+    if wait([listing], DOUBT_SECONDS).done and (error := listing.exception()):
         return f" The store's runs cannot be listed either: {visible(str(error))}"
     return ""
 
@@ -137,9 +138,10 @@ def history_command(parser: ArgumentParser) -> Action:
 
 def _history(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        entries, has_nodes = handler.backend.history(), handler.backend.count() > 0
-        namesakes = _name_namesakes(given.run, handler.backend)
-    events, account = list(read_events(entries)), read_account(entries, time.time() if has_nodes else None)
+        entries, seen = handler.backend.history(), look(handler.backend)
+    has_nodes = seen.alive > 0 or seen.state == "unreadable"
+    events = list(read_events(entries, has_nodes=has_nodes))
+    account = read_account(entries, time.time() if has_nodes else None)
     told = zip(events, sentences(events), strict=True)
     if given.json:
         listed = [{**event.to_dict(), "sentence": sentence} for event, sentence in told]
@@ -147,12 +149,11 @@ def _history(given: Namespace) -> int:
     elif events:
         sys.stdout.writelines(f"{visible(event.at)}  {sentence}\n" for event, sentence in told)
         sys.stdout.writelines(f"{line}\n" for line in (account_lines(account) if account else ()))
+    elif seen.state == "unreadable":
+        sys.stderr.write(f"rdzv: {seen.sentence}\n")
     else:
-        sys.stderr.write(
-            f"rdzv: there is no history of run '{given.run}', or the backend keeps none, or the run has another "
-            "RDZV_RUN_KEY\n"
-        )
-    if namesakes:
+        sys.stderr.write(f"rdzv: there is no history of run '{given.run}', or the backend keeps none\n")
+    if namesakes := _name_namesakes(entries):
         sys.stdout.flush()
         sys.stderr.write(f"rdzv: {namesakes}\n")
     return int(not events)

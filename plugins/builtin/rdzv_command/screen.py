@@ -5,13 +5,18 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import compress
+from textwrap import shorten
 
 from rdzv_core.errors import visible
 from rdzv_core.runs import Account, NodeOverview, Overview
 
 MANY = 30
 """The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""
+
+LONGEST_SENTENCE = 160
+"""Characters about one run in ``rdzv list``."""
 
 
 def screen(run: str, seen: Overview) -> list[str]:
@@ -43,7 +48,27 @@ def _lines(run: str, seen: Overview, many: int) -> list[str]:
 
 def _row(node: NodeOverview) -> tuple[str, ...]:
     rank, pid = ("" if number is None else str(number) for number in (node.rank, node.pid))
-    return rank, node.host, node.trouble or node.state, node.node_id, pid, node.reason
+    return rank, node.host, node.label, node.node_id, pid, node.reason
+
+
+def run_table(runs: Mapping[str, tuple[Overview, Account | None]]) -> list[str]:
+    """The lines of ``rdzv list``: the runs that have nodes, and then the others; newest first."""
+
+    def recency(run: str) -> tuple[bool, str]:
+        seen, account = runs[run]
+        return seen.alive > 0, seen.since or (account and account.began) or ""
+
+    rows = [_run_row(run, *runs[run]) for run in sorted(runs, key=recency, reverse=True)]
+    head = "RUN", "STATE", "NODES", "LENGTH", "RESTARTS", "TIME LOST", "ENDED (UTC)", ""
+    is_used = [*map(any, zip(*rows, strict=True))]
+    return table(tuple(compress(head, is_used)), [tuple(compress(row, is_used)) for row in rows])
+
+
+def _run_row(run: str, seen: Overview, account: Account | None) -> tuple[str, ...]:
+    nodes, figures = seen.alive or (account and account.nodes) or 0, account.row if account else ("", "", "")
+    is_all_said = seen.since and seen.label in ("succeeded", "lost") and not seen.alive
+    remark = "" if is_all_said else shorten(seen.sentence, LONGEST_SENTENCE, placeholder=" ...")
+    return visible(run), seen.label, str(nodes), *figures, visible(seen.since[: len("2026-01-02 03:04")]), remark
 
 
 def account_lines(account: Account) -> list[str]:

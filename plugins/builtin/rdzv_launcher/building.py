@@ -16,7 +16,7 @@ from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.text import clean
 from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.launch import arguments
-from rdzv_launcher.launch.job_identity import find_run
+from rdzv_launcher.launch.job_identity import find_run, tell_wanted_run
 from rdzv_launcher.launch.override import Override, read_override
 from rdzv_launcher.launch.variables import MAX_RESTARTS, OVERRIDE, warn_of_unused_variables
 from rdzv_launcher.log import log_of
@@ -128,6 +128,12 @@ def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, overr
     handler.observe(Observers(events=TorchRecorder()))
     if ready_file := handler.options["ready_file"]:
         handler.observe(Observers(events=keep_ready_file(ready_file)))
+    if (
+        override is not None
+        and override.wanted_id not in ("", ours.run_id)
+        and (keep := handler.options["history_ttl"])
+    ):
+        handler.observe(Observers(events=partial(tell_wanted_run, override.wanted_id, ours, keep)))
     return TorchrunHandler(handler, name, has_default_id=has_default_id, override=override)
 
 

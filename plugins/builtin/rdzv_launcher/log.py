@@ -44,6 +44,7 @@ class Experience:
         self._stopped: float | None = None
         self._lost = self._unconfirmed = 0.0
         """Seconds until the workers have progressed again; and seconds between rounds since they last did."""
+        self._repeated, self._repeated_seconds = 0, 0.0
 
     def hear(self, event: Event) -> None:
         """Take an event of this node."""
@@ -64,7 +65,10 @@ class Experience:
                 self._entered, self._stopped = event.round, None
             case ProgressResumed():
                 self._lost, self._unconfirmed = self._lost + event.outage, 0.0
-                self._measured += event.round - (event.last_round or event.round - 1)
+                self._repeated += event.repeated or 0
+                self._repeated_seconds += event.repeated_seconds
+                if event.repeated == 0 or event.repeated_seconds:
+                    self._measured += event.round - (event.last_round or event.round - 1)
 
     def describe(self, verb: str) -> str:
         """Return a sentence that begins with ``verb``, such as ``Succeeded after``; nothing if it has seen no round."""
@@ -73,7 +77,10 @@ class Experience:
         if not self._first:
             return f"{verb} {counted(self._rounds, 'round')}, none of them with this node."
         seconds, restarts = self._clock() - self._began, self._entered - self._first
-        loss = describe_loss(self._lost + self._unconfirmed, restarts, is_complete=self._measured >= restarts)
+        repeated = self._repeated, self._repeated_seconds
+        loss = describe_loss(
+            self._lost + self._unconfirmed, restarts, *repeated, is_complete=self._measured >= restarts
+        )
         if self._first == 1:
             return describe_job(verb, self._rounds, seconds, loss)
         part = f"This node took part from round {self._first} on, for {show_duration(seconds)}{loss and f'; {loss}'}"
@@ -115,18 +122,18 @@ class NodeLog:
         match event:
             case RoundDisturbed():
                 self._cause = event.reason
-                return logging.WARNING if event.cause in _FAULTS else event.level, event.sentence
+                return logging.WARNING if event.cause in _FAULTS else event.level, event.log_line
             case RoundDecided() if event.round > 1 and event.changes:
                 return event.level, f"Round {event.round} has different members ({event.changes})."
             case NodeLeft():
-                return self._last_line(event.sentence)
+                return self._last_line(event.log_line)
             case RoundDecided() | MembersLost() | NodeDrained():
                 is_news = False
             case NodeJoining():
                 is_news = self.shows_joining and not event.last_round
             case RoundStalled() if self._cause and event.reason not in self._cause:  # the stacks have shown more
                 self._cause = event.reason
-                return logging.INFO, event.sentence
+                return logging.INFO, event.log_line
             case NodeFailed() | RoundStalled():  # the leader may know more when all members have reported
                 is_news, self._cause = event.reason not in self._cause, event.reason
             case RunClosed():
@@ -137,7 +144,7 @@ class NodeLog:
                 self._has_said_why |= event.error != RendezvousError.__name__
             case JoinVetoed():
                 self._has_said_why = True
-        return event.level if is_news else logging.DEBUG, event.sentence
+        return event.level if is_news else logging.DEBUG, event.log_line
 
     def _last_line(self, sentence: str) -> tuple[int, str]:
         outcome, had_left, self._has_left = self._outcome(), self._has_left, True

@@ -32,7 +32,7 @@ class TorchRecorder:
             RdzvEvent(
                 name=f"rdzv_core:{event.name}",
                 run_id=event.run_id,
-                message=event.sentence,
+                message=event.log_line,
                 hostname=self._addr,  # torch would ask DNS for a name
                 pid=os.getpid(),
                 node_state=_state_after(event),

@@ -38,6 +38,12 @@ ALLOWED = [
     ),
     Allowed(
         version="57c7267",
+        sequences="ctrl_c|sigterm|sigkill same_command",
+        facts=r"next.*\.account\.0\.(causes|hosts|lost_seconds)\b.*",
+        reason="It blamed the hosts when all nodes went, and did not count the time without nodes.",
+    ),
+    Allowed(
+        version="57c7267",
         sequences="override one_node|other_size",
         facts=r".*MASTER_PORT",
         ours="as typed",

@@ -63,6 +63,7 @@ VALUES: dict[str, Any] = {
     "idle": 2.5,
     "short": 1.5,
     "seconds": 61.0,
+    "repeated_seconds": 14.0,
     "repeated": 14,
     "cause": "loss",
     "standstill": 0.0,
@@ -84,6 +85,8 @@ class TestEveryEvent:
         event = sample(kind)
         assert event.sentence.endswith(".")
         assert "\n" not in event.sentence
+        assert event.run_id in event.sentence
+        assert event.node_id in event.sentence
         elsewhere = {
             "round_id",
             "life",
@@ -106,6 +109,7 @@ class TestEveryEvent:
             "idle",
             "short",
             "seconds",
+            "repeated_seconds",
             "cause",
             "standstill",
             "by",
@@ -265,7 +269,7 @@ class TestEveryEvent:
     ],
 )
 def test_sentences(kind: type[Event], values: dict[str, Any], sentence: str):
-    assert sample(kind, **values).sentence == sentence
+    assert sample(kind, **values).log_line == sentence
 
 
 def test_a_sentence_names_a_few_of_many_nodes():
@@ -316,5 +320,5 @@ def test_the_log_gets_sentence_level_and_values(caplog: pytest.LogCaptureFixture
         log_events(logger)(sample(events.LeaderChanged))  # DEBUG
     (record,) = [record for record in caplog.records if record.name == logger.name]
     assert record.levelno == logging.WARNING
-    assert record.getMessage() == sample(events.MembersLost).sentence
+    assert record.getMessage() == sample(events.MembersLost).log_line
     assert record.rdzv_event["lost"] == 2

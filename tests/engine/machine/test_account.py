@@ -19,11 +19,12 @@ from rdzv_core.events import (
     NodeFailed,
     NoticeGiven,
     ProgressResumed,
+    RoundCompleted,
     RoundDecided,
     RoundStalled,
     RunClosed,
 )
-from rdzv_core.runs import Account, Cost, read_account, read_events
+from rdzv_core.runs import Account, Cost, JobStopped, read_account, read_events
 from rdzv_core.text import show_duration
 from rdzv_engine.history.entries import KINDS, encode_event
 from rdzv_engine.history.stored_totals import add_up
@@ -63,6 +64,16 @@ def resumed(number: int, outage: float, since: int | None = None, repeated: int 
 
 def ends(second: int, outcome: str = "success") -> Event:
     return event(RunClosed, second, by="n", outcome=outcome, reason="")
+
+
+def alive(second: int, number: int, waited: float = 0.0) -> Event:
+    return event(JobStopped, second, round=number, reason="", waited=waited)
+
+
+def all_new(second: int, number: int, waited: float = 1.0) -> list[Event]:
+    about = {"round": number, "round_id": f"at{second}", "world": 2}
+    decided = event(RoundDecided, second, **about, reason="", joined=("a", "b"))
+    return [decided, event(RoundCompleted, second, **about, rank=0, waited=waited)]
 
 
 def account(*events: Event, now: float | None = None) -> Account:
@@ -120,6 +131,17 @@ CASES = {
         {"other": (0, 2, None), "unknown": (0, 6, None)},
         False,
     ),
+    "all nodes are killed": ([alive(10, 1), lost(1, "a", "b"), *all_new(55, 2)], {"outage": (1, 1, 45)}, False),
+    "all nodes are preempted": ([notice(1, "a"), alive(10, 1), *all_new(55, 2)], {"outage": (1, 1, 45)}, False),
+    "a job is cancelled": ([alive(9, 1), lost(1, "a"), alive(10, 1, waited=0.2)], {}, True),
+    "one host dies, and the job is requeued later": (
+        [lost(1, "a"), alive(70, 1, waited=60), lost(1, "b"), *all_new(100, 2)],
+        {"loss": (1, 0, None), "waiting": (0, 0, 60), "outage": (1, 1, 30)},
+        False,
+    ),
+    "spares take over": ([alive(10, 1), lost(1, "a", "b"), *all_new(25, 2, waited=20)], {"loss": (2, 1, None)}, False),
+    "a member stays": ([alive(10, 1), lost(1, "a"), begins(2, idle=3)], {"loss": (1, 1, 3)}, False),
+    "without a sign of life, a long round is no outage": (all_new(9000, 2), {"other": (0, 1, None)}, False),
     "the last failure restarts nothing": ([failed(1, "a"), ends(9, "failed")], {"failure": (1, 0, None)}, True),
 }
 
@@ -131,12 +153,38 @@ def test_faults_restarts_and_seconds_by_cause(events: list[Event], causes: dict,
     assert found.is_time_complete == is_complete
 
 
+@pytest.mark.parametrize(("events", "causes", "_"), CASES.values(), ids=CASES)
+def test_the_events_show_the_same_outages_and_losses(events: list[Event], causes: dict, _):
+    shown = [*read_events(map(encode_event, [begins(1), *events]), has_nodes=False)]
+    stops = ("outage" in causes) + bool(account(begins(1), *events).stopped)
+    assert sum(isinstance(one, JobStopped) for one in shown) == stops
+    assert sum(one.lost for one in shown if isinstance(one, MembersLost)) == causes.get("loss", [0])[0]
+
+
+def test_the_summary_is_the_same_if_the_pause_outlasts_the_register():
+    def after_pause(number: int, *found: Event) -> Account:
+        before = [begins(1), failed(1, "a"), begins(2), resumed(2, 5), alive(60, 2), *found]
+        return account(
+            *before, *all_new(1260, number), hung(number, "b", 9), begins(number + 1), resumed(number + 1, 20)
+        )
+
+    assert after_pause(1) == after_pause(3, lost(2, "a", "b"))
+    assert (after_pause(1).rounds, after_pause(1).lost_seconds) == (4, 1225)
+
+
+def test_totals_count_nothing_twice_when_a_sign_of_life_is_replaced():
+    entries = long_job(30)
+    totals = add_up([*entries, encode_event(alive(5, 30))]).new_totals
+    later = [encode_event(one) for one in (alive(9, 30), *all_new(20, 31))]
+    assert read_account([*entries, totals, *later]) == read_account([*entries, *later])
+
+
 def test_the_account_for_people():
     first = [begins(1), lost(1, "gpu-7"), begins(2, idle=50, short=45), resumed(2, 60, repeated=1200)]
     second = [failed(2, "gpu-7"), begins(3), resumed(3, 35), ends(7800)]
     assert account_lines(account(*first, *second)) == [
         "",
-        "Succeeded after 3 rounds in 2 h 10 min; 95 s were lost to 2 restarts.",
+        "Succeeded after 3 rounds in 2 h 10 min; at least 95 s were lost to 2 restarts, plus 1,200 repeated steps.",
         "",
         "CAUSE              FAULTS  RESTARTS  TIME LOST",
         "lost nodes         1       1         15 s",
@@ -144,7 +192,6 @@ def test_the_account_for_people():
         "waiting for nodes                    45 s",
         "",
         "Hosts with most faults: gpu-7 (1 lost node, 1 failure).",
-        "Steps done twice: at least 1,200.",
     ]
 
 
@@ -152,6 +199,14 @@ def test_the_account_for_people():
     ("events", "now", "sentence"),
     [
         ([begins(1)], 90.0, "So far 1 round in 90 s."),
+        ([begins(1), alive(16, 1)], 90.0, "So far 1 round in 90 s."),
+        ([begins(1), alive(16, 1)], None, "Stopped after 1 round in 16 s."),
+        ([begins(1, job="job11111111"), alive(16, 1), begins(1, job="job22222222")], 90.0, "So far 1 round in 90 s."),
+        (
+            [begins(1), begins(2), replace(resumed(2, 4.2, repeated=140), repeated_seconds=14)],
+            None,
+            "So far 2 rounds; 4.2 s were lost to 1 restart, plus 140 repeated steps (about 14 s).",
+        ),
         ([begins(1), begins(2)], None, "So far 2 rounds."),
         (
             [begins(1), begins(2, idle=4), ends(9, "failed")],

@@ -81,7 +81,7 @@ class Play:
             elif isinstance(event, JoinGivenUp):
                 text = f"{event.error}: {event.reason}"
             elif event.level >= logging.INFO and not isinstance(event, NodeJoining | RoundAwaited | RoundDecided):
-                text = event.sentence
+                text = event.log_line
             else:
                 continue
             said.setdefault((f"{at - self.began:5.1f}", text), []).append((getattr(event, "rank", 0), event.node_id))

@@ -13,14 +13,18 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import (
     JoinGivenUp,
     JoinVetoed,
+    MembersLost,
     NodeFailed,
+    NodeJoining,
     NodeLeft,
+    NodeSpare,
     RoundAwaited,
     RoundCompleted,
     RoundDecided,
     RunClosed,
 )
 from rdzv_core.runs import Cost, read_account, read_history
+from rdzv_engine.history.witness import Witness
 from rdzv_engine.runtime.history import History
 
 ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "memory", "at": "noon"}
@@ -117,3 +121,35 @@ def test_a_store_that_hangs_does_not_hold_up_the_end(backend: MemoryBackend, mon
     history = History(backend, 60.0)
     history(CLOSED)
     Waiting(history.close).result(within=30)
+
+
+def completed(rank: int) -> RoundCompleted:
+    return RoundCompleted(**ABOUT, round=1, round_id="r", rank=rank, world=2, waited=0.1)
+
+
+@pytest.mark.parametrize(
+    ("events", "waited"),
+    [
+        ([completed(0)], 0),
+        ([completed(1)], None),
+        ([completed(1), MembersLost(**ABOUT, round=1, lost=1), NodeJoining(**ABOUT, addr="a")], 8),
+        ([MembersLost(**ABOUT, round=1, lost=2)], None),  # it has come after all members had gone
+        ([completed(0), NodeSpare(**ABOUT, round=2)], None),
+        ([completed(0), CLOSED], None),
+    ],
+)
+def test_who_writes_signs_of_life(events, waited: float | None):
+    witness = Witness()
+    for second, event in enumerate(events):
+        witness.hear(event, second)
+    assert getattr(witness.testify("", 10, "noon"), "waited", None) == waited
+
+
+def test_a_sign_of_life_replaces_the_one_before(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rdzv_engine.history.witness.SHORTEST_PAUSE", 0.01)
+    history, seen = History(backend, 600.0), set()
+    history(completed(0))
+    eventually("three signs were written", lambda: seen.update(backend.history()) or len(seen) > 3)
+    history(NodeLeft(**ABOUT, reason="SIGTERM"))
+    history.close()
+    assert [b"SIGTERM" in entry for entry in backend.history()] == [False, False, True]

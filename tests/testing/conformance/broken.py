@@ -997,3 +997,9 @@ class LastNodeDeletesTheRun(MemoryBackend):
     def after_leaving(self):
         if not self.count():
             self.forget()
+
+
+@breaks("test_an_entry_of_the_history_is_replaced")
+class KeepsTheOldEntry(MemoryBackend):
+    def replace_entry(self, old, new, keep):
+        self.remember(new, keep)

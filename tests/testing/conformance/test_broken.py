@@ -101,6 +101,7 @@ LAW_OF = {
     "history": "test_the_history_is_kept_in_order_or_not_at_all",
     "remember": "test_the_history_is_kept_in_order_or_not_at_all",
     "remembered_runs": "test_the_runs_with_a_history_are_listed_or_none",
+    "replace_entry": "test_an_entry_of_the_history_is_replaced",
     "runs": "test_the_runs_of_a_store_are_listed_or_none",
     "set_state_for": "test_a_new_round_wakes_rank_0_and_its_write_wakes_all",
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 
@@ -26,8 +27,26 @@ from rdzv_core.events import (
     TrainingChanged,
 )
 
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobStopped(Event):
+    """All nodes have gone, and none has closed the run. Only a history has this event.
+
+    A killed node cannot write it. So a member writes it in advance, as a sign of life, and keeps replacing it. Readers
+    ignore it unless it turns out to be the last one.
+    """
+
+    template = "The job stopped in round {round}: {reason}"
+
+    round: int
+    reason: str
+    waited: float = 0.0
+    """Seconds for which this member had been waiting for the next round."""
+
+
 KINDS: tuple[type[Event], ...] = (
     HostDrained,
+    JobStopped,
     JoinGivenUp,
     JoinVetoed,
     MembersLost,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from copy import deepcopy
+from dataclasses import replace
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
@@ -23,6 +24,9 @@ from rdzv_core.events import (
     RoundStalled,
     RunClosed,
 )
+from rdzv_core.text import read_time
+from rdzv_engine.history.entries import JobStopped
+from rdzv_engine.machine.register import first_command_of
 
 Cause: TypeAlias = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
 """Why time was lost. ``waiting`` ends no round: it is the part of a restart in which too few nodes were there."""
@@ -32,6 +36,9 @@ Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=2**53)]
 
 OPEN_ROUNDS = 4
 """An event counts if it is about one of the last so many rounds."""
+
+TOGETHER = 5.0
+"""Nodes have gone together unless one has waited this many seconds for the others."""
 
 MOST_NODES = 100_000
 
@@ -49,7 +56,12 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     outage: Seconds | None = None
     last_round: Count = 0
     repeated: Count | None = None
-    """These three are those of :class:`ProgressResumed`."""
+    repeated_seconds: Seconds = 0.0
+    """These four are those of :class:`ProgressResumed`."""
+    replaced_at: Seconds = 0.0
+    """When the round was decided, if all its members are new. Times are seconds since 1970."""
+    joined_at: Seconds = 0.0
+    """When its rank 0 began to wait for it."""
     lost: dict[str, str] = {}
     leavers: dict[str, str] = {}
     """These two have hosts by node id. Older releases name no leaver; that is an empty id."""
@@ -59,6 +71,29 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     hung: str | None = None
     """These two have the host; it is empty if none is to blame."""
     standstill: Seconds = 0.0
+    alive_at: Seconds = 0.0
+    waited: Seconds = 0.0
+    lost_before: Count = 0
+    """These three are of the last sign of life: its time, its ``waited``, and how many of ``lost`` came before it."""
+
+    @classmethod
+    def of(cls, events: Iterable[Event]) -> Notes:
+        """Return the notes on the events of one round."""
+        notes = cls()
+        for event in events:
+            _note(notes, event)
+        return notes
+
+    def has_gap_before(self, following: Notes) -> bool:
+        """Whether the job had no nodes between the two rounds: no member has stayed, and no spare took over."""
+        came = min(following.replaced_at, following.joined_at or following.replaced_at)
+        return 0 < self.alive_at < came and following.outage is None
+
+    def excuse_hosts(self) -> None:
+        """All nodes have gone. That is no fault of their hosts, except for those that others have waited for."""
+        self.lost, self.most_lost = dict([*self.lost.items()][: self.lost_before]), 0
+        if self.waited < TOGETHER:
+            self.lost, self.leavers = {}, {}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
@@ -91,20 +126,31 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     measured: Count = 0
     """The restarts whose whole time is known."""
     repeated: Count = 0
+    repeated_seconds: Seconds = 0.0
     repeats_known: Count = 0
     """The restarts for which it is known how many steps were done twice."""
     hosts: dict[str, dict[Cause, Count]] = {}
     spell: Spell = field(default_factory=Spell)
+    gaps: Count = 0
+    gap_seconds: Seconds = 0.0
+    """The restarts after a time without nodes. They are no ``Cause``, because older releases refuse a new one."""
 
     def add_round(self, number: int, notes: Notes, following: Notes | None) -> None:
         """Add the faults of a round. If there is a ``following`` one, also add the restart between them."""
+        if has_gap := following is not None and notes.has_gap_before(following):
+            notes.excuse_hosts()
         self.last_round, faults = number, notes.faults
         for cause, host in faults:
             _add(self.faults, cause, 1)
             if host:
                 _add(self.hosts.setdefault(host, {}), cause, 1)
         self.hosts = dict(sorted(self.hosts.items(), key=lambda item: -sum(item[1].values()))[:MOST_HOSTS])
-        if following is not None:
+        if following is not None and has_gap:
+            self.end_spell()
+            self.gaps += 1
+            self.gap_seconds = round(self.gap_seconds + following.replaced_at - notes.alive_at, 3)
+            _add(self.seconds, "waiting", notes.waited)
+        elif following is not None:
             cause = faults[0][0] if faults else "other" if notes.is_decided else "unknown"
             self._add_restart(number, cause, notes.standstill, following)
 
@@ -122,6 +168,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         is_whole = following.last_round in (0, self.spell.last_round)  # else that node has missed some progress
         if is_whole and following.repeated is not None:
             self.repeated += following.repeated
+            self.repeated_seconds = round(self.repeated_seconds + following.repeated_seconds, 3)
             self.repeats_known += sum(self.spell.restarts.values())
         self.end_spell(following.outage if is_whole else None)
 
@@ -140,19 +187,30 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     """All that is remembered of a job."""
 
     first_id: str = ""
-    """The id of its first round; empty if that was dropped before anybody added it up."""
+    """The id of its latest round 1; empty if that was dropped before anybody added it up."""
     began: str = ""
     ended: str = ""
     outcome: str = ""
     rounds: Count = 0
+    earlier_rounds: Count = 0
+    """Those before the latest round 1. After a pause that outlasts the register, a job counts from 1 again."""
+    nodes: Count = 0
     notes: dict[Count, Notes] = {}
     sums: Sums = field(default_factory=Sums)
 
     def after(self, event: Event) -> JobTotals:
         """Take in an event. Return these books, or new ones if another job begins under the run id."""
         if isinstance(event, RoundDecided | RoundCompleted) and event.round == 1 and event.round_id != self.first_id:
-            return JobTotals(first_id=event.round_id, began=event.at).after(event)
-        number = getattr(event, "round", 0)
+            if self.outcome or not self.first_id or first_command_of(self.first_id) != first_command_of(event.round_id):
+                return JobTotals(first_id=event.round_id, began=event.at).after(event)
+            self.first_id, self.earlier_rounds = event.round_id, self.rounds
+        if isinstance(event, RoundDecided):
+            self.nodes = _count(event.world)
+        if isinstance(event, ProgressResumed) and event.last_round:
+            event = replace(event, last_round=self.earlier_rounds + event.last_round)
+        number = self.earlier_rounds + getattr(event, "round", 0)
+        if isinstance(event, JobStopped) and number != self.rounds:  # its writer has missed a round
+            return self
         if isinstance(event, RunClosed):
             self.ended, self.outcome = event.at, event.outcome
         elif self.sums.last_round < number <= 2**53:
@@ -162,12 +220,23 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
                 self._sum_up(number - OPEN_ROUNDS)
         return self
 
-    def total(self) -> Sums:
-        """Return the sums of all rounds."""
+    @property
+    def alive_at(self) -> float:
+        """The last sign of life in the last round, in seconds since 1970; 0 without one."""
+        return self.notes.get(self.rounds, Notes()).alive_at
+
+    def total(self, *, has_stopped: bool) -> Sums:
+        """Return the sums of all rounds. A job ``has_stopped`` if all its nodes have gone before its end."""
         books = deepcopy(self)
+        if has_stopped:
+            books.notes[self.rounds].excuse_hosts()
         books._sum_up(self.rounds)
         books.sums.end_spell()
-        _add(books.sums.restarts, "unknown", max(0, self.rounds - 1 - sum(books.sums.restarts.values())))
+        _add(
+            books.sums.restarts,
+            "unknown",
+            max(0, self.rounds - 1 - books.sums.gaps - sum(books.sums.restarts.values())),
+        )
         return books.sums
 
     def _sum_up(self, last: int) -> None:
@@ -177,14 +246,19 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 def _note(notes: Notes, event: Event) -> None:
+    at = _seconds(read_time(event.at) or 0.0)
     match event:
         case RoundDecided():
             notes.is_decided, notes.idle, notes.short = True, _seconds(event.idle), _seconds(event.short)
+            notes.replaced_at = at if len(event.joined) == event.world else 0.0
         case RoundCompleted():
-            notes.is_decided = True
+            notes.is_decided, notes.joined_at = True, _seconds(round(at - event.waited, 3))
+        case JobStopped() if at > notes.alive_at:
+            notes.alive_at, notes.waited, notes.lost_before = at, _seconds(event.waited), len(notes.lost)
         case ProgressResumed() if notes.outage is None or event.last_round > notes.last_round:
             notes.outage, notes.last_round = _seconds(event.outage), _count(event.last_round)
             notes.repeated = None if event.repeated is None else _count(event.repeated)
+            notes.repeated_seconds = _seconds(event.repeated_seconds)
         case MembersLost():
             known = {node_id: host for node_id, host in notes.lost.items() if host != node_id}
             notes.lost |= dict(zip(event.node_ids, event.hosts, strict=False)) | known

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 import msgspec
 from msgspec import Struct
 
-from rdzv_engine.history.entries import decode_event
+from rdzv_core.events import Event
+from rdzv_engine.history.entries import JobStopped, decode_event
 from rdzv_engine.history.job_totals import Count, JobTotals
 
 DUE_ENTRIES, DUE_BYTES = 40, 40_000
@@ -50,13 +51,19 @@ def add_up(entries: Sequence[bytes]) -> Reading:
     found = [totals for entry in entries if (totals := _decode_totals(entry))]
     totals = max(found, key=lambda totals: totals.entries, default=_Totals(last=-1, entries=0, books=JobTotals()))
     checksums = [zlib.crc32(entry) for entry, _ in events]
-    new = events[checksums.index(totals.last) + 1 :] if totals.last in checksums else events
-    books, count = totals.books, totals.entries + len(new)
-    for _, event in new:
+    since = events[checksums.index(totals.last) + 1 :] if totals.last in checksums else events
+    books = totals.books
+    for _, event in since:
         books = books.after(event)
-    is_due = len(new) >= DUE_ENTRIES or sum(len(entry) for entry, _ in new) >= DUE_BYTES
-    entry = msgspec.json.encode(_Totals(last=checksums[-1], entries=count, books=books)) if is_due else None
-    return Reading(books=books, kept=len(events), dropped=max(0, count - len(events)), new_totals=entry)
+    kept, new = len(_lasting(events)), _lasting(since)
+    count, is_due = totals.entries + len(new), len(new) >= DUE_ENTRIES or sum(map(len, new)) >= DUE_BYTES
+    entry = msgspec.json.encode(_Totals(last=zlib.crc32(new[-1]), entries=count, books=books)) if is_due else None
+    return Reading(books=books, kept=kept, dropped=max(0, count - kept), new_totals=entry)
+
+
+def _lasting(events: Sequence[tuple[bytes, Event]]) -> list[bytes]:
+    """Signs of life are replaced, so they are not counted."""
+    return [entry for entry, event in events if not isinstance(event, JobStopped)]
 
 
 def _decode_totals(entry: bytes) -> _Totals | None:

@@ -1,4 +1,4 @@
-"""The sentence that sums up a job: the last line of a launcher's log, and the first of an account."""
+"""The sentence that sums up a job: the last line of a launcher's log, and the first of its summary."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ def describe_job(verb: str, rounds: int, seconds: float | None, loss: str) -> st
     return f"{verb} {counted(rounds, 'round')}{length}{loss and f'; {loss}'}."
 
 
-def describe_loss(seconds: float, restarts: int, *, is_complete: bool) -> str:
-    """Say what the restarts have cost, if that is known. The time is a lower bound unless it is complete."""
+def describe_loss(seconds: float, restarts: int, steps: int, step_seconds: float, *, is_complete: bool) -> str:
+    """Say what the restarts and the repeated ``steps`` have cost. That is a lower bound unless it is complete."""
     if not restarts or (seconds < 0.05 and not is_complete):
         return ""
-    return f"{'' if is_complete else 'at least '}{show_duration(seconds)} were lost to {counted(restarts, 'restart')}"
+    loss = f"{'' if is_complete else 'at least '}{show_duration(seconds)} were lost to {counted(restarts, 'restart')}"
+    if steps:
+        loss += f", plus {counted(steps, 'repeated step')}"
+    return f"{loss} (about {show_duration(step_seconds)})" if step_seconds >= 0.05 else loss

@@ -40,6 +40,11 @@ class NodeOverview:
     reason: str = ""
     """Explains ``trouble``, or why the node is kept out."""
 
+    @property
+    def label(self) -> str:
+        """The state for a table."""
+        return "hung" if self.trouble == "stalled" else self.trouble or self.state
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
@@ -90,6 +95,10 @@ class Past:
     """The time of the last entry in the history."""
     lost_at: str = ""
     """The time of a leader's last keep-alive."""
+    stopped_at: str = ""
+    """The last sign of life in the history, if no node is left."""
+    command: str = ""
+    """The checksum of the job's command."""
 
 
 def overview(view: View, past: Past | None = None) -> Overview:
@@ -102,9 +111,10 @@ def overview(view: View, past: Past | None = None) -> Overview:
     else:
         seen = _with_nodes(view)
     kept_out = (*(past.drained if register is None and not view.records else _drained(view)), *past.unfit)
-    is_told = seen.state in ("waiting", "restarting") or past.failure.rpartition(" (")[0] in seen.sentence
+    reason = past.failure.removeprefix("a hang: ").rpartition(" (")[0]
+    is_told = seen.state in ("waiting", "restarting") or reason in seen.sentence
     remarks = {
-        "Stalled": [node.host for node in seen.nodes if node.trouble == "stalled"],
+        "Hung": [node.host for node in seen.nodes if node.trouble == "stalled"],
         "Slow": [node.host for node in seen.nodes if node.trouble == "slow"],
         "Kept out": [node.host for node in kept_out if node.state == "drained"],
         "Unfit": [node.host for node in kept_out if node.state == "unfit"],
@@ -165,9 +175,10 @@ def _without_nodes(view: View, past: Past) -> Overview:
     if past.members or (view.register is not None and view.register.round_id):
         named = [node.host or node.node_id for node in nodes]
         hosts = named if nodes and all(node.host for node in nodes) else past.members or named
-        since = past.lost_at or (past.last_heard and f"{past.last_heard} or later")
+        known = past.stopped_at or past.lost_at
+        since = known or (past.last_heard and f"{past.last_heard} or later")
         sentence = f"All nodes are lost{since and f' since {since}'}{': ' if hosts else ''}{some(hosts, NAMED)}."
-        return Overview(state="lost", sentence=sentence, nodes=nodes, since=past.lost_at)
+        return Overview(state="lost", sentence=sentence, nodes=nodes, since=known)
     if past.unfit:
         return Overview(state="unfit", sentence="No node is here.", nodes=())
     sentence = "All nodes have left." if view.withdrawn else "No node has joined a run of this name."

@@ -234,7 +234,7 @@ class Register:
     @property
     def first_command(self) -> str:
         """The checksum of the command of the member that came first; empty if that is unknown."""
-        return self.command or self.round_id.partition(MIXED_COMMANDS)[2][:8]
+        return first_command_of(self.round_id)
 
     @property
     def is_abandoned(self) -> bool:
@@ -330,6 +330,11 @@ class Page:
 
     round_id: str
     ranks: Mapping[str, int]
+
+
+def first_command_of(round_id: str) -> str:
+    """See :attr:`Register.first_command`."""
+    return (round_id.partition(WITH_COMMAND)[2] or round_id.partition(MIXED_COMMANDS)[2])[:8]
 
 
 def page_count(world: int) -> int:

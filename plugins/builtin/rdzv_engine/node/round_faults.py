@@ -68,7 +68,9 @@ class RoundFaults:
         cause = cause_of_end(view, policy)
         if stall or before.restart_kind is Restart.STALL:
             host, reason = (cause.host, cause.reason) if cause and stall else ("", (stall or before).reason)
-            self._tell(RoundStalled, round=self.number, host=host, reason=reason, seconds=_standstill(view))
+            self._tell(
+                RoundStalled, round=self.number, host=host, reason=reason, seconds=_standstill(view), step=_step(view)
+            )
         elif cause:
             self._tell(NodeFailed, round=self.number, host=cause.host, reason=cause.reason)
         elif self._crash:
@@ -103,3 +105,8 @@ class RoundFaults:
 def _standstill(view: View) -> float:
     """The seconds for which no member had moved, as they have reported."""
     return min(filter(None, (record.report.still_seconds for record in view.reporting)), default=0.0)
+
+
+def _step(view: View) -> int:
+    reports = (record.report for record in view.reporting)
+    return max((report.stall.step if report.stall else report.step or 0 for report in reports), default=0)

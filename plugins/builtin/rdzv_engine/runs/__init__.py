@@ -1,8 +1,10 @@
 """Look at runs from outside: what they do, and what has happened to them."""
 
 from rdzv_core.errors import visible
+from rdzv_engine.history.entries import JobStopped
 from rdzv_engine.machine.overview import NodeOverview, Overview
 from rdzv_engine.runs.account import Account, Cost, read_account
+from rdzv_engine.runs.namesakes import note_namesake, read_namesakes
 from rdzv_engine.runs.opening import open_run
 from rdzv_engine.runs.past import read_events, read_history, sentences
 from rdzv_engine.runs.present import look, rewrite
@@ -10,13 +12,16 @@ from rdzv_engine.runs.present import look, rewrite
 __all__ = [
     "Account",
     "Cost",
+    "JobStopped",
     "NodeOverview",
     "Overview",
     "look",
+    "note_namesake",
     "open_run",
     "read_account",
     "read_events",
     "read_history",
+    "read_namesakes",
     "rewrite",
     "sentences",
     "visible",

@@ -1,7 +1,8 @@
-"""The account of a job: how long it ran, and what its faults have cost."""
+"""The summary of a job: how long it ran, and what its faults have cost."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
@@ -23,6 +24,7 @@ _LABELS = {
     "other": "requests and new nodes",
     "unknown": "not recorded",
     "waiting": "waiting for nodes",
+    "outage": "no nodes",
 }
 
 NAMED_HOSTS = 5
@@ -49,9 +51,10 @@ class Account:
     """That of :class:`~rdzv_core.events.RunClosed`; empty if nobody has closed the run."""
     began: str | None
     seconds: float | None
-    """Until the end of the job, or until now."""
+    """Until the job ended or stopped, or until now."""
     causes: Mapping[str, Cost]
-    """By ``loss``, ``failure``, ``hang``, ``notice``, ``other``, ``unknown`` and ``waiting``, if they occurred."""
+    """By ``loss``, ``failure``, ``hang``, ``notice``, ``other``, ``unknown``, ``waiting`` and ``outage`` (of all
+    nodes), if they occurred."""
     lost_seconds: float | None
     is_time_complete: bool
     """False if the times are lower bounds: without steps, nobody sees when restarted workers are back at work."""
@@ -61,13 +64,31 @@ class Account:
     """The faults of each host by cause; the host with most comes first."""
     dropped: int | None
     """How many entries the history has dropped."""
+    repeated_seconds: float | None = None
+    """An estimate of the time for the repeated steps. It is not part of ``lost_seconds``."""
+    stopped: str | None = None
+    """When all nodes went, if they did so before the end of the job and have not come back."""
+    nodes: int | None = None
+    """The size of the last round."""
+
+    @property
+    def _is_complete(self) -> bool:
+        are_steps_timed = self.are_steps_complete and bool(self.repeated_seconds or not self.repeated_steps)
+        return self.is_time_complete and are_steps_timed
 
     @property
     def sentence(self) -> str:
-        """The account in one line."""
-        verb = VERBS.get(self.outcome, "Ended after") if self.outcome else "So far"
-        loss = describe_loss(self.lost_seconds or 0.0, self.rounds - 1, is_complete=self.is_time_complete)
+        """The summary in one line."""
+        verb = VERBS.get(self.outcome, "Ended after") if self.outcome else "Stopped after" if self.stopped else "So far"
+        repeated = self.repeated_steps or 0, self.repeated_seconds or 0.0
+        loss = describe_loss(self.lost_seconds or 0.0, self.rounds - 1, *repeated, is_complete=self._is_complete)
         return describe_job(verb, self.rounds, self.seconds, loss)
+
+    @property
+    def row(self) -> tuple[str, str, str]:
+        """For a list of runs: the length, the restarts, and the time lost including repeated steps, as text."""
+        lost = _show_time((self.lost_seconds or 0.0) + (self.repeated_seconds or 0.0))
+        return _show_time(self.seconds), str(self.rounds - 1), lost if self._is_complete or not lost else f">= {lost}"
 
     @property
     def table(self) -> list[tuple[str, str, str, str]]:
@@ -84,20 +105,18 @@ class Account:
         if self.hosts:
             named = [f"{host} ({_show_faults(faults)})" for host, faults in [*self.hosts.items()][:NAMED_HOSTS]]
             remarks.append(f"Hosts with most faults: {'; '.join(named)}.")
-        if self.repeated_steps is not None:
-            remarks.append(
-                f"Steps done twice: {'' if self.are_steps_complete else 'at least '}{self.repeated_steps:,}."
-            )
-        if not self.is_time_complete:
+        if "outage" in self.causes:
+            remarks.append("Not measured after a time without nodes: the start of the workers, and repeated steps.")
+        elif not self.is_time_complete:
             remarks.append("Not all the lost time is known: only reported steps show when workers are back at work.")
         if self.dropped is None:
             remarks.append("The store no longer has the oldest entries, and nobody had added them up.")
         elif self.dropped:
-            remarks.append(f"The {self.dropped:,} oldest entries were dropped. The account includes them.")
+            remarks.append(f"The {self.dropped:,} oldest entries were dropped. The summary includes them.")
         return remarks
 
     def to_dict(self) -> dict[str, Any]:
-        """The account as values that fit into JSON."""
+        """The summary as values that fit into JSON."""
         return {**asdict(self), "sentence": self.sentence}
 
 
@@ -106,25 +125,32 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
 
     Args:
         entries: The history, oldest first.
-        now: Seconds since 1970, if the job still has nodes. Without it, the length of a job without an end is unknown.
+        now: Seconds since 1970, if the job still has nodes. Without it, a job lasts until its last sign of life.
     """
     reading = add_up(entries)
-    books, sums = reading.books, reading.books.total()
+    books = reading.books
     if not books.rounds:
         return None
-    restarts = books.rounds - 1
+    stopped = books.alive_at if now is None and not books.outcome else 0.0
+    sums, restarts = books.total(has_stopped=bool(stopped)), books.rounds - 1
+    causes = {cause: _cost(sums, cause) for cause in get_args(Cause)}
+    causes["outage"] = Cost(faults=sums.gaps, restarts=sums.gaps, seconds=sums.gap_seconds or None)
+    lost = sum(cost.seconds or 0 for cost in causes.values())
     return Account(
         rounds=books.rounds,
         outcome=visible(books.outcome),
         began=visible(books.began) or None,
-        seconds=_length(books, now),
-        causes={cause: cost for cause in get_args(Cause) if (cost := _cost(sums, cause)) != Cost()},
-        lost_seconds=round(sum(sums.seconds.values()), 3) if sums.seconds or not restarts else None,
+        seconds=_length(books, stopped or now),
+        causes={cause: cost for cause, cost in causes.items() if cost != Cost()},
+        lost_seconds=round(lost, 3) if lost or not restarts else None,
         is_time_complete=sums.measured == restarts,
         repeated_steps=sums.repeated if sums.repeats_known else None,
         are_steps_complete=sums.repeats_known == restarts,
         hosts={visible(host): {str(cause): n for cause, n in faults.items()} for host, faults in sums.hosts.items()},
         dropped=reading.dropped if books.first_id else None,
+        repeated_seconds=sums.repeated_seconds or None,
+        stopped=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(stopped, 1e10))) if stopped else None,
+        nodes=books.nodes or None,
     )
 
 

@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, pairwise
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import visible
@@ -27,10 +27,11 @@ from rdzv_core.events import (
     TrainingChanged,
 )
 from rdzv_core.text import count_nodes, some
-from rdzv_engine.history.entries import decode_event
+from rdzv_engine.history.entries import JobStopped, decode_event
+from rdzv_engine.history.job_totals import TOGETHER, Notes
 from rdzv_engine.machine.missing_nodes import NAMED
 from rdzv_engine.machine.overview import GAVE_UP, NodeOverview, Past
-from rdzv_engine.machine.register import Closed
+from rdzv_engine.machine.register import Closed, first_command_of
 
 
 def read_history(backend: CoordinationBackend) -> Iterator[Event]:
@@ -38,12 +39,15 @@ def read_history(backend: CoordinationBackend) -> Iterator[Event]:
     return read_events(backend.history())
 
 
-def read_events(entries: Iterable[bytes]) -> Iterator[Event]:
-    """Read events from JSON; leave out other things, and events that are not in a history."""
+def read_events(entries: Iterable[bytes], *, has_nodes: bool = True) -> Iterator[Event]:
+    """Read events from JSON; leave out other things, and events that are not in a history.
+
+    Without ``has_nodes``, the last round of a job that has not ended gets a :class:`JobStopped`.
+    """
     seen: set[tuple[str, int]] = set()
     left: set[str] = set()
     events = filter(None, map(decode_event, dict.fromkeys(entries)))  # a write whose answer was lost is repeated
-    for event in _put_decisions_first(events):
+    for event in _find_stops([*_put_decisions_first(events)], has_nodes=has_nodes):
         if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
             seen, left = set(), set()
         elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged):  # several nodes write it
@@ -76,6 +80,30 @@ def _put_decisions_first(events: Iterable[Event]) -> Iterator[Event]:
     return chain.from_iterable(groups)
 
 
+def _find_stops(events: Sequence[Event], *, has_nodes: bool) -> Iterator[Event]:
+    """Keep only the signs of life after which no node was left. Such a one stands for the nodes that went with it."""
+    starts = [index for index, event in enumerate(events) if isinstance(event, RoundDecided)]
+    rounds = [events[start:end] for start, end in pairwise([0, *starts, len(events)])]
+    for own, following in pairwise([*rounds, ()]):
+        signs = [event for event in own if isinstance(event, JobStopped)]
+        stop = max(signs, key=lambda sign: sign.at) if signs and _has_stopped(own, following, has_nodes) else None
+        are_losses_faults = stop is None or stop.waited >= TOGETHER
+        for event in own:
+            if event is stop:
+                are_losses_faults = False
+            elif isinstance(event, JobStopped) or (isinstance(event, MembersLost) and not are_losses_faults):
+                continue
+            yield event
+
+
+def _has_stopped(own: Sequence[Event], following: Sequence[Event], has_nodes: bool) -> bool:
+    """Takes the events of two rounds. If a node of the second has closed the run, it had found the job stopped."""
+    successors = {event.node_id for event in following}
+    if any(isinstance(event, RunClosed) and event.node_id not in successors for event in own):
+        return False
+    return Notes.of(own).has_gap_before(Notes.of(following)) if following else not has_nodes
+
+
 def hosts_of(events: Iterable[Event]) -> dict[str, str]:
     """The host of each node that a history knows, by node id."""
     hosts: dict[str, str] = {}
@@ -94,7 +122,7 @@ def sentences(events: Sequence[Event]) -> list[str]:
         host = f" ({hosts[word[0]]})" if word[0] in hosts else ""
         return word[0] if word.string.startswith(host, word.end()) else word[0] + host
 
-    return [visible(re.sub(r"[\w-]+", with_host, event.sentence)) for event in events]
+    return [visible(re.sub(r"[\w-]+", with_host, event.log_line)) for event in events]
 
 
 def past_of(events: Sequence[Event]) -> Past:
@@ -112,20 +140,27 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
         case RoundDecided():
             is_all_new = len(event.joined) == event.world
             stayed = Counter[str]() if is_all_new else Counter(past.members) - Counter(_named(event.left, hosts))
+            command = first_command_of(event.round_id)
+            is_same_job = event.round > 1 or command == past.command
             return Past(
+                command=command,
                 members=(*stayed.elements(), *_named(event.joined, hosts)),
-                failure=past.failure if event.round > 1 else "",
-                warnings=past.warnings if event.round > 1 else {},
+                failure=past.failure if is_same_job else "",
+                warnings=past.warnings if is_same_job else {},
                 unfit=tuple(node for node in past.unfit if node.host not in event.joined),
                 drained=tuple(node for node in past.drained if node.host not in event.joined and event.round > 1),
             )
         case MembersLost():
             lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)
             return replace(past, failure=f"lost {lost} ({_time(event)})")
-        case NodeFailed() | RoundStalled():
+        case JobStopped():
+            return replace(past, stopped_at=_time(event))
+        case RoundStalled():
+            return replace(past, failure=f"a hang: {visible(event.reason)} ({_time(event)})")
+        case NodeFailed():
             return replace(past, failure=f"{visible(event.reason)} ({_time(event)})")
         case StartedOver() | TrainingChanged():
-            return replace(past, warnings={**past.warnings, event.name: visible(event.sentence)})
+            return replace(past, warnings={**past.warnings, event.name: visible(event.log_line)})
         case JoinVetoed():
             host, node_id, reason = map(visible, (event.addr, event.node_id, f"{event.reason} ({_time(event)})"))
             node = NodeOverview(state="unfit", rank=None, host=host, node_id=node_id, pid=None, reason=reason)

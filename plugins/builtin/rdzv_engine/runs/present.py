@@ -21,8 +21,9 @@ from rdzv_engine.machine.overview import Overview, overview
 from rdzv_engine.machine.register import Register, page_count, rewritten
 from rdzv_engine.machine.standing import View
 from rdzv_engine.node.node_lists import readable_records
-from rdzv_engine.runs.past import hosts_of, past_of, read_history
-from rdzv_engine.wire import decode_page, decode_register, encode_register
+from rdzv_engine.runs.past import hosts_of, past_of, read_events
+from rdzv_engine.runtime.signed import SignedBackend
+from rdzv_engine.wire import SIGNATURE_LENGTH, decode_page, decode_register, encode_register
 
 READERS = 8
 """Threads that read the members of a run: a run of 1,000 nodes has 125 pages of them."""
@@ -40,7 +41,10 @@ def look(backend: CoordinationBackend) -> Overview:
     events: tuple[Event, ...] = ()
     lost_at = ""
     with suppress(RendezvousError):  # the present is worth showing without the past
-        events = tuple(read_history(backend))
+        entries = backend.history()
+        events = tuple(read_events(entries, has_nodes=bool(view.records)))
+        if not (events or view.register or view.records) and (sentence := _explain_key(backend, entries)):
+            return Overview(state="unreadable", sentence=sentence, nodes=())
         if view.register is not None and view.register.closed is None and (silence := _silence(backend, events)):
             if not _may_be_unrenewed(events, silence, view.register.rules.ttl):
                 lost_at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() - silence))
@@ -49,6 +53,14 @@ def look(backend: CoordinationBackend) -> Overview:
                 view = read_view(backend)
     hosts = hosts_of(events) | {record.node_id: record.addr for record in view.records}
     return overview(replace(view, hosts=hosts), replace(past_of(events), lost_at=lost_at))
+
+
+def _explain_key(backend: CoordinationBackend, entries: Sequence[bytes]) -> str:
+    """Say that the history has a different run key than this process; nothing if it has not."""
+    if isinstance(backend, SignedBackend) and backend.has_refused_entries:
+        return "The run is signed with a different key than RDZV_RUN_KEY, or with none."
+    is_signed = any(entry.startswith(b'{"event":', SIGNATURE_LENGTH) for entry in entries)
+    return "The run is signed. To read it, set RDZV_RUN_KEY to its key." if is_signed else ""
 
 
 def read_view(backend: CoordinationBackend) -> View:

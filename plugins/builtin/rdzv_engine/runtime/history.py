@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import suppress
 from queue import Empty, Queue
 
@@ -12,6 +13,7 @@ from rdzv_core.events import (
     Event,
     JoinGivenUp,
     JoinVetoed,
+    NodeLeft,
     ProgressResumed,
     RoundAwaited,
     RoundCompleted,
@@ -22,6 +24,8 @@ from rdzv_core.events import (
 )
 from rdzv_engine.history.entries import KINDS, encode_event
 from rdzv_engine.history.stored_totals import add_up
+from rdzv_engine.history.witness import Witness
+from rdzv_engine.runtime.clock import Clock
 
 CLOSE_SECONDS = 2.0
 """Seconds to write what is left at the end."""
@@ -48,6 +52,9 @@ class History:
         self._ttl = ttl
         self._has_led = False
         """This node led the run when it last said what it waits for."""
+        self._witness, self._witness_lock = Witness(), threading.Lock()
+        self._last_sign = b""
+        self._kept_at = 0.0
         self._events: Queue[Event | None] = Queue()  # CPython's SimpleQueue.get() can miss its timeout for good
         self._first_entry = threading.Lock()
         self._closing = threading.Event()
@@ -57,6 +64,10 @@ class History:
         """Take an event."""
         if isinstance(event, RoundAwaited):
             self._has_led = bool(event.present)  # only the leader knows them
+        with self._witness_lock:
+            self._witness.hear(event, time.monotonic())
+        if isinstance(event, NodeLeft):
+            event = self._testify(f"all nodes have left (one said: {event.reason})", is_last=True) or event
         if type(event) in KINDS and _is_author(event, has_led=self._has_led):
             self._events.put(event)
             if self._first_entry.acquire(blocking=False):  # events come from several threads
@@ -65,9 +76,9 @@ class History:
     def _write(self) -> None:
         while True:
             try:
-                event = self._events.get(timeout=self._ttl / 4)
+                event = self._events.get(timeout=max(0.0, min(self._ttl / 4, self._witness.due - time.monotonic())))
             except Empty:
-                self._remember(b"")
+                self._renew()
                 continue
             if event is None:
                 return
@@ -77,8 +88,22 @@ class History:
                     if totals := add_up(self._backend.history()).new_totals:
                         self._remember(totals)
 
+    def _renew(self) -> None:
+        """Keep the history for longer. A witness also replaces its sign of life."""
+        if sign := self._testify("this was the last sign of life of its nodes"):
+            with suppress(Exception):  # a bug in this optional method must not end the thread
+                self._backend.replace_entry(self._last_sign, entry := encode_event(sign), self._ttl)
+                self._last_sign = entry
+        if time.monotonic() >= self._kept_at + self._ttl / 4:  # not every backend stores signs
+            self._remember(b"")
+
+    def _testify(self, reason: str, *, is_last: bool = False) -> Event | None:
+        with self._witness_lock:
+            return self._witness.testify(reason, time.monotonic(), Clock().wall(), is_last=is_last)
+
     def _remember(self, entry: bytes) -> None:
         """Try again while the store is away. Readers drop an entry that has come twice."""
+        self._kept_at = time.monotonic()
         for pause in RETRY_PAUSES:
             try:
                 self._backend.remember(entry, self._ttl)
@@ -98,8 +123,10 @@ class History:
 
 
 def _calls_for_review(event: Event) -> bool:
-    """An unfit node that is started again and again fills the history without any round."""
-    return isinstance(event, JoinVetoed) or (isinstance(event, RoundDecided) and event.round % REVIEW_ROUNDS == 0)
+    """An unfit node, or a job that begins in round 1 after each long pause, may be started again and again."""
+    if isinstance(event, RoundDecided):
+        return event.round == 1 or event.round % REVIEW_ROUNDS == 0
+    return isinstance(event, JoinVetoed)
 
 
 def _is_author(event: Event, *, has_led: bool) -> bool:

@@ -23,6 +23,8 @@ from rdzv_engine.wire import SIGNATURE_LENGTH, mark_wrongly_signed
 
 logger = logging.getLogger("rdzv_core.dynamic")
 
+ENTRY = "an entry of the history"
+
 
 class SignedBackend(Unpicklable, CoordinationBackend):
     """Wraps a backend: all that is stored begins with a signature, made with a key that all nodes of the run have.
@@ -51,6 +53,11 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         if not ignored:
             return ""
         return f"Ignored {count_nodes(ignored)} with another run_key, or none. Give all nodes the same RDZV_RUN_KEY."
+
+    @property
+    def has_refused_entries(self) -> bool:
+        """The history had entries with a different run key, or with none."""
+        return ENTRY in self._refused
 
     def _signature(self, of: str, data: bytes) -> bytes:
         about = "".join(f"{len(part)}:{part}" for part in (self._run_id, of)).encode()
@@ -158,11 +165,15 @@ class SignedBackend(Unpicklable, CoordinationBackend):
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the history."""
-        self._backend.remember(self._sign("an entry of the history", entry) if entry else b"", keep)
+        self._backend.remember(self._sign(ENTRY, entry) if entry else b"", keep)
+
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Add an entry to the history, and delete another."""
+        self._backend.replace_entry(self._sign(ENTRY, old), self._sign(ENTRY, new), keep)
 
     def history(self) -> tuple[bytes, ...]:
         """The history, without entries that are wrongly signed."""
-        entries = (self._read("an entry of the history", entry) for entry in self._backend.history())
+        entries = (self._read(ENTRY, entry) for entry in self._backend.history())
         return tuple(entry for entry in entries if entry is not None)
 
     def count(self) -> int:

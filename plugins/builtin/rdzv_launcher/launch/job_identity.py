@@ -8,15 +8,19 @@ from __future__ import annotations
 import logging
 import os
 import re
+import threading
 import time
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec import structs
 
-from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.runs import open_run
+from rdzv_core.api import RendezvousParameters
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.events import Event, RoundCompleted
+from rdzv_core.runs import note_namesake, open_run
 from rdzv_engine.for_launcher import (
     DynamicRendezvousHandler,
     Job,
@@ -102,6 +106,17 @@ def find_run(backend: str, endpoint: str, run_ids: Sequence[str], own: Job) -> s
         if not all(map(own.needs_other_run_than, jobs[run_id])):
             return run_id
     return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
+
+
+def tell_wanted_run(wanted: str, own: RendezvousParameters, keep: float, event: Event) -> None:
+    """Take the events of a job that has not got the ``wanted`` id. Rank 0 notes there which run it has instead."""
+
+    def note() -> None:
+        with suppress(RendezvousError, ValueError), open_run(own.endpoint, wanted, own.backend) as handler:
+            note_namesake(handler.backend, own.run_id, keep)
+
+    if isinstance(event, RoundCompleted) and event.rank == 0:
+        threading.Thread(target=note, name="rdzv-namesake", daemon=True).start()
 
 
 def _jobs_in(backend: str, endpoint: str, run_id: str) -> list[Job]:

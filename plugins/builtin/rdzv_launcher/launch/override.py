@@ -60,6 +60,8 @@ class Override:
     """The id that workers get, whichever run the job has on the store."""
     run_ids: tuple[str, ...]
     """Those that it may have there, best first. There are several if another job may have the first."""
+    wanted_id: str
+    """The id under which the owner looks for the job in the store; empty if there is none."""
     max_restarts: int | None
     """None keeps the launcher's number."""
     typed_endpoint: str
@@ -160,6 +162,7 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
         parameters=RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, params.local_addr, **config),
         run_id=run_id,
         run_ids=_run_ids(run_id, master, scheduler) if may_share_id else (run_id,),
+        wanted_id=run_id,
         max_restarts=_read_max_restarts(variables),
         typed_endpoint=clean(params.endpoint),
         master=master,
@@ -181,6 +184,7 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
         parameters=RendezvousParameters(backend, endpoint, run_id, 1, 1, params.local_addr, **config),
         run_id=params.run_id,
         run_ids=(run_id,),
+        wanted_id="" if is_private else run_id.rpartition("@")[0],
         max_restarts=_read_max_restarts(variables),
         typed_endpoint=clean(params.endpoint),
         master=master,

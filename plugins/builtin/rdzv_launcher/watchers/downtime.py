@@ -27,6 +27,10 @@ class Downtime(Watcher):
     _stride: int | None = None
     """Steps between two calls of ``progress()``."""
     _recounts = False
+    _early: Signs | None = None
+    """An early look at this round's workers, after their first step: that one may include the warm-up."""
+    _call_seconds = 0.0
+    """The mean time between two calls of ``progress()``."""
 
     def hear(self, event: Event, /) -> None:
         if isinstance(event, RankAssigned):
@@ -35,12 +39,17 @@ class Downtime(Watcher):
             self._round = event.round
 
     def look(self, scene: Scene, /) -> Iterable[Action]:
+        if self._early is None and (working := _progressing(scene)) and _busiest(working).calls > 1:
+            self._early = _busiest(working)
         return self._tell(scene, can_wait=True)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
         yield from self._tell(scene, can_wait=False)
         if not (working := _progressing(scene)):
             return
+        early, last, self._early = self._early, _busiest(working), None
+        if early is not None and last.calls > early.calls:
+            self._call_seconds = (last.stepped - early.stepped) / (last.calls - early.calls)
         self._stop = _Stop(max(signs.stepped for signs in working), scene.round.number, furthest_step(working))
         self._recounts |= any(signs.recounts for signs in working)
         for signs in working:
@@ -52,7 +61,7 @@ class Downtime(Watcher):
             return
         if self._resumed_at is None:
             self._resumed_at = min(signs.stepped for signs in working)
-        signs, repeated = max(working, key=lambda signs: signs.calls), None
+        signs, repeated = _busiest(working), None
         if stop.step is not None and signs.first_step is not None and not self._recounts:
             first = self._first_step(signs) if signs.first_step < stop.step else signs.first_step
             if first is None and can_wait:
@@ -60,6 +69,8 @@ class Downtime(Watcher):
             repeated = None if first is None else max(0, stop.step - first + (self._stride or 1))
         outage, self._stop, self._resumed_at = self._resumed_at - stop.at, None, None
         facts = {"outage": outage, "last_round": stop.round, "repeated": repeated}
+        if repeated:
+            facts["repeated_seconds"] = round(repeated / (self._stride or 1) * self._call_seconds, 3)
         yield Emit(ProgressResumed, {"rank": scene.round.node_rank, **facts})
 
     def _first_step(self, signs: Signs) -> int | None:
@@ -75,6 +86,10 @@ class Downtime(Watcher):
 
 def _progressing(scene: Scene) -> list[Signs]:
     return [signs for signs in scene.workers.values() if signs.calls]
+
+
+def _busiest(working: list[Signs]) -> Signs:
+    return max(working, key=lambda signs: signs.calls)
 
 
 def _distance(signs: Signs) -> int:

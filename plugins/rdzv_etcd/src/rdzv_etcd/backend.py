@@ -75,6 +75,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
     def __init__(self, target: Target, run_id: str) -> None:
         self._run_id = run_id
         self._target = target
+        self._last_entry: dict[bytes, bytes] = {}
         self._keys = RunKeys(run_id=run_id, prefix=target.key_prefix)
         self._gateway = Gateway(target.cluster)
         self._has_examined_leases = False
@@ -226,9 +227,26 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
                 lease = self._gateway.grant(what, whole_seconds(keep))
             if entry:
                 self._gateway.txn(what, Txn([], then=[Put(key, bytes(entry), lease)]))
+                self._last_entry = {bytes(entry): key}
             old = entries[: 1 - HISTORY_LENGTH]
             if old:
                 self._gateway.txn(what, Txn([], then=[Delete(kv.key) for kv in old[:_MOST_DELETED]]))
+
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Add an entry to the history, and delete another. One or two requests more than :meth:`remember`."""
+        what = "write the history"
+        with self._translated():
+            outdated = self._find_entry(what, old) if old else None
+            self.remember(new, keep)
+            if outdated:
+                self._gateway.txn(what, Txn([], then=[Delete(outdated)]))
+
+    def _find_entry(self, what: str, entry: bytes) -> bytes | None:
+        """Return its key. That needs no request if it is the last entry that this client has written."""
+        if key := self._last_entry.get(entry):
+            return key
+        found, _ = self._gateway.range(what, Range.under(self._keys.history))
+        return next((kv.key for kv in _by_age(found) if kv.value == entry), None)
 
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first. One request."""

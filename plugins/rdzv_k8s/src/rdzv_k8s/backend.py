@@ -141,6 +141,10 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         """Add an entry to the history."""
         remember(self._leases, entry, keep)
 
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Add an entry to the history, and delete another."""
+        remember(self._leases, new, keep, replaces=old)
+
     def history(self) -> tuple[bytes, ...]:
         """Read the history."""
         return read_history(self._leases)

@@ -8,13 +8,14 @@ from .lease import LARGEST_DATA, Notes, pack
 from .leases import Leases
 
 
-def remember(leases: Leases, entry: bytes, keep: float) -> None:
+def remember(leases: Leases, entry: bytes, keep: float, *, replaces: bytes = b"") -> None:
     """Add an entry, unless it is empty or too large for a Lease. Drop the oldest ones that no longer fit."""
     name = f"{leases.prefix}-history"
     added = [entry] if entry and len(pack([entry])) <= LARGEST_DATA else []
     for _ in leases.api.attempts():
         held = leases.get(name)
-        entries = ((held.unpack(held.notes.data) if held else []) + added)[-HISTORY_LENGTH:]
+        kept = [old for old in held.unpack(held.notes.data) if old != replaces] if held else []
+        entries = (kept + added)[-HISTORY_LENGTH:]
         if not entries:
             return
         while len(data := pack(entries)) > LARGEST_DATA:

@@ -213,12 +213,26 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         arguments = (bytes(entry), HISTORY_LENGTH, _ms(keep))
         self._link.run("write the history", "remember", (self._keys.history,), arguments, repeatable=False)
 
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Add an entry to the history, and delete another. Three commands; four unless ``old`` is the last entry."""
+        found = self._read_history(start=-1)
+        if old and old not in found.values():
+            found = self._read_history()
+        outdated = [member for member, entry in found.items() if entry == old]
+        self.remember(new, keep)
+        if outdated:
+            self._link.command("write the history", "ZREM", self._keys.history, *outdated, read=int)
+
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first. One command."""
+        return tuple(self._read_history().values())
+
+    def _read_history(self, start: int = 0) -> dict[bytes, bytes]:
+        """Each member of the sorted set, with its entry."""
         return self._link.command(
             "read the history",
-            *("ZRANGE", self._keys.history, 0, -1),
-            read=lambda reply: tuple(data_in(entry).partition(b" ")[2] for entry in reply),
+            *("ZRANGE", self._keys.history, start, -1),
+            read=lambda reply: {member: member.partition(b" ")[2] for member in map(data_in, reply)},
         )
 
     def runs(self) -> tuple[str, ...]:

@@ -704,6 +704,14 @@ class CoordinationConformance(RegisterConformance):
         assert run_id in found
         assert list(found) == sorted(found)
 
+    def test_an_entry_of_the_history_is_replaced(self, backend: CoordinationBackend) -> None:
+        """``replace_entry()`` adds the new entry at the end, and deletes only the old one, which may be missing."""
+        _skip_if_inherited(backend, "replace_entry")
+        backend.replace_entry(b"", b"old", LONG)
+        backend.remember(b"other", LONG)
+        backend.replace_entry(b"old", b"new", LONG)
+        assert backend.history() in ((b"other", b"new"), ())
+
     def test_an_empty_register_has_no_expiry(self, backend: CoordinationBackend) -> None:
         """``expires_in()`` is None for an empty register, and otherwise None or a time that has not passed."""
         assert backend.expires_in() is None

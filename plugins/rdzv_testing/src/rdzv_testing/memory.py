@@ -665,6 +665,12 @@ class MemoryBackend(_Client, CoordinationBackend):
                 run.history = [*run.history, bytes(entry)][-HISTORY_LENGTH:]
             run.history_expires = self._store.now() + keep
 
+    def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
+        """Add an entry to the history, and delete another."""
+        with self._writing() as run:
+            run.history = [*(entry for entry in run.history if entry != old), bytes(new)][-HISTORY_LENGTH:]
+            run.history_expires = self._store.now() + keep
+
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first."""
         with self._reading() as run:
