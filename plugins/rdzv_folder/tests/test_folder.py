@@ -24,7 +24,7 @@ from rdzv_folder import access, cells, files, mounts, watching
 from rdzv_folder.backend import FolderBackend
 from rdzv_folder.names import TRAIL, Head, run_name
 from rdzv_folder.options import read_endpoint
-from rdzv_folder.sweeping import ABANDONED, sweep, sweep_neighbours
+from rdzv_folder.sweeping import ABANDONED, sweep, sweep_after_end, sweep_neighbours
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core import RendezvousConnectionError, RendezvousParameters, RendezvousStateError, get_rendezvous_handler
@@ -837,3 +837,32 @@ def test_a_leader_deletes_what_has_expired_and_nothing_else(client, folder):
     left = {(path.parent.name.partition(".")[0], path.name) for path in folder.glob("*/*")}
     assert left == {("checkpoints", "run"), ("remembered", "history"), ("job", "run"), ("job", "node")}
     assert len([*folder.iterdir()]) == 3
+
+
+@pytest.mark.needs_torch
+def test_an_ended_run_keeps_its_history_and_is_read_without_a_listing(folder, monkeypatch):
+    wait = access.Access.await_cleaning
+    monkeypatch.setattr(access.Access, "await_cleaning", lambda self, _: wait(self, 60))
+    monkeypatch.setenv("RDZV_READ_TIMEOUT", "60")
+    handler = get_rendezvous_handler(RendezvousParameters("folder", str(folder), "job", 1, 1, "127.0.0.1"))
+    handler.next_rendezvous()
+    handler.shutdown()
+    assert {path.name.partition("@")[0] for path in folder.glob("*/*/*")} == {"history", REGISTER}
+    monkeypatch.delattr(FolderBackend, "_runs_with")
+    assert [main([command, "job", f"--endpoint={folder}"]) for command in ("show", "history")] == [0, 0]
+
+
+def test_the_last_node_of_a_job_leaves_the_next_job_alone(client):
+    old, new = client(), client()
+    old.announce("old", 1, b"", LONG)
+    old.withdraw("old", 2, LONG, keep=LONG)
+
+    def count_before_the_next_job_comes():
+        del old.count
+        new.announce("new", 1, b"", LONG)
+        new.publish("round", [b"page"], LONG)
+        return 0
+
+    old.count = count_before_the_next_job_comes
+    sweep_after_end(old._access.get().cells, lambda: old.count())
+    assert (client().page("round", 0), client().announce("third", 1, b"", LONG).leads) == (b"page", False)

@@ -20,7 +20,7 @@ from .examination import examine
 from .mounts import Mount
 from .names import group_of, run_name
 from .options import FOLDER_OPTIONS
-from .sweeping import find_runs, sweep, sweep_in_steps, sweep_neighbours
+from .sweeping import find_runs, sweep, sweep_after_end, sweep_in_steps, sweep_neighbours
 from .watching import Mirror, Pace
 
 SWEEP_INTERVAL = 300.0
@@ -49,6 +49,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         self._pace = PerProcess(Pace)
         self._mirrors: dict[str, Mirror] = {}
         self._sweep_at = -math.inf
+        self.has_ended = False
+        """This node has seen the end of its job. A job that was only stopped may go on, and needs its pages."""
 
     @property
     def mount(self) -> Mount:
@@ -154,8 +156,11 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         return access.call(lambda: [*examine(access.cells.files, nodes)])
 
     def after_leaving(self) -> None:
-        """Give the deletions of this node a second to end."""
-        self._access.get().await_cleaning(1.0)
+        """Of an ended run, leave only register and history. The deletions of this node get a second."""
+        access = self._access.get()
+        if self.has_ended:
+            access.clean(partial(sweep_after_end, access.cells, self.count))
+        access.await_cleaning(1.0)
 
     def close(self) -> None:
         """End the threads, and wake blocked calls."""

@@ -78,7 +78,7 @@ class Cells:
         self.path = os.path.join(files.root, name)
         self.seen: dict[str, Sighting] = {}
         """The last look at each key."""
-        self._writer = secrets.token_hex(4)
+        self.writer = secrets.token_hex(4)
         self._version = 0
         self._may_write = False
         self._writers: dict[str, tuple[int, float]] = {}
@@ -242,7 +242,7 @@ class Cells:
         version = max(self._version, old.version if old else 0, time.time_ns()) + 1 + secrets.randbelow(1000)
         self._version = version
         trail = (secrets.token_hex(4), *(old.trail if old else ()))[:TRAIL]
-        new = Head(version=version, ttl=ttl, writer=self._writer, value=value, trail=trail)
+        new = Head(version=version, ttl=ttl, writer=self.writer, value=value, trail=trail)
         began = time.monotonic()
         if not self._rename(key, old, new):
             return new if self._has_worked(key, old, new) else None

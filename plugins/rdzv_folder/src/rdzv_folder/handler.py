@@ -6,7 +6,7 @@ import logging
 
 from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, open_handler
 from rdzv_core.api import Observers
-from rdzv_core.events import Event, JoinGivenUp, RoundAwaited, RoundCompleted
+from rdzv_core.events import Event, JoinGivenUp, RoundAwaited, RoundCompleted, RunClosed
 from rdzv_core.options import OptionValues
 
 from .backend import FolderBackend
@@ -27,7 +27,11 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
         backend = FolderBackend(folder, params.run_id, timeout)
         return backend, None
 
+    def note_end(event: Event) -> None:
+        backend.has_ended |= isinstance(event, RunClosed)
+
     handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS, location=str(folder))
+    handler.observe(Observers(events=note_end))
     if params.max_nodes > 1:
         handler.observe(Observers(events=_AloneWarning(backend)))
     return handler

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from random import SystemRandom
+
+from rdzv_core.kit.key_value import LEASE, NODES
 
 from .cells import Cells
 from .files import Files, remove_if_empty
@@ -34,6 +36,20 @@ def sweep_neighbours(own: Cells) -> None:
             cells.files.check_owner(cells.path)
             if cells.files.is_ours(cells.path, own.path) and not any(map(cells.look, cells.keys("run"))):
                 sweep(cells)
+
+
+def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
+    """Delete the tombstones that this node has written. The last node also deletes the lease and the pages."""
+    for key, seen in cells.seen.copy().items():
+        if key.startswith(NODES) and seen.head.writer == cells.writer:
+            cells.delete(key, seen.head)
+    if count_nodes():
+        return
+    heads = {key: found.head for key in (LEASE, *cells.keys("page")) if (found := cells.look(key))}
+    if not count_nodes():  # else these may be the next job's. What it writes later has other heads
+        for key, head in heads.items():
+            cells.delete(key, head)
+        sweep(cells)
 
 
 def sweep(cells: Cells) -> None:
