@@ -37,6 +37,7 @@ PATIENCE = 60.0
 def _patient_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a read may be slow, and a page would show an error."""
     monkeypatch.setenv("RDZV_READ_TIMEOUT", str(PATIENCE))
+    monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", PATIENCE)
 
 
 @pytest.fixture
@@ -116,7 +117,7 @@ def crowd(redis: RedisServer, run: str, nodes: range) -> None:
 def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, tmp_path: Path, capsys, monkeypatch):
     page, runs = watch(dashboard, run), watch(dashboard)
     assert next(page)["state"] == "unknown"
-    assert next(runs) == {"runs": []}
+    assert next(runs) == {"runs": [], "note": ""}
     first = join(run)
     assert next(seen for seen in page if seen["nodes"])["sentence"].startswith("It waits for 1 more")
     assert next(seen["runs"] for seen in runs if seen["runs"])[0][0] == run
@@ -141,6 +142,7 @@ def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, 
     assert float(values.pop(f'rdzv_round_wait_seconds{{run="{label}"}}')) > 0
     assert float(values.pop(f'rdzv_job_seconds{{run="{label}"}}')) > 0
     assert values.pop(f'rdzv_run_state{{run="{label}",state="running",outcome=""}}') == "1"
+    assert values.pop("rdzv_runs_complete") == "1"
     assert values == {
         f'rdzv_{name}{{run="{label}"}}': value
         for name, value in {"nodes": "2", "rounds_total": "1", "lost_nodes": "0"}.items()
@@ -182,20 +184,20 @@ def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, 
         return real(backend)
 
     monkeypatch.setattr(RedisRendezvousBackend, damaged, read)
-    assert [run[:2] for run in next(watch(dashboard))["runs"]] == [["bad", state], ["good", "waiting"]]
+    assert sorted(run[:2] for run in next(watch(dashboard))["runs"]) == [["bad", state], ["good", "waiting"]]
     assert get(dashboard, "/metrics")[0] == 200
 
 
 def test_a_store_that_is_away_is_a_sentence_until_it_is_back(dashboard: Dashboard, redis: RedisServer, monkeypatch):
     page = watch(dashboard)
-    assert next(page) == {"runs": []}
+    assert next(page) == {"runs": [], "note": ""}
     monkeypatch.delenv("RDZV_READ_TIMEOUT")  # a read retries for that long
     redis.kill()
     assert next(page)["error"].endswith(".")
     status, said = get(dashboard, "/metrics")
     assert (status, said.count("\n")) == (503, 1)
     redis.start()
-    assert next(seen for seen in page if "runs" in seen) == {"runs": []}
+    assert next(seen for seen in page if "runs" in seen) == {"runs": [], "note": ""}
 
 
 def test_one_look_at_the_store_serves_all_pages(redis: RedisServer, monkeypatch: pytest.MonkeyPatch):
@@ -211,6 +213,31 @@ def test_one_look_at_the_store_serves_all_pages(redis: RedisServer, monkeypatch:
     pages = [Waiting(lambda: store.run("job").seen) for _ in range(20)]
     assert {page.result().state for page in pages} == {"unknown"}
     assert [endpoint for endpoint, *_ in looks].count(f"redis://{redis.endpoint}") == 1  # others may still look
+
+
+def test_ended_runs_are_read_once_and_nobody_waits_for_that(dashboard: Dashboard, redis: RedisServer, monkeypatch):
+    for minute, run in enumerate(["b", "c", "a"]):
+        about = {"run_id": run, "node_id": "n1", "backend": "redis", "at": f"1970-01-01 00:0{minute}:00.000 UTC"}
+        end = RunClosed(**about, by="n1", outcome="success", reason="done")
+        with open_run(f"redis://{redis.endpoint}", run) as handler:
+            handler.backend.remember(json.dumps(end.to_dict()).encode(), 600.0)
+    opened, may_read = [], threading.Event()
+
+    def held_back(endpoint: str, run: str, backend: None) -> Any:
+        if endpoint.endswith(redis.endpoint) and run != "rdzv":
+            opened.append(run)
+            may_read.wait(PATIENCE)
+        return open_run(endpoint, run, backend)
+
+    monkeypatch.setattr(rdzv_dashboard.store, "open_run", held_back)
+    monkeypatch.setattr(rdzv_dashboard.store, "FRESH", 0.0)
+    monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", 0.1)
+    assert "\nrdzv_runs_complete 0\n" in get(dashboard, "/metrics")[1]
+    assert next(watch(dashboard))["note"].startswith("Still reading")
+    may_read.set()
+    for _ in range(3):
+        eventually("all are read", lambda: "\nrdzv_runs_complete 1\n" in get(dashboard, "/metrics")[1])
+    assert ([*dashboard.store.survey().runs], opened) == (["a", "c", "b"], ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "127.0.0.1.evil.example:7398", ""])

@@ -19,11 +19,13 @@ from rdzv_core.events import (
     MembersLost,
     NodeFailed,
     NodesWaiting,
+    NoticeGiven,
     RoundCompleted,
     RoundDecided,
     RoundStalled,
     RunClosed,
 )
+from rdzv_core.runs import JobStopped
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -161,6 +163,22 @@ def test_a_round_that_hangs_ends_at_its_last_move():
     hang = RoundStalled(run_id="job", node_id="a", backend="redis", at=at(900), **facts)
     events = [decided(100, 1, 1, joined=("a",)), completed(110, 1), hang, decided(900, 2, 1, idle=30.0)]
     assert [(phase.end, phase.trouble) for phase in phases(events) if phase.round] == [(270, ("a", "hung"))]
+
+
+def test_a_preemption_of_all_nodes_is_a_mark_and_a_gap():
+    about = {"run_id": "job", "node_id": "a", "backend": "redis", "round": 1, "reason": ""}
+    events = [
+        *(decided(100, 1, 1, joined=("a",)), completed(110, 1), NoticeGiven(**about, at=at(190), hosts=("a",))),
+        *(JobStopped(**about, at=at(200)), decided(500, 2, 1, joined=("b",), left=("a",)), completed(500, 2)),
+    ]
+    assert told(events, now=600) == [
+        (109, 110, None, "a"),
+        (110, 200, 1, "a"),
+        (499, 500, None, "b"),
+        (500, 600, 2, "b"),
+    ]
+    picture = draw("job", events)
+    assert (picture.count('class="preempted"'), picture.count(">no nodes<")) == (2, 1), "one mark is in the legend"
 
 
 def test_text_from_the_store_stays_text():

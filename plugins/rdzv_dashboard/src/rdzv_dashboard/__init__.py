@@ -41,7 +41,8 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
     with open_run(endpoint, run, backend) as handler:
         found = read_run(handler.backend)
     if not found.events:
-        raise ValueError(f"The store has no history of run '{run}'.")
+        is_unreadable = found.seen.state == "unreadable"
+        raise ValueError(found.seen.sentence if is_unreadable else f"The store has no history of run '{run}'.")
     picture = draw(run, found.events, found.now, found.account)
     if output:
         Path(output).write_text(picture, encoding="utf-8")
@@ -55,7 +56,8 @@ def serve(endpoint: str | None, backend: str | None, port: int) -> None:
     from rdzv_dashboard.store import Store
 
     store = Store(endpoint, backend)
-    store.runs()  # an endpoint that is wrong is an error now, and not on the page
+    store.run("rdzv")  # an endpoint that is wrong is an error now, and not on the page
+    store.survey()
     with Dashboard(store, port) as dashboard:
         sys.stdout.write(f"The dashboard is at {dashboard.url}, for this machine only. Ctrl-C ends it.\n")
         sys.stdout.flush()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from rdzv_core.events import RoundCompleted
 from rdzv_core.runs import Account, Cost
 from rdzv_core.text import read_time
-from rdzv_dashboard.store import Run
+from rdzv_dashboard.store import Run, Survey
 
 _Sample = tuple[str, dict[str, str], float]
 
@@ -26,18 +26,20 @@ KINDS = {
     "rdzv_restarts": "gauge The restarts of the job, by cause.",
     "rdzv_lost_seconds": "gauge The time that the job has lost, by cause. Without steps, it is a lower bound.",
     "rdzv_repeated_steps": "gauge Steps that the job has done twice.",
+    "rdzv_runs_complete": "gauge 0 while the dashboard still reads the store, so that runs may be missing or outdated.",
 }
 
 HOST_FAULTS = {"loss": "lost", "failure": "failed", "hang": "stalled"}
 
 
-def metrics(runs: Mapping[str, Run]) -> str:
+def metrics(survey: Survey) -> str:
     """Write the metrics of all runs in the text format of Prometheus."""
     lines = {}
     for name, about in KINDS.items():
         kind, _, help = about.partition(" ")
         lines[name] = [f"# HELP {name} {help}", f"# TYPE {name} {kind}"]
-    for run, found in runs.items():
+    lines["rdzv_runs_complete"].append(f"rdzv_runs_complete {survey.is_complete:d}")
+    for run, found in survey.runs.items():
         for name, labels, value in _samples(found):
             text = ",".join(f'{key}="{_escaped(label)}"' for key, label in {"run": run, **labels}.items())
             lines[name].append(f"{name}{{{text}}} {value}")

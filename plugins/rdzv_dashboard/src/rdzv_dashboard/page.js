@@ -29,6 +29,13 @@ function badge(state) {
   return made;
 }
 
+function runRow([run, state, nodes, sentence, ...figures]) {
+  const shown = badge(state);
+  shown.title = sentence;
+  if (state === "unreadable") shown.append(Object.assign(document.createElement("small"), { textContent: sentence }));
+  return [link(run), shown, nodes, ...figures];
+}
+
 function draw() {
   element("timeline").src = `timeline.svg${query}&at=${Date.now()}`;
 }
@@ -47,8 +54,9 @@ function show(seen) {
   element("error").textContent = seen.error ?? "";
   if (seen.runs) {
     element("list").hidden = false;
-    element("none").hidden = seen.runs.length > 0;
-    fill("runs", seen.runs.map(([run, state, nodes, sentence]) => [link(run), badge(state), nodes, sentence]));
+    element("none").hidden = seen.runs.length > 0 || seen.note !== "";
+    element("note").textContent = seen.note;
+    fill("runs", seen.runs.map(runRow));
   } else if (!seen.error) {
     element("one").hidden = false;
     document.title = element("name").textContent = seen.run;

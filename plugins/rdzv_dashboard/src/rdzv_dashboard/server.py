@@ -14,7 +14,7 @@ from urllib.parse import parse_qs
 
 from rdzv_core.runs import sentences
 from rdzv_dashboard.metrics import metrics
-from rdzv_dashboard.store import FRESH, Store
+from rdzv_dashboard.store import FRESH, Run, Store
 from rdzv_dashboard.timeline import draw
 
 FILES = {
@@ -22,6 +22,7 @@ FILES = {
     "/page.css": ("text/css", "page.css"),
     "/page.js": ("text/javascript", "page.js"),
 }
+MOST_ROWS = 1000
 SVG = "image/svg+xml"
 POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'"
 """What a page may load: nothing from elsewhere, and no script but ours."""
@@ -83,7 +84,7 @@ class _Request(BaseHTTPRequestHandler):
             found = store.run(run)
             return 200, SVG, draw(run, found.events, found.now, found.account)
         if path == "/metrics":
-            return 200, "text/plain; version=0.0.4", metrics(store.everything())
+            return 200, "text/plain; version=0.0.4", metrics(store.survey())
         return 404, "text/plain", "There is no such page.\n"
 
     def _stream(self, run: str) -> None:
@@ -101,8 +102,11 @@ class _Request(BaseHTTPRequestHandler):
             time.sleep(FRESH)
 
     def _runs(self) -> dict[str, Any]:
-        runs = self.server.store.everything()
-        return {"runs": [[run, seen.label, seen.alive, seen.sentence] for run, (seen, *_) in runs.items()]}
+        runs, is_complete = self.server.store.survey()
+        notes = [] if is_complete else ["Still reading the store: runs may be missing or outdated."]
+        if len(runs) > MOST_ROWS:
+            notes.append(f"These are the newest {MOST_ROWS:,} of {len(runs):,} runs. `rdzv list --all` lists all.")
+        return {"runs": [_row(*item) for item in [*runs.items()][:MOST_ROWS]], "note": " ".join(notes)}
 
     def _run(self, run: str) -> dict[str, Any]:
         seen, events, account = self.server.store.run(run)
@@ -111,7 +115,7 @@ class _Request(BaseHTTPRequestHandler):
             "state": seen.label,
             "sentence": seen.sentence,
             "nodes": [
-                [node.rank, node.host, node.trouble or node.state, node.node_id, node.pid, node.reason]
+                [node.rank, node.host, node.label, node.node_id, node.pid, node.reason]
                 for node in (*seen.nodes, *seen.kept_out)
             ],
             "history": [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)],
@@ -133,3 +137,9 @@ class _Request(BaseHTTPRequestHandler):
 
     def log_message(self, *_: Any) -> None:
         """Say nothing: there is a request each second."""
+
+
+def _row(run: str, found: Run) -> list[object]:
+    seen, _, account = found
+    nodes, figures = seen.alive or (account and account.nodes) or 0, account.row if account else ("", "", "")
+    return [run, seen.label, nodes, seen.sentence, *figures, seen.since[: len("2026-01-02 03:04")]]

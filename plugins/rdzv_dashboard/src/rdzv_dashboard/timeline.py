@@ -6,7 +6,8 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import TYPE_CHECKING, TypeAlias
 from xml.etree.ElementTree import Element, SubElement, tostring
 
@@ -16,6 +17,7 @@ from rdzv_core.events import (
     MembersLost,
     NodeFailed,
     NodesWaiting,
+    NoticeGiven,
     RoundCompleted,
     RoundDecided,
     RoundStalled,
@@ -39,6 +41,7 @@ MARKS = {
     "lost": "m-5 -5l10 10m0 -10l-10 10",
     "failed": "m0 -7l7 13h-14z",
     "hung": "m0 -8l8 8l-8 8l-8 -8z",
+    "preempted": "m-6 0a6 6 0 1 0 12 0a6 6 0 1 0 -12 0",
 }
 """The shape of each fault, from its middle. Colour alone does not tell them apart."""
 
@@ -62,6 +65,7 @@ text { fill: var(--ink) } .soft { fill: var(--soft); font-size: 11px } .title { 
 .paper { fill: var(--paper) } .line { stroke: var(--line) } .runs { fill: var(--runs) } .waits { fill: var(--waits) }
 .lost { stroke: var(--lost); stroke-width: 2.5 } .phase { fill: transparent }
 .failed { fill: var(--lost) } .hung { fill: var(--hung) } .failed, .hung { stroke: var(--paper); stroke-width: 1 }
+.preempted { fill: var(--paper); stroke: var(--ink); stroke-width: 2 }
 .middle { text-anchor: middle }
 """
 
@@ -80,6 +84,8 @@ class Phase:
     """Those that were lost at the end."""
     trouble: tuple[str, str] = ("", "")
     """The host whose workers ended the round, and ``failed`` or ``hung``."""
+    preempted: Counter[str] = field(default_factory=Counter)
+    """Those that gave notice."""
 
 
 def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
@@ -89,7 +95,10 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
         events: The history, oldest first.
         now: When the last phase ends, unless the run was closed; None if it ends with the history.
     """
+    from rdzv_core.runs import JobStopped  # `rdzv --help` imports this module
+
     found: list[Phase] = []
+    preempted = Counter[str]()
     hosts, lost, leaders = Counter[str](), Counter[str](), dict[str, str]()
     begin: float | None = None
     number: int | None = None
@@ -100,7 +109,9 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
         nonlocal begin
         if begin is not None:
             end = max(begin, at - ago)
-            found.append(Phase(begin=begin, end=end, round=number, hosts=hosts.copy(), lost=Counter(dead)))
+            phase = Phase(begin=begin, end=end, round=number, hosts=hosts.copy(), lost=Counter(dead))
+            found.append(replace(phase, preempted=preempted.copy()))
+            preempted.clear()
             begin = end
 
     def mark_trouble() -> None:
@@ -146,6 +157,14 @@ def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
             case NodeFailed() | RoundStalled():
                 trouble = event
                 leaving([event.host] if event.host else [])
+            case NoticeGiven():
+                preempted.update(leaving(event.hosts))
+            case JobStopped():
+                if event.waited > 0:
+                    end_phase(ago=event.waited)
+                    number = None
+                end_phase()
+                hosts, lost, begin = Counter(), lost + hosts, None
             case NodesWaiting():
                 end_phase()
                 number = None
@@ -186,6 +205,7 @@ def draw(run: str, events: Sequence[Event], now: float | None = None, account: A
         _add_row(svg, names, [*zip(found, presence, strict=True)], x, y, height)
         y += height + GAP
     _add_rounds(svg, found, x, bottom)
+    _name_gaps(svg, found, x, bottom)
     return tostring(svg, encoding="unicode")
 
 
@@ -205,17 +225,19 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
     here, (troubled, trouble) = phase.hosts[host], phase.trouble
     if here - phase.lost[host] <= node < here:
         return True, "lost"
+    if here - phase.lost[host] - phase.preempted[host] <= node < here:
+        return True, "preempted"
     return node < here, trouble if (troubled, node) == (host, 0) else ""
 
 
 def _add_legend(svg: Element) -> None:
-    _add(svg, "rect", "runs", x=640, y=60, width=12, height=12, rx=2)
-    _add(svg, "text", "soft", "runs", x=657, y=70)
-    _add(svg, "rect", "waits", x=700, y=64, width=12, height=4, rx=2)
-    _add(svg, "text", "soft", "waits", x=717, y=70)
+    _add(svg, "rect", "runs", x=550, y=60, width=12, height=12, rx=2)
+    _add(svg, "text", "soft", "runs", x=567, y=70)
+    _add(svg, "rect", "waits", x=610, y=64, width=12, height=4, rx=2)
+    _add(svg, "text", "soft", "waits", x=627, y=70)
     for index, (fault, shape) in enumerate(MARKS.items()):
-        _add(svg, "path", fault, d=f"M{770 + 62 * index} 66{shape}")
-        _add(svg, "text", "soft", fault, x=781 + 62 * index, y=70)
+        _add(svg, "path", fault, d=f"M{680 + 62 * index} 66{shape}")
+        _add(svg, "text", "soft", fault, x=691 + 62 * index, y=70)
 
 
 def _add_axis(svg: Element, begin: float, end: float, x: _Scale, bottom: int) -> None:
@@ -258,6 +280,12 @@ def _add_rounds(svg: Element, found: Sequence[Phase], x: _Scale, bottom: int) ->
             free = begin + 8 * len(what)
         over = _add(svg, "rect", "phase", x=begin, y=TOP, width=x(phase.end) - begin, height=bottom - TOP)
         _add(over, "title", text=f"{what}: {nodes} nodes, {_clock(phase.begin)} to {_clock(phase.end)}")
+
+
+def _name_gaps(svg: Element, found: Sequence[Phase], x: _Scale, bottom: int) -> None:
+    for before, after in pairwise(found):
+        if x(after.begin) - x(before.end) > 70:
+            _add(svg, "text", "soft middle", "no nodes", x=x((before.end + after.begin) / 2), y=(TOP + bottom) / 2)
 
 
 def _add(parent: Element, tag: str, look: str = "", text: str = "", **place: float | str) -> Element:
