@@ -33,6 +33,7 @@ IN_SECONDS = {
     "rounds.server_cpu": "--nodes=10 --runs=1",
     "stores.etcd_v2_calls": "",
     "stores.folder": "--nodes=3 --seconds=1",
+    "stores.many_runs": "--stores=folder --sizes=2 --repeat=1",
     "stores.polling": "--polls=0.5 --seconds=1 --restarts=1",
     "stores.redis_client": "",
     "stores.restart": "--nodes=2 --processes=1 --seconds=1",
