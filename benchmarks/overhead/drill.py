@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 from rdzv_drill.probe.batches import Batches
-from rdzv_drill.probe.journal import Journal
+from rdzv_drill.probe.journal import GATE, Journal
 from rdzv_drill.probe.updates import Updates
 
 WIDTHS = (2048, 1024, 512)
@@ -29,18 +29,21 @@ def measure(width: int, size: float) -> str:
         parameter.grad = torch.ones_like(parameter)
     optimizer.step()
     batch, seconds = {"input_ids": torch.randint(50_000, (8, 2048)), "mask": torch.ones(8, 2048)}, []
-    with tempfile.NamedTemporaryFile() as file:
+    with tempfile.TemporaryDirectory() as folder:
+        (journal := Path(folder, "journal")).touch()
+        Path(f"{journal}{GATE}").write_bytes(bytes(STEPS))
         batches = Batches()
-        updates = Updates(Journal(file.name), batches, last_step=STEPS + 1)
+        updates = Updates(Journal(str(journal)), batches)
         for _ in range(STEPS):
             optimizer.step()  # it also drives the last samples out of the cache
             began = time.thread_time()
+            updates.surveys.note_call(model)
             batches.leave(batches.enter(batch), None)
             updates.begin(optimizer, (optimizer,), {})
             updates.end(optimizer)
             seconds.append(time.thread_time() - began)
-        assert Path(file.name).read_text().count('["update"') == STEPS
-    return f"| {2 * layers:,} | {1000 * statistics.median(seconds[1:]):.0f} ms | {1000 * seconds[0]:.0f} ms |"
+        assert journal.read_text().count('["update"') == STEPS
+    return f"| {2 * layers:,} | {1000 * statistics.median(seconds[2:]):.0f} ms | {1000 * statistics.mean(seconds[:2]):.0f} ms |"
 
 
 def main() -> None:
@@ -48,7 +51,7 @@ def main() -> None:
     parser.add_argument("--gigabytes", type=float, default=1.0, help="the size of the weights")
     size = parser.parse_args().gigabytes * 1e9
     torch.set_num_threads(1)
-    print("| tensors in the model | each step | the first step |\n|---|---|---|")
+    print("| tensors in the model | each step | each of two steps after a start or a save |\n|---|---|---|")
     for width in WIDTHS:
         print(measure(width, size), flush=True)
 

@@ -14,10 +14,12 @@ from pathlib import Path
 import psutil
 import pytest
 from rdzv_drill import drill_command
+from rdzv_drill.running.job import variables_for
+from rdzv_drill.running.reading import last_output
 
 from tests.jobs.fork_server import begin_like_a_command
 
-DRILL = [str(Path(sys.executable).with_name("rdzv")), "drill", "--kill-at=8"]
+DRILL = [str(Path(sys.executable).with_name("rdzv")), "drill", "--quick"]
 TRAINEE = [sys.executable, str(Path(__file__).with_name("trainee.py")), "."]
 
 
@@ -44,12 +46,12 @@ def test_without_proc_it_says_that_it_needs_linux(monkeypatch, capsys):
 @pytest.mark.timeout(300)
 def test_a_right_script_gets_status_0(tmp_path):
     done = drill("--", *TRAINEE)
-    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "The script resumes rightly."), done.stdout
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "The script resumes correctly."), done.stdout
     assert "writes its real checkpoints" in done.stderr.splitlines()[0]
     assert not list(tmp_path.glob("rdzv-drill-*"))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.needs_torch
 @pytest.mark.timeout(300)
 def test_a_script_may_resume_only_after_a_restart_by_its_launcher(tmp_path):
@@ -64,7 +66,7 @@ def test_a_script_may_resume_only_after_a_restart_by_its_launcher(tmp_path):
 @pytest.mark.needs_torch
 @pytest.mark.timeout(300)
 def test_a_wrong_script_gets_status_1():
-    done = drill("--json", "--", *TRAINEE, "bad-data")
+    done = drill("--json", "--kill-at=8", "--", *TRAINEE, "bad-data")
     found = json.loads(done.stdout)
     assert (done.returncode, found["reason"]) == (1, "Not restored: batches.")
     assert Path(found["logs"], "second.log").exists()
@@ -100,6 +102,22 @@ def test_a_long_job_without_the_probe_is_ended_before_the_timeout():
     done = drill(sys.executable, "-I", "-c", "import signal, torch; signal.pause()")
     assert done.returncode == 2
     assert "cannot see into it" in done.stdout
+
+
+def test_the_output_ends_before_the_traceback_of_torchrun(tmp_path):
+    lines = (
+        "train.py: error: the following arguments are required: --data",
+        "E0101 1 torch/distributed/elastic/multiprocessing/api.py:1] failed (exitcode: 2) local_rank: 0",
+    )
+    (log := tmp_path / "log").write_text("\n".join([*lines, *["  File run.py"] * 20, "ChildFailedError:"]))
+    assert last_output(log) == lines
+
+
+def test_a_restarted_worker_sees_a_restart_count(tmp_path):
+    variables = variables_for(tmp_path / "journal", guard_before=0, to_interrupt=None, is_restart=True)
+    program = "import os; print(os.environ['TORCHELASTIC_RESTART_COUNT'])"
+    environment = os.environ | variables | {"TORCHELASTIC_RESTART_COUNT": "0"}
+    assert subprocess.check_output([sys.executable, "-c", program], env=environment) == b"1\n"
 
 
 def test_the_program_keeps_its_sitecustomize_and_its_path(tmp_path):

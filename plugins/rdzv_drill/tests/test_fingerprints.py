@@ -9,8 +9,11 @@ from types import SimpleNamespace
 import numpy
 import pytest
 import torch
+from rdzv_drill.probe.batches import Batches
 from rdzv_drill.probe.fingerprints import data_in, of_value
+from rdzv_drill.probe.journal import Journal
 from rdzv_drill.probe.schedules import outlook
+from rdzv_drill.probe.updates import Updates
 
 FORMS = {
     "float32": torch.clone,
@@ -73,3 +76,14 @@ def test_the_outlook_differs_if_the_place_in_the_schedule_matters(kind, settings
     for _ in range(10):
         scheduler.step()
     assert (outlook(scheduler) != fresh) == does_matter
+
+
+def test_nothing_is_read_while_a_cuda_graph_is_captured(monkeypatch, tmp_path):
+    optimizer = SimpleNamespace(param_groups="reading this is an error, which the journal would show")
+    (journal := tmp_path / "journal").touch()
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    updates = Updates(Journal(str(journal)), Batches())
+    updates.begin(optimizer, (), {})
+    updates.end(optimizer)
+    assert not journal.read_text()

@@ -29,11 +29,11 @@ LAUNCHERS = {
         ("accelerate", "with_transformers"),
     ],
 )
-def test_a_recipe_resumes_rightly(launcher, recipe, tmp_path):
+def test_a_recipe_resumes_correctly(launcher, recipe, tmp_path):
     job = [sys.executable, "-m", *LAUNCHERS[launcher].split(), RECIPES / f"{recipe}.py"]
     variables = {"PYTHONPATH": str(TRAINERS), "CUDA_VISIBLE_DEVICES": "", "RES_OPTIONS": "timeout:1 attempts:1"}
     done = subprocess.run(
-        [Path(sys.executable).with_name("rdzv"), "drill", "--kill-at=14", "--json", "--", *job],
+        [Path(sys.executable).with_name("rdzv"), "drill", "--json", "--", *job],
         cwd=tmp_path,
         env=os.environ | variables | {"TMPDIR": str(tmp_path)},
         stdout=subprocess.PIPE,
@@ -43,3 +43,6 @@ def test_a_recipe_resumes_rightly(launcher, recipe, tmp_path):
     assert found["verdict"] == "right", found
     assert found["cost"]["resumed_after"] == 10
     assert [row["ranks"] for row in found["findings"] if row["result"] == "restored"][:4] == [[0, 1]] * 4
+    restored = {row["part"] for row in found["findings"] if row["result"] == "restored"}
+    assert {"step result", "second resume", "kill during a save"} <= restored, found
+    assert ("epoch change" in restored) == recipe.startswith("with_"), found

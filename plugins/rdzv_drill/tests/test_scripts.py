@@ -8,8 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from rdzv_drill.drill import start_twice
+from rdzv_drill.drill import drill_in
 from rdzv_drill.judging.findings import Outcome, Result, Verdict
+from rdzv_drill.judging.trials import TRIALS, Options
 from rdzv_drill.report import as_text
 from rdzv_drill.running import watching
 
@@ -17,7 +18,9 @@ from tests.jobs.fork_server import ForkServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600), pytest.mark.xdist_group("drill")]
 
-TRAINEE = str(Path(__file__).with_name("trainee.py"))
+VARIABLES = {"OMP_NUM_THREADS": "1", "RES_OPTIONS": "timeout:1 attempts:1", "CUDA_VISIBLE_DEVICES": ""}
+TWO_WORKERS = ["--nproc-per-node=2", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+TWO_STARTS = {"kill_at": 8, "is_quick": True}
 
 
 def exhaustive(*values: object):
@@ -34,8 +37,11 @@ def forks():
 def drill(forks, tmp_path, monkeypatch):
     class ForkedJob:
         def __init__(self, command, of_the_probe, log):
-            variables = {"OMP_NUM_THREADS": "1", "RES_OPTIONS": "timeout:1 attempts:1", "CUDA_VISIBLE_DEVICES": ""}
-            self._fork = forks.start(command, os.environ | variables | of_the_probe, log)
+            variables = os.environ | VARIABLES | of_the_probe
+            if "ddp" in command:
+                self._fork = forks.start([*TWO_WORKERS, "--run-path", "--start-method=fork", *command], variables, log)
+            else:
+                self._fork = forks.start(command[1:], variables, log, script=command[0])
             self.end, self.processes = self._fork.poll, list
 
         def __enter__(self):
@@ -46,11 +52,9 @@ def drill(forks, tmp_path, monkeypatch):
                 os.killpg(self._fork.pid, signal.SIGKILL)
             self._fork.wait(60)
 
-    def drill(words: str) -> Verdict:
-        workers = 2 if "ddp" in words.split() else 1
-        launch = [f"--nproc-per-node={workers}", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
-        launch += ["--local-addr=127.0.0.1", "--run-path", "--start-method=fork"]
-        return start_twice([*launch, TRAINEE, str(tmp_path), *words.split()], tmp_path, 8, 300)
+    def drill(words: str, script: str = "trainee.py", **options) -> Verdict:
+        command = [str(Path(__file__).with_name(script)), str(tmp_path), *words.split()]
+        return drill_in(tmp_path, command, Options(timeout=300, **options))
 
     monkeypatch.setattr(watching, "Job", ForkedJob)
     monkeypatch.setattr(watching, "QUIET", 0)
@@ -87,7 +91,7 @@ def rows(verdict: Verdict, result: Result) -> dict[str, str]:
     ],
 )
 def test_a_right_script_passes(drill, words, remarks):
-    verdict = drill(words)
+    verdict = drill(words, **TWO_STARTS)
     assert verdict.outcome is Outcome.RIGHT, as_text(verdict, None)
     assert list(rows(verdict, Result.REMARK)) == remarks
     assert (verdict.cost.resumed_after, verdict.cost.steps) == (5, 3)
@@ -97,17 +101,17 @@ def test_a_right_script_passes(drill, words, remarks):
     ("words", "part", "detail"),
     [
         ("bad-no-load", "weights", "it begins at step 0 again"),
-        ("bad-rounded", "weights", "they are not those after step 5"),
-        ("bad-optimizer flat", "optimizer", "the state of AdamW is not that after step 5"),
+        exhaustive("bad-rounded", "weights", "they are not those after step 5"),
+        exhaustive("bad-optimizer flat", "optimizer", "the state of AdamW is not that after step 5"),
         ("bad-schedule", "learning rate", "the rate in step 7 is 0.0005, and was 0.003"),
-        ("bad-schedule stairs", "learning rate", "the StepLR is at another place"),
+        exhaustive("bad-schedule stairs", "learning rate", "the StepLR is at another place"),
         ("bad-data dropout keywords", "batches", "step 6 gets the batch of step 1 again"),
         ("bad-split loader workers augment", "batches", "step 6 gets another batch"),
         ("bad-data-on-1 ddp", "batches", "on rank 1, step 6 gets the batch of step 1 again"),
         ("bad-second two", "optimizer", "the state of optimizer 2 (SGD) is not that after step 5"),
         ("bad-scaler scaler", "gradient scaler", "the scale is 65536, and was 262144"),
         ("bad-average average", "model copies", "such as a moving average"),
-        ("bad-crash", "restart", "the second start fails with status 1 before its first step"),
+        exhaustive("bad-crash", "restart", "the second start fails with status 1 before its first step"),
         exhaustive("bad-end", "restart", "the second start ends before its first step"),
         exhaustive("bad-no-load lists", "weights", "it begins at step 0 again"),
         exhaustive("bad-no-load unseeded", "weights", "the first start never had these"),
@@ -123,7 +127,7 @@ def test_a_right_script_passes(drill, words, remarks):
     ],
 )
 def test_a_planted_fault_is_named_and_no_other(drill, words, part, detail):
-    verdict = drill(words)
+    verdict = drill(words, **TWO_STARTS)
     faults = rows(verdict, Result.NOT_RESTORED)
     assert (verdict.outcome, list(faults)) == (Outcome.WRONG, [part]), as_text(verdict, None)
     assert detail in faults[part]
@@ -135,7 +139,8 @@ def test_a_planted_fault_is_named_and_no_other(drill, words, part, detail):
         ("no-save", "saw no checkpoint before the kill at step 8"),
         ("by-hand", "saw no step of an optimizer"),
         ("no-module", "saw no batch"),
-        exhaustive("killed", "The second start failed with status 1 before its first step"),
+        exhaustive("killed ddp", "The second start failed with status 1 before its first step"),
+        exhaustive("killed", "The second start was killed by signal 9 before its first step"),
         exhaustive("short", "ended after step 4, before the kill at step 8"),
         exhaustive("crash", "failed with status 1 after step 6"),
         exhaustive("noise", "may be other samples or only other random changes"),
@@ -143,6 +148,107 @@ def test_a_planted_fault_is_named_and_no_other(drill, words, part, detail):
     ],
 )
 def test_the_drill_says_why_it_cannot_tell(drill, words, reason):
-    verdict = drill(words)
+    verdict = drill(words, **TWO_STARTS)
     assert verdict.outcome is Outcome.UNKNOWN, as_text(verdict, None)
     assert reason in verdict.reason
+
+
+REPORTED = {
+    "the interrupted epoch starts over": ("bad-epoch", "batches", "step 11 gets the batch of step 1 again"),
+    "the schedule lags by one step": ("bad-lag", "learning rate", "the StepLR is at another place"),
+    "the rate is reset": ("bad-rate", "learning rate", "the rate in step 11 is 0.01, and was 0.009"),
+    "the average is loaded as the model": ("bad-swap", "weights", "they are not those after step 10"),
+    "no moments are loaded": ("bad-moments", "optimizer", "the state of AdamW"),
+    "the job no longer learns": ("bad-replaced", "learning", "no longer change"),
+    "a folder is half written": ("bad-folder", "kill during a save", "optimizer.pt incomplete: the fourth start fails"),
+    "the second resume repeats data": ("bad-position", "batches", "step 21 gets the batch of step 11 again"),
+    "the next epoch repeats the order": ("bad-next-order", "batches", "step 31 gets another batch"),
+    "a later epoch gets the first order": ("bad-first-order", "batches", "step 31 gets the batch of step 7 again"),
+    "later epochs are cut short": ("bad-skip", "epochs", "begins at step 25 skips 20 batches"),
+    "the reference is copied after the load": ("bad-reference", "frozen weights", "uses but does not train"),
+    "the average starts over": ("bad-tensors", "model copies", "such as a moving average"),
+    "the counter of the average is reset": (
+        "bad-count",
+        "step result",
+        "the decay of an average of the weights is 0.5",
+    ),
+    "BatchNorm statistics are lost": ("bad-statistics", "buffers", "BatchNorm1d.running_mean"),
+    "the patience of a plateau is lost": (
+        "bad-plateau",
+        "learning rate",
+        "ReduceLROnPlateau.num_bad_epochs is 0, and was 1",
+    ),
+}
+"""Faults that users of public trainers have reported."""
+
+RELATED = {
+    "a lost weight of the loss": ("bad-ramp", "step result", "step 11 changes the weights differently"),
+    "a later epoch, saved in place": exhaustive("bad-first-order in-place", "batches", "step 31 gets"),
+    "a new split": ("bad-split reshuffle short-epochs", "batches", "step 11 gets another batch"),
+    "a new order within an epoch": ("reshuffle", "batches", "step 11 gets another batch"),
+    "a temporary folder blocks the next save": exhaustive("bad-leftover", "kill during a save", "fourth start fails"),
+    "an average of new tensors": exhaustive("bad-tensors new-tensors dropout", "model copies", "moving average"),
+    "statistics with dropout": exhaustive("bad-statistics dropout ddp", "buffers", "BatchNorm1d"),
+    "no learning with dropout": exhaustive("bad-replaced dropout bf16", "learning", "no longer change"),
+    "a counter in bf16": exhaustive("bad-count bf16", "step result", "an average of the weights"),
+    "a counter with dropout": exhaustive("bad-count dropout", "step result", "an average of the weights"),
+    "a fault after a warm-up": exhaustive("bad-moments warm-up", "optimizer", "the state of AdamW"),
+}
+
+
+@pytest.mark.parametrize(("words", "part", "detail"), (REPORTED | RELATED).values(), ids=REPORTED | RELATED)
+def test_a_fault_is_named_without_a_step_to_kill_at(drill, words, part, detail):
+    verdict = drill(words, "trainer.py")
+    assert verdict.outcome is Outcome.WRONG, as_text(verdict, None)
+    assert detail in rows(verdict, Result.NOT_RESTORED).get(part, ""), as_text(verdict, None)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "warm-up bf16",
+        "dropout reshuffle short-epochs new-tensors",
+        *map(exhaustive, ["plain", "dropout", "dropout bf16", "autocast", "ddp"]),
+    ],
+)
+@pytest.mark.parametrize("seed", [0, *map(exhaustive, range(1, 5))])
+def test_a_correct_trainer_passes_all_trials(drill, words, seed, monkeypatch):
+    monkeypatch.setenv("SEED", str(seed))
+    verdict = drill(words, "trainer.py")
+    assert verdict.outcome is Outcome.RIGHT, as_text(verdict, None)
+    assert set(TRIALS) <= rows(verdict, Result.RESTORED).keys(), as_text(verdict, None)
+    assert ("batches" in rows(verdict, Result.REMARK)) == ("reshuffle" in words)
+    assert {one.is_damaged for one in verdict.checkpoints} == {False}
+
+
+@pytest.mark.parametrize(
+    ("words", "script", "options", "what", "how"),
+    [
+        ("graph", "trainee.py", TWO_STARTS, "CUDA graphs", "cannot see into"),
+        exhaustive("warm-up", "trainer.py", {"is_quick": True}, "second resume", "without --quick"),
+        exhaustive("long-epochs", "trainer.py", {}, "epoch change", "--kill-at=1002"),
+        exhaustive("one-epoch", "trainer.py", {}, "kill during a save", "finished too soon"),
+        exhaustive("dropout", "trainee.py", {}, "step result", "Seed the generators"),
+    ],
+)
+def test_a_pass_lists_what_was_not_tried(drill, words, script, options, what, how):
+    verdict = drill(words, script, **options)
+    assert verdict.outcome is Outcome.RIGHT, as_text(verdict, None)
+    assert how in {one.what: one.how for one in verdict.not_tried}[what]
+
+
+@pytest.mark.parametrize("words", ["in-place", exhaustive("in-place pickle")])
+def test_a_checkpoint_that_is_overwritten_in_place_is_named(drill, words):
+    verdict = drill(words, kill_at=8)
+    assert list(rows(verdict, Result.REMARK)) == ["kill during a save"]
+    assert "a kill during a save destroys checkpoint.pt" in verdict.reason
+    assert "checkpoint.pt (damaged)" in as_text(verdict, None)
+
+
+@pytest.mark.parametrize("may_overwrite", [False, True])
+def test_torch_overwrites_an_old_checkpoint_only_if_it_may(drill, may_overwrite, tmp_path):
+    (old := tmp_path / "checkpoint.pt").write_bytes(b"old")
+    os.utime(old, (1, 1))
+    verdict = drill("in-place bad-no-load", may_overwrite=may_overwrite)
+    assert verdict.outcome is (Outcome.WRONG if may_overwrite else Outcome.UNKNOWN)
+    assert (old.read_bytes() != b"old") == may_overwrite

@@ -10,9 +10,11 @@ import pytest
 from rdzv_drill import report
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Cost, Outcome, Remedy, Result
+from rdzv_drill.judging.goals import Goal, Progress, is_reached, repeating
+from rdzv_drill.judging.history import without_warm_up
 from rdzv_drill.judging.starts import GRACE, Ending, Start, Watch, ending_of
-from rdzv_drill.judging.verdict import judge, obstacle, steps_to_repeat
-from rdzv_drill.probe.records import Batch, Delivery, Input, State, Update
+from rdzv_drill.judging.verdict import judge, obstacle
+from rdzv_drill.probe.records import Batch, Delivery, Held, Input, Role, State, Update
 
 RIGHT, WRONG, UNKNOWN = Outcome
 
@@ -46,6 +48,20 @@ def loader(indices: str | None, *parts: str, has_workers: bool = False):
     return deliveries
 
 
+def held(*values: str, role: Role = Role.COPY, **fields):
+    return {"survey": lambda n: tuple(Held(name="A.x", role=role, value=one.format(n=n), **fields) for one in values)}
+
+
+def result(*errors: float, **fields):
+    """A weight whose numbers grow by 1 in each step, with these errors after step 3."""
+
+    def survey(n: int):
+        numbers = tuple(n + error * (n > 3) for error in errors)
+        return (Held(name="w", role=Role.TRAINED, value=str(numbers), numbers=numbers, **fields),)
+
+    return {"survey": survey}
+
+
 def start(steps, changes=None, *, only=None, optimizers=(1,), **fields) -> Start:
     """Two ranks make these steps. ``only`` names the rank or the optimizer that gets the changes."""
     updates = []
@@ -54,13 +70,16 @@ def start(steps, changes=None, *, only=None, optimizers=(1,), **fields) -> Start
             own = (changes or {}) if (only or {}).items() <= place.items() else {}
             updates.append(replace(update(n, **place, **own), step=count))
     usual = {"ending": Ending.KILLED, "last_step": 5, "began": 6.0, "saves": (2,), "updates": tuple(updates)}
-    return Start(**usual | fields)
+    return Start(name="second", **usual | fields)
 
 
 FIRST, REPEATED = range(1, 6), range(3, 6)
 DRAWN = {"drawn": ("torch",), "random": lambda n: {"torch": f"r{n}"}}
 OTHER = {"drawn": ("torch",), "random": lambda n: {"torch": f"other{n}"}}
-AVERAGE = {"copies": lambda n: ("frozen", f"c{n}")}
+AVERAGE = held("frozen", "c{n}")
+BUFFER = {"role": Role.BUFFER, "is_used": True}
+COUNTER = {"counters": lambda n: {"Mine.step": str(n)}}
+DROPOUT = {**DRAWN, "drawn": (), "spent": ("torch",)}
 LOADED = {"inputs": inputs("x{n}"), "deliveries": loader("i{n}", "x{n}", "y{n}", has_workers=True)}
 PLATEAU = {"schedules": (("ReduceLROnPlateau", ""),)}
 LATER_RATE = {"rates": lambda n: (0.3 if n == 3 else 0.01,)}
@@ -82,8 +101,23 @@ TABLE = {
     "a finished schedule": ({"schedules": (("LinearLR", ""),)}, {"schedules": (("LinearLR", "5"),)}, RIGHT, ""),
     "a lost scale": ({"scale": 8.0}, {"scale": 64.0}, WRONG, "the scale is 64, and was 8"),
     "an average": (AVERAGE, {}, RIGHT, "model copies restored"),
-    "a lost average": (AVERAGE, {"copies": ("frozen",)}, WRONG, "model copies not restored"),
-    "a copy for an evaluation": ({"copies": lambda n: (f"c{n > 2}",)}, {"copies": ()}, RIGHT, ""),
+    "a lost average": (AVERAGE, held("frozen"), WRONG, "model copies not restored"),
+    "an average that only lies in memory": (AVERAGE, held("c3", "?{n}"), WRONG, "model copies not restored"),
+    "an average that rarely changes": (held("c", has_changed=True), held("?"), WRONG, "model copies not restored"),
+    "a copy for an evaluation": (held("c"), held(), RIGHT, ""),
+    "a snapshot of the weights": (held("c{n}", is_snapshot=True), held(), RIGHT, ""),
+    "a frozen model": (held("f", is_used=True), held("?", is_used=True), WRONG, "frozen weights not restored"),
+    "a buffer": (held("b{n}", **BUFFER), held("?", **BUFFER), WRONG, "buffers not restored A.x differs"),
+    "a buffer after dropout": (held("b", earlier=("a",), **BUFFER), held("?", earlier=("a",), **BUFFER), RIGHT, ""),
+    "a scheduler's counter": (COUNTER, {"counters": {"Mine.step": "0"}}, WRONG, "Mine.step is 0, and was 3"),
+    "a scheduler's setting": ({"counters": {"Mine.first": "0"}}, {"counters": {"Mine.first": "2"}}, RIGHT, ""),
+    "a weight is stuck": ({"moved": "7"}, {"moved": "5"}, WRONG, "1 of the weight tensors of Adam no longer"),
+    "a weight that rarely moves": ({"moved": lambda n: str(n % 2)}, {"moved": "0"}, RIGHT, ""),
+    "a different result": (result(0), result(0.05), WRONG, "step 3 changes the weights differently"),
+    "the rounding of a GPU": (result(0, is_on_cpu=False), result(0.05), RIGHT, "step result restored"),
+    "the rounding of bf16": (result(0, epsilon=2**-7), result(0.15), RIGHT, "step result restored"),
+    "one noisy number": (result(0, 0, 0), result(0, 0, 2), RIGHT, "step result restored"),
+    "a result with dropout": (result(0) | DROPOUT, result(1) | OTHER, RIGHT, "random numbers remark"),
     "dropout": ({**DRAWN, "drawn": ()}, {**OTHER, "drawn": ()}, RIGHT, "random numbers remark those of torch differ"),
     "restored generators": (DRAWN, {}, RIGHT, "random numbers restored"),
     "an unused generator": ({}, {"random": {"torch": "?"}}, RIGHT, "random numbers not used"),
@@ -156,8 +190,13 @@ STARTS = {
     "an optimizer is left out": (start(FIRST, **TWO), start(REPEATED), WRONG, "optimizer 2 (Adam) in its turn"),
     "from step 0": (start(FIRST), start([1, 2, 3]), WRONG, "it begins at step 0 again"),
     "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "the first start never had these"),
-    "nothing was saved": (start(FIRST, saves=()), start([1, 2, 3]), UNKNOWN, "saw no checkpoint before the kill"),
-    "a save was not seen": (start(FIRST, saves=()), start(REPEATED), RIGHT, "went on after step 2"),
+    "nothing was saved": (
+        start(FIRST, saves=(), has_written=True),
+        start([1, 2, 3]),
+        UNKNOWN,
+        "saw no checkpoint before the kill",
+    ),
+    "a save was not seen": (start(FIRST, saves=(), has_written=True), start(REPEATED), RIGHT, "resumed after step 2"),
     "nothing was learnt": (start(FIRST, IDLE), start(REPEATED, IDLE), UNKNOWN, "No weight has changed"),
     "an older checkpoint": (start(FIRST, saves=(2, 4)), start(REPEATED), RIGHT, "checkpoint remark it loads that of"),
     "it finishes": (start(FIRST), start(REPEATED, **EXITED, status=0), RIGHT, ""),
@@ -165,7 +204,14 @@ STARTS = {
     "it does nothing": (start(FIRST), start([], **EXITED, status=0), WRONG, "ends before its first step"),
     "it fails": (start(FIRST), start([], **EXITED, status=1, output=("KeyError",)), WRONG, "job: KeyError"),
     "it fails later": (start(FIRST), start([3], **EXITED, status=1), WRONG, "fails with status 1 after 1 of"),
-    "it fails without a save": (start(FIRST, saves=()), start([], **EXITED, status=1), UNKNOWN, "saw no checkpoint"),
+    "it fails without a save": (
+        start(FIRST, saves=(), has_written=True),
+        start([], **EXITED, status=1),
+        UNKNOWN,
+        "saw no checkpoint",
+    ),
+    "it fails in a new step": (start(FIRST), start(range(3, 9), **EXITED, status=1), UNKNOWN, "may not be the cause"),
+    "only an export": (start(FIRST, is_step_chosen=False), start([1, 2, 3]), UNKNOWN, "has no optimizer state"),
     "it is killed": (start(FIRST), start([], **EXITED, status=-9), UNKNOWN, "was killed by signal 9"),
     "its port is taken": (
         start(FIRST),
@@ -199,6 +245,9 @@ def test_whole_starts(first, second, outcome, words):
         (start([1, 2], **EXITED, status=3), "failed with status 3 after step 2"),
         (start([], **EXITED, status=0), "no step of an optimizer"),
         (start([], **EXITED, status=0, is_probed=False), "saw no Python"),
+        (start(FIRST, saves=()), "saw no checkpoint before the kill"),
+        (start([1], **EXITED, status=0, saves=(), is_step_chosen=False), "the drill saw no checkpoint"),
+        (start([1], ending=Ending.TIMED_OUT, has_graph=True), "captured a CUDA graph"),
         (start(FIRST, {"pid": lambda n: n // 3}), "as the same rank"),
     ],
 )
@@ -231,7 +280,32 @@ def test_when_a_start_is_over(watch, ending):
 
 @pytest.mark.parametrize(("saves", "steps"), [((), 20), ((5, 10), 10), ((19,), 3)])
 def test_the_second_start_repeats_all_steps_since_the_last_save(saves, steps):
-    assert steps_to_repeat(start([], last_step=20, saves=saves)) == steps
+    assert repeating(start([], last_step=20, saves=saves)).steps == steps
+
+
+@pytest.mark.parametrize(
+    ("goal", "progress", "saves", "last_step"),
+    [
+        (Goal(steps=14), {}, [10], 14),
+        (Goal(awaits_save=True), {}, [10, 20], 13),
+        (Goal(awaits_save=True), {}, range(1, 99), 5),
+        (Goal(awaits_save=True, most_steps=30), {}, [], 30),
+        (Goal(awaits_save=True, most_seconds=20), {}, [], 20),
+        (Goal(awaits_save=True, awaits_epoch=True), {"epoch_ended_after": 14}, [10, 20], 23),
+        (Goal(steps=3, saved_weights=frozenset("w")), {"loaded_after": 6}, [], 9),
+        (Goal(steps=3, saved_weights=frozenset("w")), {}, [], 51),
+    ],
+)
+def test_when_the_job_is_killed(goal, progress, saves, last_step):
+    def is_last(n):
+        return is_reached(goal, Progress(step=n, seconds=n, **progress), [save for save in saves if save < n])
+
+    assert next(filter(is_last, range(1, 99))) == last_step
+
+
+@pytest.mark.parametrize(("steps", "kept"), [([3, 4], 2), ([1, 3, 4], 2), ([8, 9, 3, 4], 2), ([1, 2, 3, 4], 4)])
+def test_steps_before_the_load_do_not_count(steps, kept):
+    assert without_warm_up(start(FIRST), start(steps)).steps == kept
 
 
 def test_the_cost_is_the_time_until_the_job_is_back():
@@ -241,7 +315,17 @@ def test_the_cost_is_the_time_until_the_job_is_back():
 
 def test_json_has_the_verdict_and_the_ranks():
     found = json.loads(report.as_json(judge(*STARTS["one rank"][:2]), Path("logs")))
-    assert list(found) == ["verdict", "status", "reason", "findings", "cost", "output", "logs"]
+    assert list(found) == [
+        "verdict",
+        "status",
+        "reason",
+        "findings",
+        "cost",
+        "output",
+        "not_tried",
+        "checkpoints",
+        "logs",
+    ]
     assert (found["verdict"], found["status"], found["logs"]) == ("wrong", 1, "logs")
     assert [(row["part"], row["ranks"]) for row in found["findings"] if row["remedy"]] == [("optimizer", [1])]
 

@@ -1,4 +1,4 @@
-"""A script that resumes rightly, unless a word plants a fault: ``trainee.py FOLDER WORD...``.
+"""A script that resumes correctly, unless a word plants a fault: ``trainee.py FOLDER WORD...``.
 
 It saves after each fifth step. Words that begin with ``bad-`` are faults, and the others are ways to train.
 """
@@ -136,7 +136,9 @@ def save():
         FILE.write_bytes(pickle.dumps({name: one.tolist() for name, one in model.state_dict().items()}))
     elif rank == 0:
         state = {"step": step, "zero": 0, **{name: part.state_dict() for name, part in parts.items()}}
-        FILE.write_bytes(pickle.dumps(state)) if has("pickle") else torch.save(state, FILE)
+        file = FILE if has("in-place") else FILE.with_name("temporary")
+        file.write_bytes(pickle.dumps(state)) if has("pickle") else torch.save(state, file)
+        file.replace(FILE)
 
 
 runner, judge = (torch.nn.parallel.DistributedDataParallel(one) if world > 1 else one for one in (model, critic))
@@ -157,6 +159,9 @@ while step < STEPS:
     if has("seed-each-step"):
         torch.manual_seed(step * world + rank)
     current = [next(stream) for _ in range(parts_of_a_step)]
+    if has("graph") and step == 0:
+        with contextlib.suppress(Exception):  # it needs a GPU, but the drill sees the call
+            torch.cuda.CUDAGraph.capture_begin(None)
     if has("closure") or has("lbfgs"):
         optimizer.step(backward)
     else:

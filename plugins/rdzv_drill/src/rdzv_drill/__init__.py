@@ -2,7 +2,7 @@
 
 - ``probe/`` runs inside the job, and writes fingerprints of each step into a journal.
 - ``running/`` starts the command, follows the journal, and ends all processes.
-- ``judging/`` turns two journals into a verdict. It is pure.
+- ``judging/`` plans the starts, and turns their journals into a verdict. It is pure.
 
 Functions import what takes long, because ``rdzv --help`` imports this module.
 """
@@ -18,21 +18,30 @@ __all__: list[str] = []
 
 
 def drill_command(parser: ArgumentParser) -> Action:
-    """Check that a training script resumes rightly: kill it, start it again, and compare the repeated steps."""
-    parser.usage = "%(prog)s --kill-at STEP [--timeout SECONDS] [--json] -- COMMAND ..."
+    """Check that a training script resumes correctly: kill it, start it again, and compare the repeated steps."""
+    parser.usage = "%(prog)s [--kill-at STEP] [--quick] [--overwrite] [--timeout SECONDS] [--json] -- COMMAND ..."
     parser.epilog = (
         "The script writes its real checkpoints, so give it a new output folder. "
-        "Exit status: 0 if it resumes rightly, 1 if it does not, 2 if the drill cannot tell."
+        "Exit status: 0 if it resumes correctly, 1 if it does not, 2 if the drill cannot tell."
     )
     parser.add_argument(
-        "--kill-at", type=int, required=True, metavar="STEP", help="a step of the optimizer, a few after a checkpoint"
+        "--kill-at",
+        type=int,
+        metavar="STEP",
+        help="the optimizer step of the first kill (default: a few steps after the first checkpoint)",
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help="start only twice: no second resume, kill during a save or epoch change"
+    )
+    parser.add_argument(
+        "--overwrite", action="store_true", help="let the job overwrite or delete checkpoints older than the drill"
     )
     parser.add_argument(
         "--timeout",
         type=float,
         default=600,
         metavar="SECONDS",
-        help="give up if the job makes no step for so long (default: %(default)s)",
+        help="the longest wait for a step, and for a checkpoint of a resumed job (default: %(default)s)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     parser.add_argument("command", nargs=REMAINDER, metavar="COMMAND", help="what runs the whole job on this host")
@@ -41,14 +50,18 @@ def drill_command(parser: ArgumentParser) -> Action:
         if not os.path.exists("/proc/self/stat"):
             parser.exit(2, "The drill needs Linux: this system has no /proc.\n")
         from rdzv_drill.drill import drill
+        from rdzv_drill.judging.trials import Options
 
         command = given.command[1:] if given.command[:1] == ["--"] else given.command
         if not command:
-            parser.error("name the command of the job, as in: rdzv drill --kill-at=14 -- python train.py")
-        if given.kill_at < 2:
+            parser.error("name the command of the job, as in: rdzv drill -- python train.py")
+        if given.kill_at is not None and given.kill_at < 2:
             parser.error("--kill-at must be 2 or more: a checkpoint and a step must come before the kill")
         if not given.timeout > 0:
             parser.error("--timeout must be more than 0")
-        return drill(command, kill_at=given.kill_at, timeout=given.timeout, as_json=given.json)
+        options = Options(
+            kill_at=given.kill_at, timeout=given.timeout, is_quick=given.quick, may_overwrite=given.overwrite
+        )
+        return drill(command, options, as_json=given.json)
 
     return run

@@ -1,4 +1,4 @@
-"""The course of a drill: two starts, and their verdict."""
+"""Runs a drill from the command line to its exit status."""
 
 from __future__ import annotations
 
@@ -8,25 +8,28 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from rdzv_drill import report
 from rdzv_drill.judging.findings import Outcome, Verdict
-from rdzv_drill.judging.verdict import judge, obstacle, steps_to_repeat
-from rdzv_drill.running.watching import run_start
+from rdzv_drill.judging.trials import Options, run_trials
+from rdzv_drill.running.watching import Runner
 
 
-def drill(command: Sequence[str], *, kill_at: int, timeout: float, as_json: bool) -> int:
+def drill(command: Sequence[str], options: Options, *, as_json: bool) -> int:
     """Run a drill, print its result, and return its exit status."""
-    _say("The script runs twice, and writes its real checkpoints. Give it a new output folder.")
+    _say("The script runs several times, and writes its real checkpoints. Give it a new output folder.")
+    if not options.may_overwrite:
+        _say("Older checkpoints are protected from Python code, but not from shell commands, native code or uploads.")
     for number in (signal.SIGTERM, signal.SIGHUP):  # so that the job has ended when this process has
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, lambda number, _: sys.exit(128 + number))
     folder = None
     try:
         folder = Path(tempfile.mkdtemp(prefix="rdzv-drill-"))
-        _say(f"The output of the job goes to {folder}/first.log and second.log.")
-        verdict = start_twice(command, folder, kill_at, timeout)
+        _say(f"The output of the job goes to {folder}.")
+        verdict = drill_in(folder, command, options)
     except OSError as error:  # the status 1 of other commands would blame the script
         verdict = Verdict(outcome=Outcome.UNKNOWN, reason=f"The drill itself has failed: {error}")
     if folder and verdict.outcome is Outcome.RIGHT:
@@ -37,15 +40,10 @@ def drill(command: Sequence[str], *, kill_at: int, timeout: float, as_json: bool
     return verdict.outcome.status
 
 
-def start_twice(command: Sequence[str], folder: Path, kill_at: int, timeout: float) -> Verdict:
-    """Run both starts, with their logs and journals in ``folder``, and judge them."""
-    _say(f"First start: it runs until step {kill_at}.")
-    first = run_start(command, folder / "first", kill_at, timeout, _say, is_restart=False)
-    if verdict := obstacle(first):
-        return verdict
-    steps = steps_to_repeat(first)
-    _say(f"Killed the job at step {kill_at}. Second start: it runs for {steps} steps.")
-    return judge(first, run_start(command, folder / "second", steps, timeout, _say, is_restart=True))
+def drill_in(folder: Path, command: Sequence[str], options: Options) -> Verdict:
+    """Run all starts, with their logs and journals in ``folder``, and judge them."""
+    runner = Runner(command, folder, options, _say)
+    return replace(run_trials(runner.run, options), checkpoints=runner.leftovers.existing())
 
 
 def _say(text: str) -> None:

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from itertools import groupby
 
 from rdzv_drill.judging import findings
+from rdzv_drill.judging.epochs import epoch_starts
 from rdzv_drill.judging.findings import Finding, Result
 from rdzv_drill.judging.pairing import Pair, Replay
 from rdzv_drill.probe.records import Batch, Delivery, Update
@@ -20,6 +21,7 @@ class Match(Enum):
 
     OTHER = auto()
     UNCLEAR = auto()
+    RESHUFFLED = auto()
     NOISY = auto()
     SAME = auto()
 
@@ -45,12 +47,30 @@ def compare_data(replay: Replay) -> Iterator[Finding]:
     if not seen:
         detail = "the drill saw no batch enter a torch.nn.Module, and none leave a DataLoader"
         yield Finding(part=PART, result=Result.UNKNOWN, detail=detail)
+    sources = {mark: step for step in reversed(marks) for mark in marks[step]}
+    epochs = {update.step: loader for loader, update in epoch_starts(replay.history)}
+    reshuffled = None
     for pairs in seen:
         number = pairs[0][0].step
         step = _step(pairs, marks.get(number - 1, set()) | marks.get(number + 1, set()), is_first=pairs is groups[0])
         strange = _marks(step.now) - marks[number]
-        source = next((other for other in marks if strange and strange <= marks[other]), None)
-        yield _finding(_match(step), number, source)
+        source = max((sources.get(mark, 0) for mark in strange), default=0)
+        if number in epochs:
+            reshuffled = epochs[number] if _has_new_order(step, epochs[number]) else None
+        match = Match.RESHUFFLED if reshuffled and _is_in_step(step, reshuffled) else _match(step)
+        yield _finding(match, number, source if source and strange <= marks[source] else None)
+
+
+def _has_new_order(step: _Step, loader: str) -> bool:
+    return _is_in_step(step, loader) and step.was.deliveries[loader].indices != step.now.deliveries[loader].indices
+
+
+def _is_in_step(step: _Step, loader: str) -> bool:
+    """Whether both starts are equally far into a pass over the same samples."""
+    was, now = step.was.deliveries.get(loader), step.now.deliveries.get(loader)
+    if not (was and now and was.samples):
+        return False
+    return (was.samples, was.left, was.is_new_epoch) == (now.samples, now.left, now.is_new_epoch)
 
 
 def _finding(match: Match, step: int, source: int | None) -> Finding:
@@ -59,6 +79,10 @@ def _finding(match: Match, step: int, source: int | None) -> Finding:
     if match is Match.NOISY:
         detail = "the samples are the same, but random changes to them differ"
         return Finding(part=PART, result=Result.REMARK, detail=detail, remedy=findings.RANDOM)
+    if match is Match.RESHUFFLED:
+        order = "a new order" if source is None else f"the order that began at step {source}"
+        detail = f"the epoch that begins at step {step} has the same samples in {order}"
+        return Finding(part=PART, result=Result.REMARK, detail=detail, remedy=findings.SHUFFLE)
     if match is Match.UNCLEAR and source is None:
         detail = f"step {step} gets other inputs, which may be other samples or only other random changes to them"
         return Finding(part=PART, result=Result.UNKNOWN, detail=detail, remedy=findings.RANDOM)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 
@@ -60,6 +61,22 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Untried:
+    """Something that a pass says nothing about, and how to try it."""
+
+    what: str
+    how: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Leftover:
+    """A checkpoint file that the drill leaves behind."""
+
+    path: str
+    is_damaged: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
     """All that a drill says."""
 
@@ -69,6 +86,24 @@ class Verdict:
     cost: Cost | None = None
     output: tuple[str, ...] = ()
     """The last lines of a job that has ended by itself."""
+    not_tried: tuple[Untried, ...] = ()
+    checkpoints: tuple[Leftover, ...] = ()
+
+
+def check(part: str, is_same: bool, detail: str, remedy: Remedy) -> Finding:
+    """Return a pass, or a fault with this detail and remedy."""
+    if is_same:
+        return Finding(part=part, result=Result.RESTORED)
+    return Finding(part=part, result=Result.NOT_RESTORED, detail=detail, remedy=remedy)
+
+
+def worst_of_each_part(rows: Iterable[Finding]) -> list[Finding]:
+    """Of equally bad findings, the first counts."""
+    order = list(Result)
+    worst: dict[str, Finding] = {}
+    for row in rows:
+        worst[row.part] = min(worst.get(row.part, row), row, key=lambda one: order.index(one.result))
+    return list(worst.values())
 
 
 def _remedy(anchor: str, text: str) -> Remedy:
@@ -76,8 +111,19 @@ def _remedy(anchor: str, text: str) -> Remedy:
 
 
 LOAD = _remedy(
-    "checkpoints", "Load the newest checkpoint at each start, without a flag, from a folder with a fixed name."
+    "checkpoints",
+    "Load the newest checkpoint at each start. If the script needs a flag for that, run it through a wrapper:\n"
+    '  [ -e checkpoint.pt ] && set -- "$@" --resume checkpoint.pt\n'
+    '  exec python train.py "$@"\n'
+    "Use the wrapper for the real job too.",
 )
+ATOMIC = _remedy("checkpoints", "Save atomically: write a temporary file or folder, and then rename it.")
+BUFFERS = _remedy("checkpoints", "Save and load the whole state_dict() of each module, which includes its buffers.")
+FROZEN = _remedy(
+    "checkpoints", "Save and load frozen models too, or build them as in the first start, before the load."
+)
+LEARNING = _remedy("checkpoints", "Load into the parameters that the optimizer holds. Do not replace the model.")
+RESULT = _remedy("checkpoints", "Save all else that a step reads, such as counters, targets and your own generators.")
 WEIGHTS = _remedy("checkpoints", "Save the weights in their full precision, and load all of them on each rank.")
 OPTIMIZER = _remedy("checkpoints", "Save the state_dict() of each optimizer, and load it on each rank.")
 SCHEDULE = _remedy(
@@ -85,6 +131,13 @@ SCHEDULE = _remedy(
 )
 SCALER = _remedy("checkpoints", "Save and load the state_dict() of the GradScaler.")
 COPIES = _remedy("checkpoints", "Save and load each copy of the model that changes, such as a moving average.")
-COUNTER = _remedy("checkpoints", "Save the number of the step, and go on with the next one.")
-DATA = _remedy("the-place-in-the-data", "Compute the batch from the step, and seed each shuffle and each split.")
+COUNTER = _remedy("checkpoints", "Save the number of the step, and continue with the next one.")
+DATA = _remedy("the-place-in-the-data", "Restore the data loader position, and seed each shuffle and each split.")
+SKIP = _remedy("the-place-in-the-data", "Restore the data loader position only in the epoch that was interrupted.")
+SHUFFLE = _remedy("the-place-in-the-data", "Seed the shuffle from the number of the epoch, as set_epoch() does.")
 RANDOM = _remedy("random-numbers", "To get the same random numbers, seed the generators from the step and the rank.")
+
+HOW_TO_REPEAT = "It needs two repeated steps with equal data and random numbers. Seed the generators from the step."
+OTHER_TENSORS = Untried(what="buffers and averages", how="Call state_dict() and torch.save() on rank 0.")
+GRAPHS = Untried(what="CUDA graphs", how="The drill cannot see into a captured graph. Turn graphs off for the drill.")
+WORLD_SIZE = Untried(what="a different world size", how="Resume with fewer workers by hand, and compare the loss.")

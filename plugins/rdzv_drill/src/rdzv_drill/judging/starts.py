@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from rdzv_drill.probe.records import Update
+from rdzv_drill.probe.records import Interruption, Update
 
 GRACE = 30.0
 """Seconds to wait where a step is unlikely to come: for a late rank, an unseen process, or one in the background."""
@@ -15,7 +15,7 @@ class Ending(Enum):
     """Why a start is over."""
 
     KILLED = auto()
-    """All ranks have made their steps."""
+    """All ranks have made their steps, or a save was interrupted."""
     EXITED = auto()
     NOT_STARTED = auto()
     TIMED_OUT = auto()
@@ -23,24 +23,39 @@ class Ending(Enum):
     """A process uses torch without the probe."""
     RANKS_MISSING = auto()
     PROBE_FAILED = auto()
+    GUARDED = auto()
+    """The job was about to destroy a checkpoint that is older than the drill."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
     """A start that is over."""
 
+    name: str
+    """Such as "second"."""
     ending: Ending
     last_step: int
     """After this step it was to be killed."""
+    is_step_chosen: bool = True
+    """The drill has not picked that step by a save."""
     began: float
     updates: tuple[Update, ...]
     saves: tuple[int, ...] = ()
     """The steps after which a checkpoint was saved, in order."""
+    full_saves: tuple[int, ...] = ()
+    """Those with the state of an optimizer."""
+    saves_in_place: bool = False
+    """A save has overwritten an earlier file."""
+    has_written: bool = False
+    """It has written tensors during the training. They may be a checkpoint that the drill has not recognized."""
+    interruption: Interruption | None = None
+    has_graph: bool = False
+    """It has captured a CUDA graph."""
     is_probed: bool = True
     """At least one process has had the probe."""
     status: int | None = None
     error: str = ""
-    """Why the command did not start, or the probe has failed."""
+    """Why the command did not start, why the probe has failed, or which file was guarded."""
     output: tuple[str, ...] = ()
     is_disturbed: bool = False
     """Its log shows a cause outside the script: a port was taken, or a worker was killed."""
@@ -49,6 +64,15 @@ class Start:
         """Return the updates of each rank."""
         ranks = sorted({update.rank for update in self.updates})
         return {rank: [update for update in self.updates if update.rank == rank] for rank in ranks}
+
+    def of_one_rank(self) -> list[Update]:
+        """Return the updates of the lowest rank."""
+        return next(iter(self.by_rank().values()), [])
+
+    @property
+    def checkpoints(self) -> tuple[int, ...]:
+        """The saves to resume from. Beside full ones, the weights alone are an export."""
+        return self.full_saves or self.saves
 
     @property
     def steps(self) -> int:
@@ -66,6 +90,8 @@ class Watch:
     """The command's exit status, or why it did not start."""
     has_processes: bool = True
     has_trouble: bool = False
+    is_guarded: bool = False
+    is_interrupted: bool = False
     seconds_without_step: float = 0.0
     seconds_unseen: float = 0.0
     """For so long, a process has used torch without the probe."""
@@ -76,9 +102,11 @@ def ending_of(watch: Watch, timeout: float) -> Ending | None:
     is_late = watch.seconds_without_step > GRACE
     if isinstance(watch.end, str):
         return Ending.NOT_STARTED
+    if watch.is_guarded:
+        return Ending.GUARDED
     if watch.has_trouble:
         return Ending.PROBE_FAILED
-    if watch.ranks_at_end >= watch.world:
+    if watch.ranks_at_end >= watch.world or watch.is_interrupted:
         return Ending.KILLED
     if watch.end is not None and (watch.end != 0 or not watch.has_processes or is_late):
         return Ending.EXITED

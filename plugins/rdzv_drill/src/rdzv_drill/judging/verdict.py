@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.data import compare_data
-from rdzv_drill.judging.findings import Cost, Finding, Outcome, Result, Verdict
+from rdzv_drill.judging.epochs import compare_epochs
+from rdzv_drill.judging.findings import Cost, Finding, Outcome, Result, Verdict, worst_of_each_part
 from rdzv_drill.judging.pairing import Replay, find_replays
+from rdzv_drill.judging.results import compare_decay, compare_movement, compare_result, is_repeatable
 from rdzv_drill.judging.starts import Ending, Start
 from rdzv_drill.judging.state import compare_random, compare_state
-
-FEWEST_STEPS = 3
-"""The second start makes at least so many, in case it loads an older checkpoint than the last that was saved."""
+from rdzv_drill.judging.tensors import compare_tensors
 
 _UNSEEN = (
     "The drill reaches Python through PYTHONPATH. So the command must keep the front of that variable, "
@@ -21,41 +21,58 @@ _UNSEEN = (
 )
 
 
-def steps_to_repeat(first: Start) -> int:
-    """Return how many steps the second start must make. Without a save in sight, it may have to make all."""
-    return max(first.last_step - max(first.saves, default=0), FEWEST_STEPS)
-
-
 def obstacle(first: Start) -> Verdict | None:
     """Return a verdict if the first start gives nothing to compare with."""
-    if first.ending is Ending.KILLED and not _has_restarted(first):
-        return None
-    return _unknown(_why_over(first, "first"), first)
+    if first.ending is not Ending.KILLED or _has_restarted(first):
+        return _unknown(_why_over(first), first)
+    return None if first.saves or first.has_written else _unknown(_no_checkpoint(first))
 
 
-def judge(first: Start, second: Start) -> Verdict:
-    """Compare the second start with a first one that has no :func:`obstacle`."""
+def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
+    """Compare a start with the history before it, which has no :func:`obstacle`.
+
+    Args:
+        proven_steps: An earlier start has made this many steps from the same checkpoint, beyond the history.
+    """
     old, new = first.by_rank(), second.by_rank()
     is_whole = second.ending in (Ending.KILLED, Ending.EXITED) and not _has_restarted(second)
     if not is_whole or old.keys() != new.keys():
         return _judge_end(first, second, ())
     if (replays := find_replays(old, new)) is None:
         return _judge_fresh_start(first, second)
-    rows = _merge(
-        {rank: [*compare_state(one), *compare_data(one), *compare_random(one)] for rank, one in replays.items()}
-    )
+    rows = _compare(replays)
     cost = _cost(first, second, _first_repeated(replays))
-    if any(save > cost.resumed_after for save in first.saves):
-        detail = f"it loads that of step {cost.resumed_after}, although it has saved after step {first.saves[-1]}"
+    if any(save > cost.resumed_after for save in first.checkpoints):
+        detail = f"it loads that of step {cost.resumed_after}, although it has saved after step {first.checkpoints[-1]}"
         rows.append(Finding(part="checkpoint", result=Result.REMARK, detail=detail, ranks=tuple(old)))
     if wrong := [row.part for row in rows if row.result is Result.NOT_RESTORED]:
         reason = f"Not restored: {', '.join(wrong)}."
         return Verdict(outcome=Outcome.WRONG, reason=reason, findings=tuple(rows), cost=cost)
+    if second.ending is Ending.EXITED and second.status and second.steps > max(cost.steps, proven_steps):
+        reason = f"{_why_over(second)} No earlier start came that far, so the resume may not be the cause."
+        return replace(_unknown(reason, second), findings=tuple(rows), cost=cost)
     if second.ending is Ending.EXITED and (second.status or second.steps < cost.steps):
         return _judge_end(first, second, rows)
     if unknown := [f"{row.part.capitalize()}: {row.detail}." for row in rows if row.result is Result.UNKNOWN]:
         return Verdict(outcome=Outcome.UNKNOWN, reason=" ".join(unknown), findings=tuple(rows), cost=cost)
     return Verdict(outcome=Outcome.RIGHT, findings=tuple(rows), cost=cost)
+
+
+def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
+    """Results are compared only if nothing else is lost, because each such loss changes them too."""
+
+    def rows_of(*comparisons: Callable[[Replay], Iterable[Finding]]) -> list[Finding]:
+        return _merge({rank: [row for compare in comparisons for row in compare(one)] for rank, one in replays.items()})
+
+    def has_fault() -> bool:
+        return any(row.result is Result.NOT_RESTORED for row in rows)
+
+    rows = rows_of(compare_state, compare_tensors, compare_data, compare_epochs, compare_random)
+    if not has_fault():
+        rows += rows_of(compare_movement, compare_decay)
+    if not has_fault() and all(map(is_repeatable, replays.values())):
+        rows += rows_of(compare_result)
+    return rows
 
 
 def _judge_fresh_start(first: Start, second: Start) -> Verdict:
@@ -68,6 +85,11 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
         return _unknown(
             f"No weight has changed before the checkpoint of step {first.saves[-1]}. "
             "So a resume looks like a new start. Check that the model learns, or choose a later step."
+        )
+    if not first.is_step_chosen and not first.full_saves:
+        return _unknown(
+            f"The job did not resume from its save after step {first.saves[-1]}, which has no optimizer state. "
+            "If that was only an export, set --kill-at a few steps after the first real checkpoint."
         )
     if is_initial:
         detail = f"it begins at step 0 again, although it has saved after step {first.saves[-1]}"
@@ -86,7 +108,7 @@ def _has_trained(first: Start) -> bool:
 
 def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
     """The second start has not made its steps. That is the script's fault if it has ended by itself."""
-    reason = _why_over(second, "second")
+    reason = _why_over(second)
     is_own_end = second.ending is Ending.EXITED and second.status is not None and 0 <= second.status < 126
     if not is_own_end or second.is_disturbed or not second.is_probed:
         return _unknown(reason, second)
@@ -94,7 +116,7 @@ def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
         return _unknown(f"{reason} {_no_checkpoint(first)}", second)
     how = f"fails with status {second.status}" if second.status else "ends"
     when = f"after {second.steps} of the repeated steps" if second.steps else "before its first step"
-    detail = f"the second start {how} {when}"
+    detail = f"the {second.name} start {how} {when}"
     remedy = findings.LOAD if second.status else findings.COUNTER
     row = Finding(part="restart", result=Result.NOT_RESTORED, detail=detail, remedy=remedy)
     reason = f"{detail.capitalize()}."
@@ -108,7 +130,7 @@ def _unknown(reason: str, start: Start | None = None) -> Verdict:
 def _no_checkpoint(first: Start) -> str:
     return (
         f"The drill saw no checkpoint before the kill at step {first.last_step}. "
-        "Choose a later step with --kill-at, or let the script save sooner."
+        "Leave out --kill-at, or let the script save sooner."
     )
 
 
@@ -116,16 +138,21 @@ def _has_restarted(start: Start) -> bool:
     return any(len({update.pid for update in updates}) > 1 for updates in start.by_rank().values())
 
 
-def _why_over(start: Start, which: str) -> str:
+def _why_over(start: Start) -> str:
     """Say why a start has not made its steps."""
-    subject = f"The {which} start"
+    subject = f"The {start.name} start"
     no_optimizer = "The drill saw no step of an optimizer of torch.optim."
     if start.ending is Ending.NOT_STARTED:
         return f"The command did not start: {start.error}."
+    if start.ending is Ending.GUARDED:
+        return (
+            f"The job was about to overwrite or delete {start.error}, which is older than the drill. "
+            "Use a new output folder, or allow it with --overwrite."
+        )
     if start.ending is Ending.PROBE_FAILED:
         return f"The drill could not read the job: {start.error}."
     if _has_restarted(start):
-        return f"Several processes of the {which} start have trained as the same rank. A worker may have crashed."
+        return f"Several processes of the {start.name} start have trained as the same rank. A worker may have crashed."
     if start.ending is Ending.UNSEEN:
         return f"A process of the job uses torch, but the drill cannot see into it. {_UNSEEN}"
     if start.ending is Ending.KILLED:
@@ -140,9 +167,14 @@ def _why_over(start: Start, which: str) -> str:
     if start.status:
         how = f"was killed by signal {-start.status}" if start.status < 0 else f"failed with status {start.status}"
         return f"{subject} {how} {when}."
+    if start.has_graph:
+        return f"{subject} captured a CUDA graph, and showed no further step {when}. {findings.GRAPHS.how}"
     if start.ending is Ending.TIMED_OUT:
         reason = f"{subject} stood still {when}, for longer than --timeout."
         return reason if start.steps else f"{reason} {no_optimizer if start.is_probed else _UNSEEN}"
+    if start.steps and not start.is_step_chosen:
+        why = "too soon after its first checkpoint" if start.saves else "and the drill saw no checkpoint"
+        return f"{subject} ended {when}, {why}. Let the script save sooner, or train for longer."
     if start.steps:
         return f"{subject} ended {when}, before the kill at step {start.last_step}. Choose an earlier step."
     if not start.is_probed:
@@ -172,9 +204,8 @@ def _cost(first: Start, second: Start, step: int) -> Cost:
 def _merge(by_rank: Mapping[int, Sequence[Finding]]) -> list[Finding]:
     """Keep the first of the worst findings of each part, and name its ranks unless all have it."""
     rows = []
-    for part in dict.fromkeys(finding.part for found in by_rank.values() for finding in found):
-        own = [(rank, finding) for rank, found in by_rank.items() for finding in found if finding.part == part]
-        worst = min((finding for _, finding in own), key=lambda finding: list(Result).index(finding.result))
+    for worst in worst_of_each_part(finding for found in by_rank.values() for finding in found):
+        own = [(rank, finding) for rank, found in by_rank.items() for finding in found if finding.part == worst.part]
         ranks = tuple(dict.fromkeys(rank for rank, finding in own if finding.result is worst.result))
         detail = worst.detail
         if detail and len(ranks) < len({rank for rank, _ in own}):

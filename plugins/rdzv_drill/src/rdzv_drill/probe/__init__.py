@@ -7,16 +7,20 @@ It never imports torch first, draws no random number, and changes no tensor.
 from __future__ import annotations
 
 import os
+import sys
 
+from .guard import Guard
 from .imports import after_import
-from .journal import IS_RESTART, JOURNAL, LAST_STEP, Journal
+from .journal import GUARD_BEFORE, IS_RESTART, JOURNAL, Journal
 
 
 def install() -> None:
     """Watch this process as soon as it imports torch. Outside a drill, do nothing."""
     if JOURNAL not in os.environ:
         return
-    journal, last_step = Journal(os.environ[JOURNAL]), int(os.environ[LAST_STEP])
+    journal = Journal(os.environ[JOURNAL])
+    guard = Guard(journal, int(os.environ[GUARD_BEFORE]))
+    sys.addaudithook(guard.audit)
     if os.environ.get(IS_RESTART):
         _pose_as_a_restart()
 
@@ -24,7 +28,7 @@ def install() -> None:
         with journal.catching():
             from .hooks import hook_into_torch
 
-            hook_into_torch(journal, last_step)
+            hook_into_torch(journal, guard)
 
     journal.greet()
     os.register_at_fork(after_in_child=journal.greet)

@@ -9,7 +9,8 @@ from typing import Any
 
 import torch
 
-from .fingerprints import DATA_RUNS, data_in, leaves, of_text, of_value
+from .fingerprints import DATA_RUNS, data_in, leaves, of_value
+from .loaders import Epoch
 from .randomness import random_states
 from .records import Batch, Delivery, Input
 
@@ -36,6 +37,7 @@ class Batches:
     def __init__(self) -> None:
         self._calls: deque[Call] = deque(maxlen=MOST_CALLS)
         self._deliveries: dict[str, Delivery] = {}
+        self._taken = 0
         self._random: dict[str, str] = {}
         self._drawn: set[str] = set()
         self._computed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -64,31 +66,24 @@ class Batches:
         if call:
             self._random = random_states()
 
-    def deliver(self, dataset: Any, indices: Any, batch: object, *, has_workers: bool) -> None:
+    def deliver(self, epoch: Epoch, batch: object) -> None:
         """Note a batch of a loader."""
-        while isinstance(dataset, torch.utils.data.Subset):  # a random split hides behind equal indices
-            if isinstance(indices, list):
-                indices = [int(dataset.indices[index]) for index in indices]
-            dataset = dataset.dataset
-        is_stream = isinstance(dataset, torch.utils.data.IterableDataset)
-        size = len(dataset) if not is_stream and hasattr(dataset, "__len__") else ""
-        self._deliveries[f"{type(dataset).__name__} {size}"] = Delivery(
-            indices=None if is_stream or indices is None else of_text([of_value(one) for one in leaves(indices)]),
-            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),
-            has_workers=has_workers,
-        )
+        self._deliveries[epoch.name] = epoch.deliver(batch, self._taken)
 
     def take(self) -> Batch:
         """Return the data since the last update. A call without a backward pass was an evaluation."""
         calls = [call for call in self._calls if call.has_backward] or list(self._calls)
         distinct = dict.fromkeys(call.inputs for call in calls)  # a line search repeats a batch, any number of times
         self._random = random_states()
+        before = calls[0].random if calls else self._random
         batch = Batch(
             inputs=tuple(one for inputs in distinct for one in inputs),
             deliveries=self._deliveries,
-            random=calls[0].random if calls else self._random,
+            random=before,
             drawn=tuple(sorted(self._drawn)),
+            spent=tuple(name for name, state in self._random.items() if not calls or before.get(name) != state),
         )
+        self._taken += 1
         self._calls.clear()
         self._deliveries, self._drawn = {}, set()
         return batch

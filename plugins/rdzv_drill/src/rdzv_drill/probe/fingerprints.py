@@ -17,6 +17,8 @@ RUN = 64
 WEIGHT_RUNS, DATA_RUNS = 32, 1024
 """Data gets the larger sample, because much of it may be padding."""
 
+NUMBERS = 32
+
 _DEEPEST = 6
 _PLAIN = (str, bytes, int, float)
 
@@ -49,6 +51,12 @@ def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
     if (size := tensor.numel()) > runs * RUN:
         tensor = tensor.as_strided((runs, RUN), ((size - RUN) // (runs - 1), 1)).contiguous()
     return tensor if tensor.is_cpu else tensor.cpu()
+
+
+def numbers_of(tensor: Any) -> Any:
+    """Return a few numbers from all over a tensor, for comparisons with a tolerance."""
+    sample = sample_of(tensor).flatten()
+    return sample[:: max(1, len(sample) // NUMBERS)][:NUMBERS].double()
 
 
 def _values_of(tensor: Any) -> Any:

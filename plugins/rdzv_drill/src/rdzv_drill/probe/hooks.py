@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+import json
+import os
 import sys
 import threading
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -14,22 +15,28 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from .batches import Batches
+from .guard import Guard
 from .imports import after_import
-from .journal import Journal
+from .journal import INTERRUPT, Journal
+from .loaders import Epoch
+from .records import Save
 from .saves import Saves
-from .updates import Updates
+from .surveys import Surveys
+from .updates import Updates, is_capturing
 
 Function = Callable[..., Any]
 
 
-def hook_into_torch(journal: Journal, last_step: int) -> None:
+def hook_into_torch(journal: Journal, guard: Guard) -> None:
     """Watch this process from now on."""
     batches = Batches()
-    updates = Updates(journal, batches, last_step)
-    _watch_models(batches)
+    updates = Updates(journal, batches)
+    to_interrupt = json.loads(os.environ[INTERRUPT])
+    _watch_models(batches, updates.surveys)
     _watch_loaders(batches)
     _watch_optimizers(updates)
-    _watch_saves(Saves(journal, updates))
+    _watch_saves(Saves(journal, guard, updates, to_interrupt and Save(**to_interrupt)))
+    _watch_graphs(journal)
 
 
 def _wrap(owner: Any, name: str) -> Callable[[Function], None]:
@@ -47,15 +54,27 @@ def _wrap(owner: Any, name: str) -> Callable[[Function], None]:
     return replace
 
 
-def _watch_models(batches: Batches) -> None:
+def _precede(owner: Any, name: str, act: Callable[[], None]) -> None:
+    """Call ``act`` before each call of a function."""
+
+    @_wrap(owner, name)
+    def _call(old: Function, /, *arguments: Any, **keywords: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            act()
+        return old(*arguments, **keywords)
+
+
+def _watch_models(batches: Batches, surveys: Surveys) -> None:
     """The global hooks of modules get no keywords before the call, and ``torch.compile`` would trace them."""
     thread = threading.local()
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
     def enter(module: Any, arguments: object) -> Any:
         with suppress(Exception):  # such as the tensors of vmap, which have no values
-            if _is_plain_call() and (module is None or next(module.parameters(), None) is not None):
-                return [batches.enter(arguments)]
+            if _is_plain_call():
+                surveys.note_call(module)
+                if module is None or next(module.parameters(), None) is not None:
+                    return [batches.enter(arguments)]
         return None
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
@@ -102,36 +121,32 @@ def _watch_models(batches: Batches) -> None:
 
 def _is_plain_call() -> bool:
     """Not so in a backward pass that computes activations anew, or while torch records the call for later."""
-    if torch._C._current_graph_task_id() != -1 or torch.jit.is_tracing():
-        return False
-    return not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
+    return torch._C._current_graph_task_id() == -1 and not torch.jit.is_tracing() and not is_capturing()
 
 
 def _watch_loaders(batches: Batches) -> None:
-    """A loader asks for indices ahead of time, and delivers their batches in the same order."""
-    iterator = torch.utils.data.dataloader._BaseDataLoaderIter
+    iterator, key = torch.utils.data.dataloader._BaseDataLoaderIter, "_rdzv_drill_epoch"
 
-    def asked(loader: Any) -> deque[Any]:
-        queue: deque[Any] = vars(loader).setdefault("_rdzv_drill_indices", deque(maxlen=10_000))
-        return queue
+    def epoch_of(loader: Any) -> Epoch:
+        epoch: Epoch = vars(loader).get(key) or vars(loader).setdefault(key, Epoch(loader))
+        return epoch
 
     @_wrap(iterator, "_reset")
     def _reset(old: Function, loader: Any, /, *arguments: Any, **keywords: Any) -> Any:
-        asked(loader).clear()
+        vars(loader).pop(key, None)
         return old(loader, *arguments, **keywords)
 
     @_wrap(iterator, "_next_index")
     def _next_index(old: Function, loader: Any) -> Any:
-        asked(loader).append(indices := old(loader))
+        epoch_of(loader).asked.append(indices := old(loader))
         return indices
 
     @_wrap(iterator, "__next__")
     def _next(old: Function, loader: Any) -> Any:
         batch = old(loader)
-        indices = asked(loader).popleft() if asked(loader) else None
         if threading.current_thread() is threading.main_thread():  # another thread runs ahead by any number of steps
             with suppress(Exception):  # the inputs of the model are the main evidence
-                batches.deliver(loader._dataset, indices, batch, has_workers=loader._num_workers > 0)
+                batches.deliver(epoch_of(loader), batch)
         return batch
 
 
@@ -141,7 +156,7 @@ def _watch_optimizers(updates: Updates) -> None:
 
     @_wrap(torch.amp.GradScaler, "step")
     def _step(old: Function, scaler: Any, /, optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
-        if not scaler.is_enabled():
+        if not scaler.is_enabled() or is_capturing():
             return old(scaler, optimizer, *arguments, **keywords)
         updates.scaler, count = scaler, updates.count
         try:
@@ -154,18 +169,22 @@ def _watch_optimizers(updates: Updates) -> None:
 
 
 def _watch_saves(saves: Saves) -> None:
-    def ask(old: Function, /, *arguments: Any, **keywords: Any) -> Any:
-        if not torch.compiler.is_compiling():
-            saves.note_state()
-        return old(*arguments, **keywords)
+    _precede(torch.nn.Module, "state_dict", saves.note_state)
+    _precede(torch.optim.Optimizer, "state_dict", lambda: saves.note_state(of_optimizer=True))
+    _precede(torch.nn.Module, "load_state_dict", saves.note_load)
+    _precede(torch.optim.Optimizer, "load_state_dict", saves.note_load)
 
-    def write(old: Function, /, *arguments: Any, **keywords: Any) -> Any:
-        result = old(*arguments, **keywords)
-        saves.note_write(arguments[:1])
-        return result
+    @_wrap(torch, "save")
+    def _save(old: Function, /, obj: Any, f: Any, *arguments: Any, **keywords: Any) -> None:
+        saves.torch_save(lambda: old(obj, f, *arguments, **keywords), obj, f)
 
-    _wrap(torch.nn.Module, "state_dict")(ask)
-    _wrap(torch.optim.Optimizer, "state_dict")(ask)
-    _wrap(torch, "save")(write)
-    after_import("safetensors.torch", lambda: _wrap(sys.modules["safetensors.torch"], "save_file")(write))
+    def save_file(old: Function, /, tensors: Any, filename: Any, *arguments: Any, **keywords: Any) -> Any:
+        saves.safetensors_save(filename)
+        return old(tensors, filename, *arguments, **keywords)
+
+    after_import("safetensors.torch", lambda: _wrap(sys.modules["safetensors.torch"], "save_file")(save_file))
     sys.addaudithook(saves.audit)
+
+
+def _watch_graphs(journal: Journal) -> None:
+    _precede(torch.cuda.CUDAGraph, "capture_begin", lambda: journal.write("graph", None))

@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-JOURNAL, LAST_STEP, IS_RESTART = "RDZV_DRILL_JOURNAL", "RDZV_DRILL_LAST_STEP", "RDZV_DRILL_IS_RESTART"
-"""The variables by which the drill tells the probe where to write, and after which step to wait for the kill."""
+# The variables by which the drill instructs the probe.
+JOURNAL = "RDZV_DRILL_JOURNAL"
+IS_RESTART = "RDZV_DRILL_IS_RESTART"
+GUARD_BEFORE = "RDZV_DRILL_GUARD_BEFORE"
+INTERRUPT = "RDZV_DRILL_INTERRUPT"
+
+GATE = ".gate"
+"""The suffix of a file beside the journal. Its size is the last step after which the job may continue."""
+
+
+def pause(waited: float) -> None:
+    """Sleep between two polls: briefly at first, so that fast steps stay fast."""
+    time.sleep(min(0.0005 + waited / 4, 0.02))
 
 
 class Journal:
@@ -26,6 +38,17 @@ class Journal:
         import json
 
         self._append(json.dumps([kind, value], default=vars))
+
+    def await_gate(self, step: int) -> None:
+        """Wait until the drill lets the job continue after this step. It may kill the job instead."""
+        began = time.monotonic()
+        while os.path.getsize(self._path + GATE) < step:
+            pause(time.monotonic() - began)
+
+    def await_kill(self) -> None:
+        """Hold this thread for good."""
+        while True:
+            time.sleep(60)
 
     @contextmanager
     def catching(self) -> Iterator[None]:

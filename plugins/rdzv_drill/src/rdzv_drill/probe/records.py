@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import Enum
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +25,13 @@ class Delivery:
     """The fingerprints of its tensors."""
     has_workers: bool = False
     """Other processes have loaded it, with random numbers of their own."""
+    samples: str | None = None
+    """The fingerprint of the samples that the epoch draws from; None if they are unknown."""
+    left: int | None = None
+    """The batches that remain in the epoch, by the loader's length."""
+    is_new_epoch: bool = False
+    """The loader has begun its pass since the previous update."""
+    is_shuffled: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +45,41 @@ class Batch:
     """The fingerprint of each global generator, before the forward pass."""
     drawn: tuple[str, ...] = ()
     """The generators that were used outside the model. They may have chosen or changed the inputs."""
+    spent: tuple[str, ...] = ()
+    """The generators that were used from the forward pass to the end of the update."""
+
+
+class Role(str, Enum):
+    """What a tensor is to the training."""
+
+    TRAINED = "trained"
+    COPY = "copy"
+    """A weight that no optimizer trains: it is frozen, or an average."""
+    BUFFER = "buffer"
+    CACHE = "cache"
+    """A buffer that its module keeps out of ``state_dict()``."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Held:
+    """A tensor that the process holds before an update."""
+
+    name: str
+    """The same in each start, but not unique."""
+    role: Role
+    value: str
+    earlier: tuple[str, ...] = ()
+    """The values of a buffer at the save, and before the forward pass."""
+    is_used: bool = False
+    """Its module was called since the previous update."""
+    has_changed: bool = False
+    """An earlier survey saw a different value."""
+    is_snapshot: bool = False
+    """The optimizer has had the same value."""
+    numbers: tuple[float, ...] = ()
+    epsilon: float = 0.0
+    """The relative rounding error of its type."""
+    is_on_cpu: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,8 +94,10 @@ class State:
     """The class of each scheduler, and a text for what it will do. The text is empty if that is not known."""
     scale: float | None = None
     """Of the gradient scaler."""
-    copies: tuple[str, ...] = ()
-    """The fingerprints of parameters that no optimizer trains, such as a moving average."""
+    counters: dict[str, str] = field(default_factory=dict)
+    """The numbers in the schedulers whose future is not known, by class and attribute."""
+    moved: str = "0"
+    """A hexadecimal mask of the weights that have changed since the previous update began."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,3 +121,24 @@ class Update:
     """The monotonic time of its end."""
     is_skipped: bool = False
     """A gradient scaler has left it out."""
+    survey: tuple[Held, ...] = ()
+    """Only rank 0 has one, in the steps after a start, a load or a save."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Save:
+    """A state that the script has saved after a step."""
+
+    step: int
+    has_optimizer: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Interruption:
+    """A save in which the job was killed."""
+
+    step: int
+    path: str
+    is_damaged: bool = True
+    is_in_place: bool = False
+    """The script was overwriting an earlier file."""

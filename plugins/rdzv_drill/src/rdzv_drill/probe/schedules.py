@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import torch
@@ -9,21 +10,47 @@ import torch
 _AHEAD = (1, 10, 100, 1_000, 10_000, 100_000)
 
 
-def outlook(scheduler: Any) -> str:
-    """Return a text that is equal for two schedulers with the same future; empty if it is over or not known."""
+def is_scheduler(kind: type) -> bool:
+    """Whether a class may be a scheduler. Many libraries do not derive theirs from torch's."""
+    return any(re.search("Schedul|Plateau|Warm[uU]p|Decay|Anneal|LR", base.__name__) for base in kind.__mro__)
+
+
+def drives(scheduler: Any, optimizer: Any) -> bool:
+    """Whether a scheduler holds this optimizer, or a wrapper of it."""
+    members = getattr(scheduler, "__dict__", {}).values()
+    optimizers = (one for one in members if torch.optim.Optimizer in type(one).__mro__)
+    return any(getattr(one, "param_groups", None) is optimizer.param_groups for one in optimizers)
+
+
+def counters(scheduler: Any) -> dict[str, str]:
+    """Return the numbers in a scheduler that has no :func:`outlook`, apart from those that decide nothing."""
+    if outlook(scheduler) is not None:
+        return {}
+    idle = {"_step_count", "_last_lr", "last_lr"}
+    if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
+        idle.add("last_epoch")
+    return {
+        f"{type(scheduler).__name__}.{name}": f"{value:.7g}"
+        for name, value in vars(scheduler).items()
+        if isinstance(value, (int, float)) and name not in idle
+    }
+
+
+def outlook(scheduler: Any) -> str | None:
+    """Return a text that is equal for two schedulers with the same future: empty if it is over, None if not known."""
     known, kind, now = torch.optim.lr_scheduler, type(scheduler), getattr(scheduler, "last_epoch", 0)
-    if kind is known.StepLR and scheduler.gamma != 1:
-        return str(now % scheduler.step_size)
+    if kind is known.StepLR:
+        return str(now % scheduler.step_size) if scheduler.gamma != 1 else ""
     if kind is known.MultiStepLR:
         return " ".join(str(milestone - now) for milestone in sorted(scheduler.milestones) if milestone > now)
-    if kind in (known.ConstantLR, known.LinearLR, known.PolynomialLR) and now < scheduler.total_iters:
-        return str(scheduler.total_iters - now)
+    if kind in (known.ConstantLR, known.LinearLR, known.PolynomialLR):
+        return str(scheduler.total_iters - now) if now < scheduler.total_iters else ""
     if kind is known.CosineAnnealingLR:
         return str(scheduler.T_max - now)
     if kind is known.LambdaLR:
         factors = [_factor(scheduler.lr_lambdas[0], now + ahead) for ahead in _AHEAD]
         return " ".join(factors) if len(set(factors)) > 1 else ""
-    return ""
+    return "" if kind is known.ExponentialLR else None
 
 
 def _factor(function: Any, step: int) -> str:

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 
 from .fingerprints import leaves, of_text, of_value
+from .heap import instances
 from .records import State
-from .schedules import outlook
+from .schedules import counters, drives, is_scheduler, outlook
 
 SETTINGS = ("betas", "eps", "momentum", "weight_decay")
 """Of a group of parameters. Loading may add other keys that change nothing."""
@@ -30,14 +31,28 @@ class States:
         """By the id of a parameter, the first optimizer that has updated it."""
         self._trained: set[str] = set()
         """All fingerprints that trained parameters have had. A plain copy of one needs no checkpoint."""
-        self._modules: list[weakref.ref[Any]] = []
+        self._weights: dict[int, list[str]] = {}
+        self._moments: set[str] = set()
         self._schedulers: list[weakref.ref[Any]] = []
+
+    def is_trained(self, tensor: Any) -> bool:
+        """Whether an optimizer updates this tensor."""
+        return id(tensor) in self._owners
+
+    def has_seen(self, fingerprint: str) -> bool:
+        """Whether a weight has ever had this value, or the optimizer's state has it now."""
+        return fingerprint in self._trained or fingerprint in self._moments
+
+    def find_schedulers(self) -> None:
+        """Search the heap. A scheduler that the script has replaced must not be found."""
+        found = [weakref.ref(one) for one in instances(lambda kind: is_scheduler(kind) and kind.__weakrefoffset__ != 0)]
+        if len(found) > max(1, len(self._schedulers)):
+            gc.collect()
+        self._schedulers = found
 
     def number_of(self, optimizer: Any) -> int:
         """Count the optimizers from 1. A new one for the same parameters gets the old number."""
         key = type(optimizer), id(next(iter(parameters_of(optimizer)), None))
-        if not self._numbers:
-            self._find_objects()
         return self._numbers.setdefault(key, len(self._numbers) + 1)
 
     def read(self, optimizer: Any, scaler: Any = None) -> State:
@@ -47,38 +62,18 @@ class States:
         weights = [of_value(one) for one in parameters if self._owners.setdefault(id(one), number) == number]
         self._trained.update(weights)
         settings = [[group.get(name) for name in SETTINGS] for group in optimizer.param_groups]
-        moments = leaves([*(optimizer.state.get(one) for one in parameters), *settings])
+        state = leaves([*(optimizer.state.get(one) for one in parameters), *settings])
+        moments = [of_value(leaf) for leaf in state if not isinstance(leaf, torch.nn.Module)]
+        before = self._weights.get(number, weights)
+        self._weights[number], self._moments = weights, set(moments)
+        moved = sum((old != new) << place for place, (old, new) in enumerate(zip(before, weights, strict=False)))
+        schedulers = [one for reference in self._schedulers if drives(one := reference(), optimizer)]
         return State(
             weights=of_text(weights),
-            moments=of_text([of_value(leaf) for leaf in moments if not isinstance(leaf, torch.nn.Module)]),
+            moments=of_text(moments),
             rates=tuple(float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None),
-            schedules=self._schedules(optimizer),
+            schedules=tuple(sorted((type(one).__name__, outlook(one) or "") for one in schedulers)),
             scale=None if scaler is None else float(scaler.get_scale()),
-            copies=self._copies() if number == 1 else (),
+            counters=dict(sorted(pair for one in schedulers for pair in counters(one).items())),
+            moved=f"{moved:x}",
         )
-
-    def _find_objects(self) -> None:
-        """Nothing leads from an optimizer to its scheduler or to a copy of its model, so search the heap once."""
-        gc.collect()
-        everything = gc.get_objects()
-        kinds = set(map(type, everything))
-        modules = {kind for kind in kinds if torch.nn.Module in kind.__mro__}
-        schedulers = {kind for kind in kinds if torch.optim.lr_scheduler.LRScheduler in kind.__mro__}
-        self._modules = [weakref.ref(one) for one in everything if type(one) in modules]
-        self._schedulers = [weakref.ref(one) for one in everything if type(one) in schedulers]
-
-    def _schedules(self, optimizer: Any) -> tuple[tuple[str, str], ...]:
-        found = []
-        for scheduler in (reference() for reference in self._schedulers):
-            if getattr(getattr(scheduler, "optimizer", None), "param_groups", None) is optimizer.param_groups:
-                found.append((type(scheduler).__name__, outlook(scheduler)))  # noqa: PERF401
-        return tuple(sorted(found))
-
-    def _copies(self) -> tuple[str, ...]:
-        others = {
-            id(one): one
-            for reference in self._modules
-            for one in getattr(reference(), "__dict__", {}).get("_parameters", {}).values()
-            if isinstance(one, torch.Tensor) and id(one) not in self._owners and not torch.nn.parameter.is_lazy(one)
-        }
-        return tuple(sorted({of_value(one) for one in others.values()} - self._trained))

@@ -1,4 +1,4 @@
-"""Writes a record for each update of an optimizer, and holds the process after the last step."""
+"""Writes a record for each update of an optimizer, and holds the process until the drill has read it."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ from .fingerprints import of_text, sample_of
 from .journal import Journal
 from .records import State, Update
 from .states import States, parameters_of
+from .surveys import Surveys
 
 
 class Updates:
     """Of one process."""
 
-    def __init__(self, journal: Journal, batches: Batches, last_step: int) -> None:
-        self._journal, self._batches, self._last_step = journal, batches, last_step
+    def __init__(self, journal: Journal, batches: Batches) -> None:
+        self._journal, self._batches = journal, batches
         self._states = States()
+        self.surveys = Surveys(self._states)
         self._counts: Counter[int] = Counter()
         self._begun: dict[int, State] = {}
         self.scaler: Any = None
@@ -39,10 +41,12 @@ class Updates:
 
     def begin(self, optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         """The hook before ``step()``. With a closure, as in Lightning, the forward pass is still to come."""
+        if is_capturing():
+            return
         with self._journal.catching():
             has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
             if "param_groups" in vars(optimizer) and (has_closure or not _is_empty(optimizer)):
-                self._begun[id(optimizer)] = self._states.read(optimizer, self.scaler)
+                self._begun[id(optimizer)] = self._read(optimizer)
 
     def end(self, optimizer: Any, *_: object) -> None:
         """The hook after ``step()``. If an optimizer calls another, only the inner one counts."""
@@ -55,7 +59,16 @@ class Updates:
         with self._journal.catching():
             while "param_groups" not in vars(optimizer):  # a framework's wrapper
                 optimizer = vars(optimizer).get("optimizer") or optimizer._optimizer
-            self._write(optimizer, self._states.read(optimizer, self.scaler), is_skipped=True)
+            self._write(optimizer, self._read(optimizer), is_skipped=True)
+
+    def _read(self, optimizer: Any) -> State:
+        is_first = self._states.number_of(optimizer) == 1
+        if is_first and self.surveys.is_beginning:
+            self._states.find_schedulers()
+        state = self._states.read(optimizer, self.scaler)
+        if is_first and _place()[0] == 0:
+            self.surveys.read(optimizer)
+        return state
 
     def _write(self, optimizer: Any, state: State, *, is_skipped: bool) -> None:
         with self._journal.catching():
@@ -74,10 +87,15 @@ class Updates:
                 batch=self._batches.take(),
                 at=time.monotonic(),
                 is_skipped=is_skipped,
+                survey=self.surveys.take() if number == 1 else (),
             )
             self._journal.write("update", update)
-        while self.step >= self._last_step:  # the drill kills the job when all ranks are here
-            time.sleep(60)
+            self._journal.await_gate(self.step)
+
+
+def is_capturing() -> bool:
+    """Whether a CUDA graph is being captured. To read a tensor would break the capture."""
+    return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
 
 
 def _is_empty(optimizer: Any) -> bool:

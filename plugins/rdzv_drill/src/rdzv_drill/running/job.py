@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rdzv_drill import probe
-from rdzv_drill.probe.journal import IS_RESTART, JOURNAL, LAST_STEP
+from rdzv_drill.probe.journal import GUARD_BEFORE, INTERRUPT, IS_RESTART, JOURNAL
+from rdzv_drill.probe.records import Save
 from rdzv_drill.running.processes import descendants
 
 _KEEPER = (
@@ -21,14 +22,15 @@ _KEEPER = (
 """It takes our path: with ``-c`` or ``-m`` alone, a file in the job's folder could hide a module."""
 
 
-def variables_for(journal: Path, last_step: int, *, is_restart: bool) -> dict[str, str]:
+def variables_for(journal: Path, *, guard_before: int, to_interrupt: Save | None, is_restart: bool) -> dict[str, str]:
     """Return the environment variables that bring the probe into each Python."""
     path = [str(Path(probe.__file__).with_name("site")), os.environ.get("PYTHONPATH")]
     return {
         "PYTHONPATH": os.pathsep.join(filter(None, path)),
         "PYTHONUNBUFFERED": "1",  # or the kill would drop the end of the log
         JOURNAL: str(journal),
-        LAST_STEP: str(last_step),
+        GUARD_BEFORE: str(guard_before),
+        INTERRUPT: json.dumps(to_interrupt, default=vars),
         IS_RESTART: "1" if is_restart else "",
     }
 

@@ -5,20 +5,27 @@ from __future__ import annotations
 import json
 import os
 import re
+from bisect import insort
 from pathlib import Path
 
 import msgspec
 
-from rdzv_drill.probe.records import Update
+from rdzv_drill.probe.journal import GATE
+from rdzv_drill.probe.records import Interruption, Save, Update
+from rdzv_drill.running.leftovers import Leftovers
 
 LAST_LINES = 12
 _TAIL = 64 * 1024
+_EXCEPTION = re.compile(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)\b")
+_LAUNCHER_REPORT = re.compile(r"elastic.*failed \(exitcode")
 
 
 class JournalReader:
     """Creates the journal, and holds all that was read from it."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, leftovers: Leftovers) -> None:
+        self._gate, self._leftovers = Path(f"{path}{GATE}"), leftovers
+        self._gate.touch()
         path.touch()
         self._path, self._offset = path, 0
         self.probed: set[int] = set()
@@ -26,8 +33,16 @@ class JournalReader:
         self.updates: list[Update] = []
         self.steps: dict[int, int] = {}
         """The last step of each rank."""
-        self.saves: set[int] = set()
+        self.saves: list[int] = []
+        self.full_saves: list[int] = []
+        self.interruption: Interruption | None = None
+        self.saves_in_place = self.has_written = self.has_graph = False
+        self.guarded: list[str] = []
         self.troubles: list[str] = []
+
+    def open_gate(self, step: int) -> None:
+        """Let the job continue after this step."""
+        os.truncate(self._gate, step)
 
     def read_on(self) -> None:
         """Read the new lines that are complete."""
@@ -42,20 +57,40 @@ class JournalReader:
                 self.troubles.append(f"its journal is damaged ({error})")
 
     def _take(self, kind: str, value: object) -> None:
-        if kind == "update":
-            self.updates.append(update := msgspec.convert(value, Update))
-            self.steps[update.rank] = update.step
-        elif kind == "trouble":
-            self.troubles.append(str(value))
-        else:
-            (self.probed if kind == "hello" else self.saves).add(msgspec.convert(value, int))
+        match kind:
+            case "hello":
+                self.probed.add(msgspec.convert(value, int))
+            case "update":
+                self.updates.append(update := msgspec.convert(value, Update))
+                self.steps[update.rank] = update.step
+            case "save":
+                insort(self.saves, (save := msgspec.convert(value, Save)).step)
+                if save.has_optimizer:
+                    insort(self.full_saves, save.step)
+            case "write" | "overwrite" if self.updates:
+                self.has_written = True
+                self.saves_in_place |= kind == "overwrite"
+                self._leftovers.note_write(str(value))
+            case "rename":
+                self._leftovers.note_rename(*msgspec.convert(value, tuple[str, str]))
+            case "interruption":
+                self.interruption = msgspec.convert(value, Interruption)
+                self._leftovers.note_write(self.interruption.path, is_interrupted=self.interruption.is_damaged)
+            case "graph":
+                self.has_graph = True
+            case "guarded":
+                self.guarded.append(str(value))
+            case "trouble":
+                self.troubles.append(str(value))
 
 
 def last_output(log: Path) -> tuple[str, ...]:
-    """Return the lines that most likely say why a job has ended: those up to its first exception, or the last."""
-    lines = [line.rstrip()[:300] for line in _tail(log).splitlines() if line.strip()]
-    errors = (at for at, line in enumerate(lines, 1) if re.match(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)\b", line))
-    return tuple(lines[: next(errors, None)][-LAST_LINES:])
+    """Return the lines that most likely say why a job has ended: up to its first exception, or to torchrun's report."""
+    lines = [line.rstrip()[:300] for line in _tail(log).splitlines() if line.strip() and "closing signal" not in line]
+    for at, line in enumerate(lines):
+        if _EXCEPTION.match(line) or _LAUNCHER_REPORT.search(line):
+            return tuple(lines[: at + 1][-LAST_LINES:])
+    return tuple(lines[-LAST_LINES:])
 
 
 def is_disturbed(log: Path) -> bool:

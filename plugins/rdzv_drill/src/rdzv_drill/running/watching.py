@@ -1,82 +1,141 @@
-"""Follows one start until it has made its steps, or cannot make them."""
+"""Follows each start until it has reached its goal, or cannot reach it."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from rdzv_drill.judging.goals import Goal, Progress, is_reached
 from rdzv_drill.judging.starts import Ending, Start, Watch, ending_of
+from rdzv_drill.judging.trials import Options
+from rdzv_drill.probe.journal import pause
+from rdzv_drill.probe.records import Update
 from rdzv_drill.running.job import Job, variables_for
+from rdzv_drill.running.leftovers import Leftovers
 from rdzv_drill.running.processes import bytes_written, has_torch
 from rdzv_drill.running.reading import JournalReader, is_disturbed, last_output
 
-POLL, LOOK_EVERY, SAY_EVERY = 0.02, 1.0, 5.0
-"""Seconds between two reads of the journal, two looks at the processes, and two lines of progress."""
+NAMES = ("first", "second", "third", "fourth", "fifth")
+
+LOOK_EVERY, SAY_EVERY = 1.0, 5.0
+"""Seconds between two looks at the processes, and two lines of progress."""
 
 QUIET, LONGEST_SAVE = 0.3, 60.0
 """The kill waits until the job has written nothing for the first of these times, but no longer than the second."""
 
 
-def run_start(
-    command: Sequence[str], stem: Path, last_step: int, timeout: float, say: Callable[[str], None], *, is_restart: bool
-) -> Start:
-    """Run the command, and kill it after ``last_step``. The log and the journal get the name ``stem``."""
-    log, path = stem.with_suffix(".log"), stem.with_suffix(".journal")
-    journal, began = JournalReader(path), time.monotonic()
-    with Job(command, variables_for(path, last_step, is_restart=is_restart), log) as job:
-        ending = _follow(job, journal, last_step, timeout, say)
-        if ending is Ending.KILLED:
-            _await_saves(job)
-        end = job.end()
-    journal.read_on()
-    return Start(
-        ending=ending,
-        last_step=last_step,
-        began=began,
-        updates=tuple(journal.updates),
-        saves=tuple(sorted(journal.saves)),
-        is_probed=bool(journal.probed),
-        status=end if isinstance(end, int) else None,
-        error=end if isinstance(end, str) else "".join(journal.troubles[:1]),
-        output=last_output(log),
-        is_disturbed=is_disturbed(log),
-    )
+class Runner:
+    """Starts the command again and again, with the logs and journals in ``folder``."""
 
+    def __init__(self, command: Sequence[str], folder: Path, options: Options, say: Callable[[str], None]) -> None:
+        self._command, self._folder, self._timeout, self._say = command, folder, options.timeout, say
+        self._names = iter(NAMES)
+        folder.touch()  # the times of files come from a coarser clock than time.time()
+        self._guard_before = 0 if options.may_overwrite else folder.stat().st_mtime_ns
+        self.leftovers = Leftovers()
 
-def _follow(job: Job, journal: JournalReader, last_step: int, timeout: float, say: Callable[[str], None]) -> Ending:
-    stepped_at = looked_at = said_at = seen_at = time.monotonic()
-    count, said_step, is_unseen = 0, 0, False
-    while True:
-        end, now = job.end(), time.monotonic()
-        has_processes = end is None or bool(job.processes())
-        journal.read_on()  # after those looks, so that no step of an ended job is missed
-        if len(journal.updates) > count:
-            count, stepped_at = len(journal.updates), now
-        if now - looked_at > LOOK_EVERY and not count:
-            looked_at, is_unseen = now, any(pid not in journal.probed and has_torch(pid) for pid in job.processes())
-        if not is_unseen or count:
-            seen_at = now
-        step = min(journal.steps.values(), default=0)
-        if step > said_step and (not said_step or now - said_at > SAY_EVERY):
-            say(f"  step {step} of {last_step}")
-            said_step, said_at = step, now
-        watch = Watch(
-            world=journal.updates[-1].world if count else 1,
-            ranks_at_end=sum(one >= last_step for one in journal.steps.values()),
-            end=end,
-            has_processes=has_processes,
-            has_trouble=bool(journal.troubles),
-            seconds_without_step=now - stepped_at,
-            seconds_unseen=now - seen_at,
+    def run(self, goal: Goal) -> Start:
+        """Run the command, and kill it at its goal."""
+        name = next(self._names)
+        self._say(f"{name.capitalize()} start: {_describe(goal)}.")
+        log, path = self._folder / f"{name}.log", self._folder / f"{name}.journal"
+        journal, began = JournalReader(path, self.leftovers), time.monotonic()
+        variables = variables_for(
+            path, guard_before=self._guard_before, to_interrupt=goal.to_interrupt, is_restart=name != NAMES[0]
         )
-        if ending := ending_of(watch, timeout):
-            return ending
-        time.sleep(POLL)
+        with Job(self._command, variables, log) as job:
+            ending, last_step = self._follow(job, journal, goal)
+            if ending is Ending.KILLED:
+                _await_saves(job)
+            end = job.end()
+        journal.read_on()
+        incomplete = journal.interruption.step if journal.interruption else math.inf
+        return Start(
+            name=name,
+            ending=Ending.GUARDED if journal.guarded else ending,
+            last_step=max(last_step, goal.steps),
+            is_step_chosen=bool(goal.steps),
+            began=began,
+            updates=tuple(journal.updates),
+            saves=tuple(step for step in journal.saves if step < incomplete),
+            full_saves=tuple(step for step in journal.full_saves if step < incomplete),
+            saves_in_place=journal.saves_in_place,
+            has_written=journal.has_written,
+            interruption=journal.interruption,
+            has_graph=journal.has_graph,
+            is_probed=bool(journal.probed),
+            status=end if isinstance(end, int) else None,
+            error=end if isinstance(end, str) else next(iter(journal.guarded + journal.troubles), ""),
+            output=last_output(log),
+            is_disturbed=is_disturbed(log),
+        )
+
+    def _follow(self, job: Job, journal: JournalReader, goal: Goal) -> tuple[Ending, int]:
+        """Return why the start is over, and its last step."""
+        stepped_at = looked_at = seen_at = time.monotonic()
+        pacer, count, is_unseen = _Pacer(journal, goal, self._say), 0, False
+        while True:
+            end, now = job.end(), time.monotonic()
+            has_processes = end is None or bool(job.processes())
+            journal.read_on()  # after those looks, so that no step of an ended job is missed
+            for update in journal.updates[count:]:
+                pacer.take(update)
+                count, stepped_at = count + 1, now
+            if now - looked_at > LOOK_EVERY and not count:
+                looked_at, is_unseen = now, any(pid not in journal.probed and has_torch(pid) for pid in job.processes())
+            if not is_unseen or count:
+                seen_at = now
+            watch = Watch(
+                world=journal.updates[-1].world if count else 1,
+                ranks_at_end=sum(step >= pacer.last_step for step in journal.steps.values()),
+                end=end,
+                has_processes=has_processes,
+                has_trouble=bool(journal.troubles),
+                is_guarded=bool(journal.guarded),
+                is_interrupted=journal.interruption is not None,
+                seconds_without_step=now - stepped_at,
+                seconds_unseen=now - seen_at,
+            )
+            if ending := ending_of(watch, self._timeout):
+                return ending, pacer.progress.step
+            pause(now - stepped_at)
+
+
+class _Pacer:
+    """Lets the job make one step after the other. So all ranks stop after the same step, however fast they are."""
+
+    def __init__(self, journal: JournalReader, goal: Goal, say: Callable[[str], None]) -> None:
+        self._journal, self._goal, self._say = journal, goal, say
+        self._said_at = 0.0
+        self.progress = Progress()
+        self.last_step = math.inf
+
+    def take(self, update: Update) -> None:
+        if update.step <= self.progress.step:
+            return
+        self.progress = self.progress.after(update, self._goal)
+        saves = self._journal.full_saves if self._goal.needs_optimizer else self._journal.saves
+        if is_last := is_reached(self._goal, self.progress, saves):
+            self.last_step = update.step
+        else:
+            self._journal.open_gate(update.step)
+        if is_last or self.progress.seconds - self._said_at > SAY_EVERY:
+            self._said_at = self.progress.seconds
+            self._say(f"  step {update.step}, " + (f"saved after step {saves[-1]}" if saves else "no save yet"))
+
+
+def _describe(goal: Goal) -> str:
+    if goal.interrupts_save:
+        return "it is killed during its next save"
+    if goal.awaits_save:
+        return "it is killed a few steps after a save" + " in the next epoch" * goal.awaits_epoch
+    return f"it is killed after {goal.steps} steps"
 
 
 def _await_saves(job: Job) -> None:
-    """A thread may still write the checkpoint. The drill tests the resume, and not a kill during a save."""
+    """A thread may still write the checkpoint. Only an interruption is meant to damage one."""
     deadline, before = time.monotonic() + LONGEST_SAVE, -1
     while time.monotonic() < deadline:
         written = sum(map(bytes_written, job.processes()))

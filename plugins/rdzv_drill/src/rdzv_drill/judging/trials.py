@@ -1,0 +1,169 @@
+"""The course of a drill: which starts it makes, and what it leaves untried."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from os.path import basename
+
+from rdzv_drill.judging import findings, results
+from rdzv_drill.judging.epochs import epoch_length, epoch_starts
+from rdzv_drill.judging.findings import Finding, Outcome, Result, Untried, Verdict, worst_of_each_part
+from rdzv_drill.judging.goals import Goal, repeating
+from rdzv_drill.judging.history import joined, without_warm_up
+from rdzv_drill.judging.starts import Ending, Start
+from rdzv_drill.judging.verdict import judge, obstacle
+
+SECOND_RESUME, KILL_IN_SAVE, NEW_EPOCH = TRIALS = "second resume", "kill during a save", "epoch change"
+
+NEAR = 200
+"""A later start makes at most twice the steps of the first, and this many more."""
+
+Run = Callable[[Goal], Start]
+"""Starts the job, and kills it at its goal."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """What the user has chosen."""
+
+    kill_at: int | None = None
+    timeout: float = 600.0
+    is_quick: bool = False
+    may_overwrite: bool = False
+
+
+def run_trials(run: Run, options: Options) -> Verdict:
+    """Make up to five starts. The first one that does not pass ends the drill."""
+    first = run(Goal(steps=options.kill_at) if options.kill_at else Goal(awaits_save=True))
+    return obstacle(first) or _Trials(run, options, first).verdict()
+
+
+class _Trials:
+    """Each start is the test of the kill before it, and runs on to prepare the next kill."""
+
+    def __init__(self, run: Run, options: Options, first: Start) -> None:
+        self._run, self._options = run, options
+        self._first = self._last = self._history = first
+        self._most_steps = 2 * first.last_step + NEAR
+        self._epoch_length = epoch_length(first.of_one_rank())
+        self._verdicts: list[Verdict] = []
+        self._resumed_after: list[int] = []
+        self._rows: list[Finding] = []
+
+    def verdict(self) -> Verdict:
+        self._try_all()
+        last, rows = self._verdicts[-1], worst_of_each_part(self._rows)
+        rows.sort(key=lambda row: row.part in TRIALS)
+        untried = self._untried() if last.outcome is Outcome.RIGHT else ()
+        return replace(last, findings=tuple(rows), cost=self._verdicts[0].cost, not_tried=untried)
+
+    def _try_all(self) -> None:
+        trial = None
+        for goal, prepared in self._course():
+            if not self._restart(trial, goal):
+                return
+            trial = prepared
+
+    def _course(self) -> Iterator[tuple[Goal, str | None]]:
+        """Yield the goal of each restart, and the trial that its kill prepares.
+
+        The epoch comes last, because the job may end with it. But nothing can follow a kill that destroys the only
+        checkpoint.
+        """
+        if self._options.is_quick:
+            yield repeating(self._history), None
+            return
+        yield self._until_save(), SECOND_RESUME
+        if is_epoch_first := self._last.saves_in_place and self._needs_epoch():
+            yield replace(self._until_save(), awaits_epoch=True), NEW_EPOCH
+        yield replace(self._until_save(), interrupts_save=True), KILL_IN_SAVE
+        if not self._last.interruption:
+            return
+        yield replace(self._until_save(), awaits_epoch=self._needs_epoch()), NEW_EPOCH
+        if not is_epoch_first and not self._has_tried(NEW_EPOCH) and self._has_new_epoch(self._history.checkpoints[-1]):
+            yield repeating(self._history), None
+
+    def _until_save(self) -> Goal:
+        goal = repeating(self._history)
+        return replace(goal, awaits_save=True, most_steps=self._most_steps, most_seconds=self._options.timeout)
+
+    def _restart(self, trial: str | None, goal: Goal) -> bool:
+        """Make a start and judge it. Return whether it has passed, and has left something new to resume from."""
+        before, start = self._last, without_warm_up(self._history, self._run(goal))
+        verdict = judge(self._history, start, proven_steps=before.steps if before.interruption else 0)
+        if trial and verdict.outcome is not Outcome.RIGHT:
+            verdict = _failed(trial, verdict, before)
+        self._last = start
+        self._verdicts.append(verdict)
+        self._rows += verdict.findings
+        if verdict.outcome is not Outcome.RIGHT or not verdict.cost:
+            return False
+        self._note_pass(trial, verdict.cost.resumed_after)
+        if has_saved := bool(start.full_saves if goal.needs_optimizer else start.saves):
+            self._history = joined(self._history, start, verdict.cost.resumed_after)
+        return start.ending is Ending.KILLED and (has_saved or start.interruption is not None)
+
+    def _note_pass(self, trial: str | None, resumed_after: int) -> None:
+        """What was tried depends on the checkpoint that the job has chosen."""
+        self._resumed_after.append(resumed_after)
+        passed = {
+            SECOND_RESUME: resumed_after > self._resumed_after[0],
+            KILL_IN_SAVE: trial == KILL_IN_SAVE,
+            NEW_EPOCH: self._has_new_epoch(resumed_after),
+        }
+        ranks = tuple(self._first.by_rank())
+        self._rows += [Finding(part=part, result=Result.RESTORED, ranks=ranks) for part in TRIALS if passed[part]]
+
+    def _has_new_epoch(self, checkpoint: int) -> bool:
+        """Whether an epoch has ended between the first resume and the checkpoint after this step."""
+        starts = epoch_starts(self._history.of_one_rank())
+        return any(self._resumed_after[0] <= update.step - 1 <= checkpoint for _, update in starts)
+
+    def _needs_epoch(self) -> bool:
+        """Whether no checkpoint follows the end of an epoch yet, and such an end is near."""
+        checkpoint, length = self._history.checkpoints[-1], self._epoch_length
+        return bool(length and -checkpoint % length <= NEAR and not self._has_new_epoch(checkpoint))
+
+    def _has_tried(self, part: str) -> bool:
+        return any(row.part == part for row in self._rows)
+
+    def _untried(self) -> tuple[Untried, ...]:
+        untried = [Untried(what=trial, how=self._how_to_try(trial)) for trial in TRIALS if not self._has_tried(trial)]
+        if not self._has_tried(results.PART):
+            untried.append(Untried(what=results.PART, how=findings.HOW_TO_REPEAT))
+        if not any(one.survey for one in self._first.updates if one.step == self._resumed_after[0] + 1):
+            untried.append(findings.OTHER_TENSORS)
+        if self._first.has_graph:
+            untried.append(findings.GRAPHS)
+        return (*untried, findings.WORLD_SIZE)
+
+    def _how_to_try(self, trial: str) -> str:
+        if self._options.is_quick:
+            return "Run the drill without --quick."
+        if trial == NEW_EPOCH and not self._epoch_length:
+            return "No DataLoader shows where an epoch ends. Set --kill-at two steps after the end of one."
+        if self._last.ending is Ending.EXITED and not self._last.status:
+            return "The job finished too soon. Let it train for longer."
+        if trial == NEW_EPOCH and self._epoch_length:
+            return f"Use a smaller dataset, or --kill-at={self._epoch_length + 2}."
+        if trial == KILL_IN_SAVE and self._last.saves:
+            return "The drill saw no file that it could interrupt. Save with torch.save() to a local path."
+        return "The job did not save and load a further checkpoint in time. Save more often, or raise --timeout."
+
+
+def _failed(trial: str, verdict: Verdict, before: Start) -> Verdict:
+    """Say which trial a start has not passed."""
+    verdict = replace(verdict, reason=f"{verdict.reason} That was after the {trial}.")
+    if verdict.outcome is Outcome.UNKNOWN:
+        return verdict
+    fault = next(row for row in verdict.findings if row.result is Result.NOT_RESTORED)
+    if not before.interruption:
+        row = replace(fault, part=trial, detail="only the earlier resumes were correct", remedy=None)
+        return replace(verdict, findings=(*verdict.findings, row))
+    name = basename(before.interruption.path)
+    row = replace(fault, part=trial, detail=f"with {name} incomplete: {fault.detail}", remedy=findings.ATOMIC)
+    if before.interruption.is_in_place:  # as in most scripts, PyTorch's own examples among them
+        reason = f"But a kill during a save destroys {name}, because the script overwrites it in place."
+        return Verdict(outcome=Outcome.RIGHT, reason=reason, findings=(replace(row, result=Result.REMARK),))
+    return replace(verdict, findings=(row,))

@@ -1,0 +1,149 @@
+"""Lists the tensors of the whole process. That is slow, so it happens only after a start, a load and a save."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch.utils.weak import WeakIdKeyDictionary
+
+from .fingerprints import leaves, numbers_of, of_value
+from .heap import instances
+from .records import Held, Role
+from .states import States, parameters_of
+
+STEPS = 2
+"""One survey shows the state before a step, and the next one shows the result."""
+
+LATEST_LOAD = 100
+"""A load after this step is part of the training, as for a target network."""
+
+Slot = tuple[int, str]
+"""The id of a module and the name of its tensor; or the id of a tensor outside modules, and no name."""
+
+
+class Surveys:
+    """Of one process."""
+
+    def __init__(self, states: States) -> None:
+        self._states = states
+        self._steps_left, self._saved_at = STEPS, 0
+        self._found: dict[Slot, Held] = {}
+        self._buffers: dict[Slot, set[str]] = defaultdict(set)
+        self._called: set[int] = set()
+        self._grad_modes: set[bool] = set()
+        self._first_values: Any = WeakIdKeyDictionary()
+
+    @property
+    def is_beginning(self) -> bool:
+        """Whether this is the first step after a start, a load or a save."""
+        return self._steps_left == STEPS
+
+    def note_load(self, step: int) -> None:
+        """Survey the next steps, and read the buffers again."""
+        if step <= LATEST_LOAD and not self._saved_at:
+            self._steps_left = STEPS
+            self._grad_modes.clear()
+
+    def note_save(self, step: int) -> None:
+        """Survey the next steps."""
+        if step > self._saved_at:
+            self._steps_left, self._saved_at = STEPS, step
+            self._read_buffers()
+
+    def note_call(self, module: Any) -> None:
+        """Call this before a forward pass, which may change buffers. A compiled function has no module."""
+        if self._steps_left and module is not None and id(module) not in self._called:
+            self._called.update(map(id, module.modules()))
+        if self.is_beginning and torch.is_grad_enabled() not in self._grad_modes:
+            self._grad_modes.add(torch.is_grad_enabled())
+            self._read_buffers()
+
+    def read(self, optimizer: Any) -> None:
+        """Take the fingerprints before an update."""
+        if not self._steps_left:
+            return
+        self._found = {}
+        for owner, name, tensor, role in self._tensors(optimizer):
+            with suppress(Exception):  # such as lazy and fake tensors, which have no values
+                self._found[id(owner), name] = self._describe(owner, name, tensor, role)
+
+    def take(self) -> tuple[Held, ...]:
+        """Return the survey of the step that ends; empty if it has none."""
+        survey = tuple(
+            replace(held, is_used=slot[0] in self._called, earlier=tuple(self._buffers[slot]))
+            for slot, held in self._found.items()
+        )
+        self._steps_left = max(0, self._steps_left - 1)
+        self._found, self._buffers, self._called, self._grad_modes = {}, defaultdict(set), set(), set()
+        return survey
+
+    def _read_buffers(self) -> None:
+        for module in instances(_is_module):
+            for name, buffer in _members(module, "_buffers"):
+                with suppress(Exception):
+                    self._buffers[id(module), name].add(of_value(buffer))
+
+    def _tensors(self, optimizer: Any) -> Iterator[tuple[Any, str, Any, Role]]:
+        """Yield the owner, the name, the tensor and its role."""
+        weights = parameters_of(optimizer)
+        yield from ((one, "", one, Role.TRAINED) for one in weights)
+        objects = instances(lambda kind: _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor"))
+        loose = {id(one): one for one in objects if isinstance(one, torch.Tensor) and not self._states.is_trained(one)}
+        for module in (one for one in objects if _is_module(type(one))):
+            for name, buffer in _members(module, "_buffers"):
+                loose.pop(id(buffer), None)
+                is_saved = name not in vars(module).get("_non_persistent_buffers_set", ())
+                yield module, name, buffer, Role.BUFFER if is_saved else Role.CACHE
+            for name, parameter in _members(module, "_parameters"):
+                loose.pop(id(parameter), None)
+                if not self._states.is_trained(parameter):
+                    yield module, name, parameter, Role.COPY
+        for other in leaves([[one.grad, optimizer.state.get(one)] for one in weights]):
+            loose.pop(id(other), None)
+        yield from ((one, "", one, Role.COPY) for one in _averages_among(list(loose.values()), weights))
+
+    def _describe(self, owner: Any, name: str, tensor: Any, role: Role) -> Held:
+        value, is_float = of_value(tensor), tensor.is_floating_point()
+        return Held(
+            name=f"{type(owner).__name__}.{name}" if name else f"a tensor of shape {list(tensor.shape)}",
+            role=role,
+            value=value,
+            has_changed=self._first_values.setdefault(owner, {}).setdefault(name, value) != value,
+            is_snapshot=role is Role.COPY and self._states.has_seen(value),
+            numbers=tuple(numbers_of(tensor).nan_to_num().tolist()) if is_float else (),
+            epsilon=torch.finfo(tensor.dtype).eps if is_float else 0.0,
+            is_on_cpu=tensor.is_cpu,
+        )
+
+
+def _is_module(kind: type) -> bool:
+    return torch.nn.Module in kind.__mro__
+
+
+def _members(module: Any, table: str) -> list[tuple[str, Any]]:
+    return [(name, one) for name, one in vars(module).get(table, {}).items() if one is not None]
+
+
+def _averages_among(tensors: list[Any], weights: list[Any]) -> list[Any]:
+    """An average has the shape of a weight, and points in a similar direction.
+
+    A batch or a gradient may do so by chance, but not for most of the model's shapes.
+    """
+    by_shape, found = defaultdict(list), []
+    for weight in weights:
+        if weight.numel() > 1:
+            by_shape[weight.shape].append(weight)
+    samples: dict[object, Any] = {}
+    for tensor in tensors:
+        with suppress(Exception):
+            if (shape := tensor.shape) in by_shape and tensor.is_floating_point():
+                if shape not in samples:
+                    samples[shape] = torch.stack([numbers_of(weight) for weight in by_shape[shape]])
+                if torch.cosine_similarity(samples[shape], numbers_of(tensor)[None]).max() > 0.5:
+                    found.append(tensor)
+    return found if 2 * len({one.shape for one in found}) > len(by_shape) else []

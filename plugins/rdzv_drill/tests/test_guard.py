@@ -1,0 +1,61 @@
+"""Which old files the guard protects, and from what."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from rdzv_drill.drill import drill_in
+from rdzv_drill.judging.findings import Outcome
+from rdzv_drill.judging.trials import Options
+from rdzv_drill.probe.files import is_checkpoint
+
+ARCHIVE = b"PK..archive/data.pkl"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "expected"),
+    [
+        ("out/model_best.pth.tar", b"", True),
+        ("out/7.pt", ARCHIVE + b"head.weight", True),
+        ("out/mine", ARCHIVE + b"param_groups", True),
+        ("cache/mine.pt", ARCHIVE + b"param_groups", True),
+        ("out/__0_0.distcp", b"", True),
+        ("checkpoint-10/trainer_state.json", b"{}", True),
+        ("checkpoint-10/train.log", b"head.weight", False),
+        ("checkpoints/config.json", b"{}", False),
+        ("out/checkpoint.pt.log", b"", False),
+        ("out/features.pt", ARCHIVE, False),
+        ("out/test_tokens.bin", b"", False),
+        ("cache/model_inputs.pkl", b"", False),
+    ],
+)
+def test_what_is_a_checkpoint(name, content, expected, tmp_path):
+    (file := tmp_path / name).parent.mkdir()
+    file.with_name("other.pt").touch()
+    file.write_bytes(content)
+    assert is_checkpoint(str(file)) is expected
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        "open('out/last.ckpt', 'wb')",
+        "os.remove('last.ckpt', dir_fd=os.open('out', 0))",
+        "open('new', 'w'); os.replace('new', 'out/last.ckpt')",
+        "shutil.rmtree('out')",
+    ],
+)
+def test_the_job_ends_before_it_destroys_an_old_checkpoint(action, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("out").mkdir()
+    for file in map(Path, ("out/last.ckpt", "out/train.log")):
+        file.write_text("old")
+        os.utime(file, (1, 1))
+    program = f"import os, shutil; open('out/train.log', 'w').write('new'); {action}"
+    verdict = drill_in(tmp_path, [sys.executable, "-c", program], Options())
+    assert verdict.outcome is Outcome.UNKNOWN
+    assert f"{tmp_path}/out/last.ckpt, which is older than the drill" in verdict.reason
+    assert (Path("out/last.ckpt").read_text(), Path("out/train.log").read_text()) == ("old", "new")
