@@ -115,7 +115,7 @@ TABLE = {
     "a weight that rarely moves": ({"moved": lambda n: str(n % 2)}, {"moved": "0"}, RIGHT, ""),
     "a different result": (result(0), result(0.05), WRONG, "step 3 changes the weights differently"),
     "the rounding of a GPU": (result(0, is_on_cpu=False), result(0.05), RIGHT, "step result restored"),
-    "the rounding of bf16": (result(0, epsilon=2**-7), result(0.15), RIGHT, "step result restored"),
+    "the rounding of bf16": (result(0, epsilon=2**-7), result(0.125), RIGHT, "step result restored"),
     "one noisy number": (result(0, 0, 0), result(0, 0, 2), RIGHT, "step result restored"),
     "a result with dropout": (result(0) | DROPOUT, result(1) | OTHER, RIGHT, "random numbers remark"),
     "dropout": ({**DRAWN, "drawn": ()}, {**OTHER, "drawn": ()}, RIGHT, "random numbers remark those of torch differ"),

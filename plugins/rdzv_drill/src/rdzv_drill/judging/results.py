@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from itertools import pairwise
@@ -48,8 +49,9 @@ def compare_decay(replay: Replay) -> Iterator[Finding]:
 
 def _share(before: Sequence[Held], after: Sequence[Held]) -> float | None:
     """Return None unless most numbers have moved by the same share."""
+    before, after = _only_in(before, after), _only_in(after, before)
     shares = []
-    for average in _changed(Role.COPY, before, after):
+    for average in _sample(Role.COPY, after):
         weight = _nearest(average, [one for one in after if one.role is Role.TRAINED])
         numbers = zip(_same_in(before, average), average.numbers, weight, strict=False)
         shares += [(new - old) / (target - old) for old, new, target in numbers if target != old]
@@ -83,8 +85,9 @@ def compare_result(replay: Replay) -> Iterator[Finding]:
     if len(replay.surveys) < 2:
         return
     (before, _), (after, again) = replay.surveys
+    before, after = _only_in(before, after), _only_in(after, before)
     for role, what in ((Role.TRAINED, "the weights"), (Role.COPY, "an average of the weights")):
-        if votes := [vote for one in _changed(role, before, after) for vote in _votes(one, before, again)]:
+        if votes := [vote for one in _sample(role, after) for vote in _votes(one, before, again)]:
             detail = f"step {replay.pairs[0][0].step} changes {what} differently, although its inputs are the same"
             yield check(PART, 2 * sum(votes) >= len(votes), detail, findings.RESULT)
 
@@ -94,14 +97,18 @@ def _votes(result: Held, before: Sequence[Held], again: Sequence[Held]) -> Itera
     share = EXACT if result.is_on_cpu and result.epsilon < 1e-6 else ROUGH
     for old, new, repeated in zip(_same_in(before, result), result.numbers, _same_in(again, result), strict=False):
         if old != new:
-            yield abs(repeated - new) <= share * abs(new - old) + 2 * result.epsilon * abs(new)
+            yield abs(repeated - new) <= share * abs(new - old) + result.epsilon * abs(new)
 
 
-def _changed(role: Role, before: Sequence[Held], after: Sequence[Held]) -> list[Held]:
-    """Return a sample of the tensors that a step has changed."""
-    old = {one.value for one in before}
-    changed = [one for one in after if one.role is role and one.value not in old and not one.is_snapshot]
-    return changed[:: len(changed) // MOST_TENSORS + 1]
+def _only_in(survey: Sequence[Held], other: Sequence[Held]) -> list[Held]:
+    """Return the tensors whose values the other survey lacks. A copy that lies in both hides none."""
+    surplus = Counter((one.role, one.value) for one in survey) - Counter((one.role, one.value) for one in other)
+    return [one for one in survey if (one.role, one.value) in surplus]
+
+
+def _sample(role: Role, survey: Sequence[Held]) -> list[Held]:
+    tensors = [one for one in survey if one.role is role and not one.is_snapshot]
+    return tensors[:: len(tensors) // MOST_TENSORS + 1]
 
 
 def _same_in(survey: Sequence[Held], held: Held) -> tuple[float, ...]:
