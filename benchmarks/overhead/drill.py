@@ -43,7 +43,8 @@ def measure(width: int, size: float) -> str:
             updates.end(optimizer)
             seconds.append(time.thread_time() - began)
         assert journal.read_text().count('["update"') == STEPS
-    return f"| {2 * layers:,} | {1000 * statistics.median(seconds[2:]):.0f} ms | {1000 * statistics.mean(seconds[:2]):.0f} ms |"
+    usual, with_survey = statistics.median(seconds[2:]), statistics.mean(seconds[:2])
+    return f"| {2 * layers:,} | {1000 * usual:.0f} ms | {1000 * with_survey:.0f} ms |"
 
 
 def main() -> None:
