@@ -65,4 +65,5 @@ ALWAYS_IN_CI = [
     Sequence("sigterm", "same_command", "after_ttl", "two_nodes", "override", "etcd_v2"),
 ]
 ALL = [each for each in map(Sequence._make, product(*AXES.values())) if each.is_possible]
-IN_CI = cover_all_pairs(ALL, begin_with=ALWAYS_IN_CI)
+REQUEUE = Sequence("sigterm", "same_command", "at_once", "one_node", "option", "redis")
+IN_CI = [*cover_all_pairs(ALL, begin_with=ALWAYS_IN_CI), REQUEUE]
