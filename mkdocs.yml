@@ -53,76 +53,70 @@ validation:
   unrecognized_links: warn
 
 not_in_nav: |
-  /docs/decisions/
+  /docs/internals/decisions/
   /examples/
 
 nav:
-  - Start:
-      - All pages: docs/README.md
+  - Manual:
+      - Contents: docs/README.md
       - Overview: README.md
-      - docs/first-job.md
-      - docs/resumable.md
-      - Drill your script: plugins/rdzv_drill/README.md
-      - docs/concepts.md
       - docs/install.md
-      - docs/from-torch.md
-  - Guides:
-      - Launch jobs:
-          - docs/torchrun.md
-          - docs/slurm.md
-          - docs/kubernetes.md
-          - docs/launchers.md
-          - docs/python.md
-          - examples/two_nodes.md
-      - Survive faults:
-          - docs/restarts.md
-          - docs/preemption.md
-          - docs/hangs.md
-          - docs/bad-hosts.md
-          - docs/faster-restarts.md
-      - Run a cluster:
-          - docs/scale.md
-          - docs/network.md
-          - docs/slow-stores.md
-          - docs/gpus.md
-          - SECURITY.md
-          - docs/compatibility.md
-  - docs/troubleshooting.md
-  - Reference:
-      - docs/options.md
+      - docs/tutorial.md
+      - docs/resumable.md
+      - docs/launchers.md
+      - docs/slurm.md
+      - docs/kubernetes.md
+      - docs/fault-tolerance.md
+      - docs/hangs.md
+      - docs/clusters.md
       - docs/command.md
-      - docs/exit-statuses.md
-      - docs/errors.md
+      - docs/options.md
+      - docs/troubleshooting.md
       - docs/performance.md
+      - docs/from-torch.md
+      - SECURITY.md
       - CHANGELOG.md
-      - Plugins:
-          - plugins/rdzv_folder/README.md
-          - plugins/rdzv_redis/README.md
-          - plugins/rdzv_etcd/README.md
-          - plugins/rdzv_k8s/README.md
-          - plugins/rdzv_c10d/README.md
-          - plugins/rdzv_warm/README.md
-          - plugins/rdzv_health/README.md
-          - plugins/rdzv_dashboard/README.md
-          - plugins/rdzv_otel/README.md
-          - plugins/rdzv_testing/README.md
+  - Plugins:
+      - plugins/rdzv_folder/README.md
+      - plugins/rdzv_redis/README.md
+      - plugins/rdzv_etcd/README.md
+      - plugins/rdzv_k8s/README.md
+      - plugins/rdzv_c10d/README.md
+      - plugins/rdzv_drill/README.md
+      - plugins/rdzv_warm/README.md
+      - plugins/rdzv_health/README.md
+      - plugins/rdzv_dashboard/README.md
+      - plugins/rdzv_otel/README.md
+      - plugins/rdzv_testing/README.md
+  - Extending:
+      - docs/extending/README.md
+      - docs/extending/write-a-backend.md
+      - docs/extending/hooks.md
+      - docs/extending/commands.md
+      - docs/extending/handler.md
+      - docs/extending/torch-names.md
+      - docs/extending/compatibility.md
   - API:
-      - docs/reference/README.md
-      - docs/reference/implementations.md
-      - docs/reference/backends.md
-      - docs/reference/kit.md
-      - docs/reference/hooks.md
-      - docs/reference/worker.md
-      - docs/reference/tools.md
-  - Extend:
-      - docs/write-a-backend.md
-      - docs/hooks.md
+      - docs/extending/reference/README.md
+      - docs/extending/reference/implementations.md
+      - docs/extending/reference/backends.md
+      - docs/extending/reference/kit.md
+      - docs/extending/reference/hooks.md
+      - docs/extending/reference/worker.md
+      - docs/extending/reference/tools.md
   - Internals:
-      - docs/inside-torch.md
-      - docs/protocol.md
-      - docs/wire.md
-      - docs/simulator.md
-      - docs/decisions/README.md
+      - docs/internals/README.md
+      - docs/internals/protocol.md
+      - docs/internals/wire.md
+      - docs/internals/inside-torch.md
+      - docs/internals/supervision.md
+      - docs/internals/hang-detection.md
+      - docs/internals/resume-checks.md
+      - docs/internals/slow-stores.md
+      - docs/internals/simulator.md
+      - docs/internals/gpus.md
+      - docs/internals/decisions/README.md
+      - docs/internals/releasing.md
       - CONTRIBUTING.md
       - benchmarks/README.md
-      - docs/releasing.md
+      - benchmarks/results.md

@@ -7,7 +7,7 @@ The handler uses level 2. :class:`rdzv_core.RegisterCoordination` implements it 
 
 The *register* is one value that all nodes of a run share: it says who is in the current round. A large round also has
 *pages*, which list its members. Each node has a *record*; a node that leaves has a *tombstone* instead for a while.
-The node with the *lease* leads. docs/protocol.md explains them.
+The node with the *lease* leads. docs/internals/protocol.md explains them.
 
 A member raises ``RendezvousConnectionError`` if the store cannot be reached or does not answer, with ``maybe_applied``
 if a write may have reached it, and ``RendezvousStateError`` if the stored data cannot be read. Programming errors pass

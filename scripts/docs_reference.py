@@ -13,7 +13,7 @@ from mkdocs.exceptions import PluginError
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDER = "docs/reference"
+FOLDER = "docs/extending/reference"
 SPHINX_ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):(?=<code>)")
 EARLIER_NAMES = {"ends", "holds_for", "stands"}
 ENTRY = re.compile(r'<h\d id="(rdzv_[\w.]+)"')

@@ -1,4 +1,4 @@
-# Publishes all distributions when a tag such as v0.1.5 is pushed. See docs/releasing.md.
+# Publishes all distributions when a tag such as v0.1.5 is pushed. See docs/internals/releasing.md.
 name: release
 
 on:

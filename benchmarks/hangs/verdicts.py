@@ -6,7 +6,7 @@
     python -m benchmarks.hangs.verdicts --add part1.json part2.json
 
 Needs `make trainers`. Each job has four real launchers with one worker each, and runs to its end. The options are those
-that docs/restarts.md suggests, and no time in them is scaled. Only the programs' pauses are 90 s instead of 600 or
+that the manual suggests, and no time in them is scaled. Only the programs' pauses are 90 s instead of 600 or
 1800. Launchers and workers are forks of a process that has imported the libraries. The exit status is 1 if a healthy
 job was disturbed, an innocent host was drained without need, or fewer than 9 of 10 guilty hosts were named.
 
@@ -192,7 +192,7 @@ def run(jobs: Sequence[tuple[str, str]], seed: int, together: int, logs: Path, *
 
 
 def table(results: Sequence[Result]) -> Iterator[str]:
-    """The lines of the tables in docs/performance.md."""
+    """The lines of the tables in benchmarks/results.md."""
     yield (
         "| job | jobs | restarted | finished | failed as the program's fault | guilty host named | and drained "
         "| innocent hosts named | and drained |"

@@ -4,7 +4,8 @@
 
 The chart shows all jobs in the file of --keep: run it once for each, with --chart docs/recovery.svg.
 
-The variants take turns: torch's own c10d, and Redis with cold and with warm workers. All options have their defaults.
+The variants take turns: torch's own c10d, and Redis with cold and with warm workers.
+All options have their defaults, but torch also runs with its shortest timeouts.
 A phase ends when the last node has ended it. Each column is the run with the median total.
 """
 
@@ -35,7 +36,16 @@ from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import begin_like_a_command
 from tests.jobs.launcher import TRAINERS
 
-VARIANTS = {"c10d": "torch's c10d", "before": "the other checkout", "cold": "rdzv-core", "warm": "with warm workers"}
+VARIANTS = {
+    "c10d": "torch's c10d",
+    "tuned": "torch's c10d, tuned",
+    "before": "the other checkout",
+    "cold": "rdzv-core",
+    "warm": "with warm workers",
+}
+OF_TORCH = {"c10d": "", "tuned": "last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=2"}
+"""The options of torch's variants. It takes whole seconds, and with one attempt a punctual node would count as dead."""
+
 PHASES = {
     "round": "notice, stop, new round",
     "imports": "Python and imports",
@@ -47,7 +57,7 @@ TOTAL, RATE = "total", "steps per second before"
 SCRIPTS = {"mlp": "DDP", "gpt2": "GPT-2", "trainer": "Trainer", "with_lightning": "Lightning"}
 """The files in training/, with their names in the chart."""
 
-NOTE = "The models are small. Warm workers do not save torch.compile: 8.6 CPU seconds for a small GPT."
+NOTE = "A small model on two CPU cores. A real job adds the set-up of NCCL, torch.compile and its checkpoint."
 
 STEPS = 25
 """So many steps give the rate."""
@@ -67,7 +77,8 @@ class Job:
         self._command = [
             str(Path(sys.executable).with_name("torchrun")),
             *("--nnodes=2:3", "--max-restarts=3", "--local-addr=127.0.0.1", "--rdzv-id=recovery"),
-            f"--rdzv-backend={'c10d' if variant == 'c10d' else 'redis'}",
+            f"--rdzv-backend={'c10d' if variant in OF_TORCH else 'redis'}",
+            f"--rdzv-conf={OF_TORCH.get(variant, '')}",
             f"--rdzv-endpoint={endpoint}",
             str(Path(__file__).parents[1] / "support/training" / f"{given.script}.py"),
         ]
@@ -85,7 +96,7 @@ class Job:
             "GLOO_SOCKET_IFNAME": "lo",
             "LOGLEVEL": "INFO",
         }
-        if variant == "c10d":  # otherwise its new workers find the keys of the last round, and often fail
+        if variant in OF_TORCH:  # otherwise its new workers find the keys of the last round, and often fail
             self._environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
 
     def start(self, node: str) -> None:
@@ -181,7 +192,7 @@ def lose_a_node(job: Job) -> Row:
 def measure(variant: str, given: argparse.Namespace) -> Iterator[tuple[str, Row]]:
     """Run one job, and yield each scene with its times. With a spare, the job loses a second node afterwards."""
     with RedisServer() as server, tempfile.TemporaryDirectory() as folder:
-        port = free_port() if variant == "c10d" else server.get_port()
+        port = free_port() if variant in OF_TORCH else server.get_port()
         with closing(Job(folder, variant, f"127.0.0.1:{port}", given)) as job:
             begin(job, port, spare=given.spare)
             name = given.script + " like NCCL" * given.like_nccl
@@ -200,7 +211,12 @@ def medians(runs: dict[str, list[Row]]) -> dict[str, Row]:
 
 def bars_of(scenes: dict[str, dict[str, list[Row]]]) -> dict[str, Row]:
     """Return the median runs of the jobs without a spare, by their names in the chart."""
-    endings = {"c10d": ", torch's c10d", "cold": "", "warm": ", warm"}
+    endings = {
+        "c10d": ", torch's c10d",
+        "tuned": ", torch's c10d, tuned",
+        "cold": ", rdzv-core",
+        "warm": ", rdzv-core, warm",
+    }
     return {
         f"{title}{waits}{ending}": row
         for script, title in SCRIPTS.items()
@@ -220,7 +236,8 @@ def table(scene: str, columns: dict[str, Row]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--variants", nargs="+", choices=["c10d", "cold", "warm"], default=["c10d", "cold", "warm"])
+    usual = [*OF_TORCH, "cold", "warm"]
+    parser.add_argument("--variants", nargs="+", choices=usual, default=usual)
     parser.add_argument("--before", type=read_checkout, metavar="CHECKOUT", help="also measure another version, cold")
     parser.add_argument("--script", choices=SCRIPTS, default="mlp", help="all but mlp need `make programs`")
     parser.add_argument("--like-nccl", action="store_true", help="workers that lose a peer wait, and do not fail")

@@ -1,6 +1,6 @@
 """The time that nodes need to meet, against the delay of the store. All options are the defaults.
 
-    python -m benchmarks.stores.slow_store [--nodes 3] [--delays 0 1 2] [--stores redis] [--chart docs/slow-stores.svg]
+    python -m benchmarks.stores.slow_store [--nodes 3] [--delays 0 1 2] [--stores redis] [--chart SVG]
 
 Each request and each answer is held back for half of the delay. For Redis and etcd, a proxy does that. For a folder,
 each node has a FUSE mount of its own; this needs root and Debian's package python3-fusepy. In `folder` the renames are

@@ -37,7 +37,7 @@ schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=25, gamma=0.5)
 
 
 def samples_of(step):
-    """Return this worker's share of the batch that follows so many steps. The batch is the same in any world."""
+    """Return this rank's sample indices for a step. The global batch does not depend on the world size."""
     epoch, place = divmod(step, len(inputs) // GLOBAL_BATCH)
     order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(epoch))
     return order[place * GLOBAL_BATCH : (place + 1) * GLOBAL_BATCH][rank::world]

@@ -1,4 +1,4 @@
-"""Keeps the names of earlier releases working; docs/compatibility.md lists them. New code needs nothing from here."""
+"""Keeps the names of earlier releases working; docs/extending/compatibility.md lists them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hooks: plugins get events, describe nodes, refuse a join and order ranks. See ``docs/hooks.md``.
+"""Hooks: plugins get events, describe nodes, refuse a join and order ranks. See ``docs/extending/hooks.md``.
 
 A plugin has an entry point in the group ``rdzv_core.hooks``. Its functions have the names of the hooks in
 :mod:`rdzv_core.hooks.specs`, and the decorator :data:`hookimpl`.

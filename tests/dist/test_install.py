@@ -59,7 +59,7 @@ def on_two_nodes(shell: Callable[[str], str], commands: str) -> list[str]:
 def test_other_pages_install_in_one_of_these_ways(page):
     lines = re.findall(r"^\$ (pip install .*\n)", (ROOT / page).read_text(), flags=re.MULTILINE)
     assert lines
-    assert {re.sub("folder|etcd|c10d|drill", "redis", line) for line in lines} <= set(WAYS.values())
+    assert {re.sub("folder|etcd|c10d|drill|testing", "redis", line) for line in lines} <= set(WAYS.values())
 
 
 @pytest.mark.needs_history

@@ -1,4 +1,4 @@
-"""The code of docs/python.md, run twice in one process as the cells of a notebook are."""
+"""The manual's code for launches from Python, run twice in one process as the cells of a notebook are."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import pytest
 
 from rdzv_core.kit.servers import free_port
 
-PAGE = Path(__file__).parents[2] / "docs" / "python.md"
+PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("launchers.md", "extending/handler.md")]
 
 
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(200)
 def test_the_cells_can_be_run_again(tmp_path):
-    cells = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL)
+    cells = re.findall(r"^```python\n(.*?)^```", "".join(map(Path.read_text, PAGES)), flags=re.MULTILINE | re.DOTALL)
     assert len(cells) == 4
     program = tmp_path / "notebook.py"
     program.write_text("\n".join(cells * 2).replace("29400", str(free_port())))

@@ -1,4 +1,4 @@
-"""Real trainers resume after a change of the members, and warn as ``docs/resumable.md`` shows."""
+"""Real trainers resume after a change of the members, and warn as ``docs/internals/resume-checks.md`` shows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.xdist_group("trainers"),
 ]
 
-PAGE = Path(__file__).parents[2] / "docs" / "resumable.md"
+PAGE = Path(__file__).parents[2] / "docs/internals/resume-checks.md"
 LAST_LINE = "The training of run '{}' has skipped about {} samples after a restart. See docs/resumable.md."
 
 COMMON = """

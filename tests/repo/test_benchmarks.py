@@ -74,7 +74,9 @@ def test_each_benchmark_has_a_smallest_size_and_is_in_the_readme():
 
 
 def test_commands_name_benchmarks_that_exist():
-    texts = "".join(path.read_text() for path in (ROOT / "Makefile", *ROOT.glob("docs/**/*.md")))
+    texts = "".join(
+        path.read_text() for path in (ROOT / "Makefile", *ROOT.glob("benchmarks/*.md"), *ROOT.glob("docs/**/*.md"))
+    )
     assert set(re.findall(r"-m benchmarks\.([\w.]+)", texts)) <= set(SMALLEST)
 
 

@@ -1,4 +1,4 @@
-"""The pages on options and errors say what the code says, or the build is red.
+"""The pages say what the code says, or the build is red.
 
 ``make accept`` writes anew the tables of options,
 and the backend that the guide shows.
@@ -7,7 +7,6 @@ and the backend that the guide shows.
 from __future__ import annotations
 
 import re
-import sys
 from functools import reduce
 from importlib import import_module
 from pathlib import Path
@@ -18,14 +17,12 @@ from rdzv_core import discovery
 from rdzv_core.options import HANDLER_OPTIONS, Option, option_table
 from rdzv_core.options.plugins import WARM_WORKERS
 from tests.generated import is_accepting
-from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "options.md"
-OPTIONS = PAGE.read_text()
-ERRORS = (ROOT / "docs" / "errors.md").read_text()
 PAGES = sorted(
-    [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("plugins/*/README.md")]
+    page
+    for where in ("*.md", "docs/*.md", "docs/*/*.md", "examples/*.md", "plugins/*/README.md")
+    for page in ROOT.glob(where)
 )
 TABLE = re.compile(r"<!-- table of ([^>]+) -->\n(.*?)<!-- end -->", flags=re.DOTALL)
 """A table names a declaration. If names of options follow, it has only these, in that order."""
@@ -58,12 +55,15 @@ def test_the_tables_of_options_are_those_of_the_declarations():
 
 
 def test_the_guide_shows_the_backend_that_new_backend_writes():
-    guide, template = ROOT / "docs" / "write-a-backend.md", ROOT / "plugins/rdzv_testing/src/rdzv_testing/template"
+    guide, template = (
+        ROOT / "docs/extending/write-a-backend.md",
+        ROOT / "plugins/rdzv_testing/src/rdzv_testing/template",
+    )
     before, start, rest = guide.read_text().partition("```python file=rdzv_mystore.py\n")
     now = before + start + (template / "level1" / "rdzv_mystore.py").read_text() + "```\n" + rest.partition("```\n")[2]
     if is_accepting():
         guide.write_text(now)
-    assert guide.read_text() == now, "docs/write-a-backend.md shows another backend; run `make accept`"
+    assert guide.read_text() == now, "docs/extending/write-a-backend.md shows another backend; run `make accept`"
 
 
 def test_all_declarations_have_a_table():
@@ -86,32 +86,10 @@ def test_all_declarations_have_a_table():
 def test_options_that_a_text_speaks_of_exist():
     known = {option.name for where in TABLES for option in declared(where)}
     known |= {alias for option in HANDLER_OPTIONS for alias in option.aliases}
-    for page, text in (("options.md", OPTIONS), ("errors.md", ERRORS)):
-        spoken = set(re.findall(r"`([a-z]+(?:_[a-z]+)*_(?:timeout|interval|attempt|delay|ttl|hint))`", text))
-        assert spoken
-        assert spoken <= known, f"docs/{page} speaks of {spoken - known}"
-
-
-def error_classes() -> set[str]:
-    """The errors that reach users. Those of the HTTP client reach only plugins, and are in the reference."""
-    sources = [path.read_text() for path in FILES.values() if path.parent.name != "http"]
-    return {name for source in sources for name in re.findall(r"^class ([A-Z]\w*Error)\b", source, flags=re.MULTILINE)}
-
-
-def test_every_error_has_its_section_and_no_other():
-    sections = re.findall(r"^## `(\w+)`\n\n(.+?)(?=^## |\Z)", ERRORS, flags=re.MULTILINE | re.DOTALL)
-    assert {name for name, _ in sections} == error_classes()
-    assert len(sections) == len({name for name, _ in sections})
-
-
-def test_the_overview_of_errors_is_true():
-    rows = re.findall(r"^\| \[`(\w+)`\]\(#(\w+)\) \| `(\w+)` \|", ERRORS, flags=re.MULTILINE)
-    assert {name for name, _, _ in rows} == error_classes()
-    homes = ("rdzv_core.errors", "rdzv_core.options", "rdzv_core.discovery")
-    for name, anchor, base in rows:
-        assert anchor == name.lower()
-        (home,) = [home for home in homes if hasattr(import_module(home), name)]
-        assert getattr(sys.modules[home], name).__bases__[0].__name__ == base
+    manual = "".join(page.read_text() for page in ROOT.glob("docs/*.md"))
+    spoken = set(re.findall(r"`([a-z]+(?:_[a-z]+)*_(?:timeout|interval|attempt|delay|ttl|hint))[`=]", manual))
+    assert spoken
+    assert not spoken - known
 
 
 def found(dotted: str) -> bool:

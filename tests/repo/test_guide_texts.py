@@ -10,7 +10,13 @@ from rdzv_core.errors import see
 from tests.docs.guides.reader import ROOT, blocks, is_shown
 from tests.repo.public import FILES
 
-GUIDES = ("first-job", "preemption", "hangs", "bad-hosts", "faster-restarts", "troubleshooting")
+GUIDES = (
+    "docs/tutorial.md",
+    "docs/hangs.md",
+    "docs/resumable.md",
+    "docs/troubleshooting.md",
+    "examples/faults/README.md",
+)
 SOURCES = "".join(path.read_text() for path in FILES.values())
 
 
@@ -20,6 +26,30 @@ def test_each_entry_that_an_error_names_exists():
     for symptom in symptoms:
         ((entry, page),) = re.findall(r'"(.+)" in (\S+)\.$', see(symptom))
         assert f"\n## {entry}\n" in (ROOT / page).read_text()
+
+
+def test_each_page_that_the_sources_name_exists():
+    assert not [page for page in re.findall(r"docs/[\w/-]+\.md", SOURCES) if not (ROOT / page).exists()]
+
+
+@pytest.mark.parametrize(
+    ("page", "place"),
+    [
+        ("launchers", "RDZV_OVERRIDE"),
+        ("resumable", "\n## Checkpoints\n"),
+        ("resumable", "\n## Random numbers\n"),
+        ("resumable", 'id="the-place-in-the-data"'),
+    ],
+)
+def test_what_released_messages_point_to_is_still_there(page, place):
+    assert place in (ROOT / f"docs/{page}.md").read_text()
+
+
+def test_each_log_on_fault_tolerance_is_from_a_guide_that_is_run():
+    logs = [block.text for block in blocks("docs/fault-tolerance.md") if block.language == "text"]
+    printed = "".join(block.text for guide in GUIDES for block in blocks(guide) if block.title)
+    assert logs
+    assert not [log for log in logs if log not in printed]
 
 
 def test_only_the_helper_names_an_entry_and_always_by_a_literal():
@@ -54,7 +84,7 @@ def test_words_that_the_prose_of_troubleshooting_quotes_are_ours(words):
 @pytest.mark.parametrize("guide", GUIDES)
 def test_a_guide_shows_no_command_or_output_that_is_not_run(guide):
     """``tests/dist`` tests the ways to install."""
-    not_run = [b.text for b in blocks(f"docs/{guide}.md") if not b.title and b.language in ("console", "text")]
+    not_run = [b.text for b in blocks(guide) if not b.title and b.language in ("console", "text")]
     assert not [text for text in not_run if not re.fullmatch(r"\$ pip install .*\n", text)]
 
 

@@ -63,8 +63,9 @@ def test_only_the_page_on_performance_reports_benchmarks():
     assert reporting == [ROOT / "docs" / "performance.md"]
 
 
-def test_the_readme_says_how_large_the_core_is():
-    rows = re.findall(r"^\| `(.*?)` \| .* \| ([\d,]+) \|$", README, flags=re.MULTILINE)
+def test_the_architecture_says_how_large_the_core_is():
+    page = (ROOT / "docs/internals/README.md").read_text()
+    rows = re.findall(r"^\| `(.*?)` \| .* \| ([\d,]+) \|$", page, flags=re.MULTILINE)
     counted: Counter[str] = Counter()
     for path in FILES.values():
         counted["plugins/builtin" if "builtin" in path.relative_to(ROOT).parts else "rdzv_core"] += len(

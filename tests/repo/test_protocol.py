@@ -1,4 +1,4 @@
-"""docs/protocol.md and docs/inside-torch.md say what the code does."""
+"""docs/internals/protocol.md and docs/internals/inside-torch.md say what the code does."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from rdzv_engine.machine import follow
 from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
-PROTOCOL = (ROOT / "docs" / "protocol.md").read_text()
-TORCHRUN = (ROOT / "docs" / "inside-torch.md").read_text()
+PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
+TORCHRUN = (ROOT / "docs/internals/inside-torch.md").read_text()
 FOLLOW_TABLE = (ROOT / "tests" / "engine" / "machine" / "tables" / "follow.txt").read_text()
 ANSWERS = {kind.__name__ for kind in follow.Answer.__subclasses__()}
 CALLS = {"next_rendezvous()", "shutdown()"}

@@ -9,10 +9,6 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "resumable.md").read_text()
 
 
-def test_the_whole_script_is_the_recipe():
-    assert f'```python title="ddp.py"\n{(ROOT / "examples/recipes/ddp.py").read_text()}```' in PAGE
-
-
 def test_each_fragment_is_a_part_of_the_recipe_that_was_named_before_it():
     """Loops whose body is ``...`` are from no recipe. ``tests/docs/guides`` runs them."""
     fragments = [found for found in re.finditer(r"```python\n(.*?)```", PAGE, re.DOTALL) if " ...\n" not in found[1]]

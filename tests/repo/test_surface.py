@@ -1,7 +1,8 @@
 """What users can import, on record: a change of it shows in the diff of ``surface.txt``.
 
 ``make accept`` writes the record anew. It may grow, but not
-shrink: see docs/compatibility.md. A method may gain a parameter only with ``@gained``, because subclasses override it.
+shrink: see docs/extending/compatibility.md.
+A method may gain a parameter only with ``@gained``, because subclasses override it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 ``python -m tests.simulator --schedules 10000`` plays the schedules of seeds 0 to 9,999. For one that breaks
 an invariant it prints the smallest plan that still does, and what happened in it; ``--seed`` plays one seed again, and
-``--plan`` one plan. See ``docs/simulator.md``.
+``--plan`` one plan. See ``docs/internals/simulator.md``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The protocol of the rendezvous, which is the same on every store. ``docs/protocol.md`` has its rules.
+"""The protocol of the rendezvous, which is the same on every store. ``docs/internals/protocol.md`` has its rules.
 
 This package is private: programs import from ``rdzv_core``. Each folder imports only from those below it:
 

@@ -1,4 +1,4 @@
-"""The protocol's values as bytes: versioned JSON with strict types and limits. ``docs/wire.md`` describes it.
+"""The protocol's values as bytes: versioned JSON with strict types and limits. ``docs/internals/wire.md`` describes it.
 
 A form below declares the limits of each field, and the order in the JSON; the names are those of the dataclasses of
 ``machine``. Any fault in the bytes is a ``RendezvousStateError``. A value that no reader would accept is

@@ -1,4 +1,4 @@
-"""The launcher: all that rdzv-core does inside torchrun. ``docs/inside-torch.md`` lists what torch does there.
+"""The launcher: all that rdzv-core does inside torchrun. See ``docs/internals/inside-torch.md``.
 
 ``entry`` and ``building`` make the ``handler`` that torch calls. Each folder imports only from those below it:
 

@@ -1,4 +1,4 @@
-"""docs/hooks.md agrees with the hooks."""
+"""docs/extending/hooks.md agrees with the hooks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rdzv_core.discovery import HOOKS
 from rdzv_core.hooks import Hooks, specs
 
 ROOT = Path(__file__).parents[3]
-TEXT = (ROOT / "docs" / "hooks.md").read_text()
+TEXT = (ROOT / "docs/extending/hooks.md").read_text()
 SPECS: dict[str, FunctionType] = {
     name: thing for name, thing in vars(specs).items() if inspect.isfunction(thing) and name.startswith("rdzv_")
 }
@@ -29,8 +29,8 @@ def test_the_manager_knows_exactly_these_hooks():
 @pytest.mark.parametrize("name", sorted(SPECS))
 def test_a_hook_is_documented_with_its_signature(name: str):
     signature = str(inspect.signature(SPECS[name])).replace("'", "")
-    assert re.search(rf"^## `{name}`$", TEXT, flags=re.MULTILINE), f"docs/hooks.md has no section on {name}"
-    assert f"{name}{signature}" in TEXT, f"docs/hooks.md does not show {name}{signature}"
+    assert re.search(rf"^## `{name}`$", TEXT, flags=re.MULTILINE), f"docs/extending/hooks.md has no section on {name}"
+    assert f"{name}{signature}" in TEXT, f"docs/extending/hooks.md does not show {name}{signature}"
 
 
 def test_no_section_speaks_of_a_hook_that_is_not_there():
@@ -50,7 +50,7 @@ def test_the_example_works():
     """The first Python block of the page is a whole plugin."""
     source = re.findall(r"^```python\n(.*?)^```", TEXT, flags=re.MULTILINE | re.DOTALL)[0]
     module: dict[str, Any] = {"__name__": "example"}
-    exec(compile(source, "docs/hooks.md", "exec"), module)
+    exec(compile(source, "docs/extending/hooks.md", "exec"), module)
     hooks = Hooks(environ={"RDZV_HOOKS": ""})
     hooks.manager.register(type("Example", (), {k: staticmethod(v) for k, v in module.items() if k in SPECS}))
     hooks.manager.check_pending()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -122,11 +123,11 @@ class Terminal:
 
 
 class Reader:
-    """Works in the empty folder ``job`` below ``folder``. :meth:`close` kills all that it has started."""
+    """Works in ``job`` below ``folder``, which has only the examples. :meth:`close` kills all that it has started."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "job"
-        self.folder.mkdir()
+        shutil.copytree(ROOT / "examples", self.folder / "examples")
         self._mark = uuid.uuid4().hex
         self._terminals: dict[str, Terminal] = {}
 

@@ -15,7 +15,7 @@ from rdzv_core.options import HANDLER_OPTIONS
 
 pytestmark = pytest.mark.needs_torch
 
-PAGE = (Path(__file__).parents[3] / "docs" / "from-torch.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/extending/torch-names.md").read_text()
 PACKAGE = "torch.distributed.elastic.rendezvous"
 MODULES = (
     "c10d_rendezvous_backend",
@@ -80,14 +80,14 @@ def test_every_name_of_torchs_has_its_row():
         return owner in NAMES and hasattr(pkgutil.resolve_name(NAMES[owner][0]), member)
 
     missing = sorted(name for name in public_names() - NAMES.keys() if not is_in_our_class(name))
-    assert not missing, f"docs/from-torch.md does not say what became of {missing}"
+    assert not missing, f"The page does not say what became of {missing}"
 
 
 def test_every_option_of_torchs_has_its_row():
     read = options_read_by_torch()
     assert {"join_timeout", "store_type", "is_host", "rank"} <= read, "the options were not found in torch's source"
     missing = sorted(read - OPTIONS.keys())
-    assert not missing, f"docs/from-torch.md does not say what became of the options {missing}"
+    assert not missing, f"The page does not say what became of the options {missing}"
 
 
 @pytest.mark.parametrize("name", sorted({ours for ours, _ in NAMES.values() if ours}))

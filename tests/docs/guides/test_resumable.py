@@ -15,22 +15,21 @@ PAGE = "docs/resumable.md"
 
 
 def test_the_whole_script_ends_with_the_same_loss_in_any_world(reader):
-    reader.follow(PAGE, "A whole script")
+    reader.follow(PAGE, "The recipes")
     calm, resumed = re.findall(r"step 60: loss (\S+)", "\n".join(reader.terminal("Terminal").lines()))
     assert float(resumed) == pytest.approx(float(calm), abs=2e-4)
 
 
 def test_a_script_without_a_checkpoint_is_warned_of(reader):
-    reader.follow(PAGE, "A round begins at step 0")
+    reader.follow("docs/internals/resume-checks.md", "A round begins at step 0")
 
 
 @pytest.mark.parametrize("number", [0, 1])
 def test_the_loaders_of_the_page_give_the_same_batches_after_a_resume_in_another_world(number, monkeypatch):
     import torch
 
-    (script,) = (block.text for block in blocks(PAGE, "A whole script") if block.title == "ddp.py")
-    samples_of = re.search(r"def samples_of.*?\n\n\n", script, re.DOTALL)[0]
-    loop = blocks(PAGE, "The place in the data")[number].text.replace("...", "seen.append(batch.tolist())")
+    samples_of, *loops = (block.text for block in blocks(PAGE, "The data loader position"))
+    loop = loops[number].replace("...", "seen.append(batch.tolist())")
 
     def batches(step: int, world: int) -> list[list[int]]:
         shares, data = [[] for _ in range(world)], torch.arange(100)

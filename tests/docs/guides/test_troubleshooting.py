@@ -54,9 +54,7 @@ def test_it_restarts_again_and_again(reader):
 
 
 def test_it_starts_from_step_0(reader):
-    (script,) = [block.text for block in blocks("docs/resumable.md") if block.title == "forgetful.py"]
-    (reader.folder / "forgetful.py").write_text(script)
-    reader.play("Log", f"$ {TORCHRUN} --max-restarts=1 forgetful.py")
+    reader.play("Log", f"$ {TORCHRUN} --max-restarts=1 examples/faults/forgetful.py")
     reader.follow(PAGE, "It starts from step 0")
 
 

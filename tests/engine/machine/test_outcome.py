@@ -54,7 +54,7 @@ def test_the_part_after_a_join(error, outcome, is_replaced, part):
 
 
 def test_the_page_has_one_line_for_each_status():
-    page = (Path(__file__).parents[3] / "docs" / "exit-statuses.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/troubleshooting.md").read_text()
     statuses = {*BY_RESULT.values(), *BY_OUTCOME.values()}
     assert [int(number) for number in re.findall(r"^\| (\d+) \|", page, re.MULTILINE)] == sorted(statuses)
 

@@ -37,7 +37,7 @@ from rdzv_engine.machine.report import Evidence, Notice, Position, Report, Stall
 from rdzv_engine.machine.rules import Rules
 
 HERE = Path(__file__).parent
-DOC = (HERE.parents[2] / "docs" / "wire.md").read_text()
+DOC = (HERE.parents[2] / "docs/internals/wire.md").read_text()
 
 RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
 FIRST = Register(life="6b1d", revision=1, write_id="90aa", rules=RULES)
@@ -590,7 +590,7 @@ def test_damaged_bytes_are_refused_or_read(name: str, at: int, cut: int, patch: 
     refused_or_read(DECODERS[type(GOLDEN[name])], data[:at] + patch + data[at + cut :])
 
 
-# --- docs/wire.md ---------------------------------------------------------------------------------------------
+# --- docs/internals/wire.md -----------------------------------------------------------------------------------
 
 
 def test_the_page_shows_golden_values():

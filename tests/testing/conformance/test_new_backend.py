@@ -1,4 +1,4 @@
-"""The backend that ``rdzv new-backend`` writes, and that docs/write-a-backend.md shows.
+"""The backend that ``rdzv new-backend`` writes, and that docs/extending/write-a-backend.md shows.
 
 tests/dist installs it into a fresh environment, and runs a job.
 """
@@ -21,7 +21,7 @@ from rdzv_core.options import OptionError
 from rdzv_engine.runtime.localhost import own_address
 
 ROOT = Path(__file__).parents[3]
-GUIDE = (ROOT / "docs" / "write-a-backend.md").read_text()
+GUIDE = (ROOT / "docs/extending/write-a-backend.md").read_text()
 
 
 def run(project: Path, *command: str) -> subprocess.CompletedProcess[str]:

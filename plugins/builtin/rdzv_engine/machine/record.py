@@ -26,7 +26,7 @@ ONCE_ATTRIBUTE = "rdzv-once"
 """A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
 
 MINOR = 7
-"""The minor version of the stored format that this code knows. ``docs/wire.md`` says what each one adds."""
+"""The minor version of the stored format that this code knows. ``docs/internals/wire.md`` says what each one adds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""The stage of a node: one value, and all moves from one stage to the next. docs/protocol.md draws them."""
+"""The stage of a node: one value, and all moves from one stage to the next. docs/internals/protocol.md draws them."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ BY_RESULT = {
     LauncherResult.TIMED_OUT: 75,
     LauncherResult.FAILED: 1,
 }
-"""For launchers that leave while the job may go on. ``docs/exit-statuses.md`` has the cases."""
+"""For launchers that leave while the job may go on. ``docs/troubleshooting.md`` has the cases."""
 
 BY_OUTCOME = {"success": 0, "failed": 1, "no progress": 70, "closed": 71, None: 75}
 """For those that stayed. 69, 70 and 75 are ``EX_UNAVAILABLE``, ``EX_SOFTWARE`` and ``EX_TEMPFAIL`` of sysexits.h."""

@@ -6,6 +6,7 @@ from contextlib import closing, contextmanager
 
 from rdzv_core import KeyValueBackend, RendezvousConnectionError, open_handler
 from rdzv_core.endpoint import Endpoint
+from rdzv_core.kit.key_value import HISTORY, NODES, REGISTER
 from rdzv_core.options import Option
 
 LOCK_TIMEOUT = Option(
@@ -60,11 +61,17 @@ class MystoreBackend(KeyValueBackend):
             db.execute("DELETE FROM store WHERE run = ?", (self.run_id,))
 
     def runs(self):
-        with self._transaction() as db:
-            return tuple(run for (run,) in db.execute("SELECT DISTINCT run FROM store ORDER BY run"))
+        return tuple(sorted(self._runs_with(REGISTER) | self._runs_with(f"{NODES}*")))
+
+    def remembered_runs(self):
+        return tuple(sorted(self._runs_with(HISTORY)))
 
     def close(self):
         self._closed = True
+
+    def _runs_with(self, pattern):
+        with self._transaction() as db:
+            return {run for (run,) in db.execute("SELECT run FROM store WHERE key GLOB ?", (pattern,))}
 
     def _find(self, db, pattern):
         rows = db.execute("SELECT key, value, version FROM store WHERE run = ? AND key GLOB ?", (self.run_id, pattern))
