@@ -138,8 +138,8 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["list"], "Say where the nodes meet: --endpoint"),
-        (["list", "--endpoint", "10.0.0.1"], "The endpoint does not tell its backend"),
+        (["list"], "No endpoint is set. Use --endpoint"),
+        (["list", "--endpoint", "10.0.0.1"], "The endpoint does not name a backend"),
         (["show", "x", "--endpoint", "redis://127.0.0.1:1"], "was not reached"),
         (["show", "x", "--endpoint", "redis://:s3cret@:x"], "rdzv: "),
         (["list", "--endpoint", "x", "--backend", "reddis"], "Did you mean 'redis'?"),

@@ -75,8 +75,8 @@ def _backend_of(endpoint: str) -> str:
         return backend
     installed = f"Installed backends: {', '.join(registry.names()) or 'none'}."
     if not endpoint:
-        raise ValueError(f"Say where the nodes meet: --endpoint BACKEND://HOST:PORT, or RDZV_ENDPOINT. {installed}")
+        raise ValueError(f"No endpoint is set. Use --endpoint BACKEND://HOST:PORT, or RDZV_ENDPOINT. {installed}")
     raise ValueError(
-        "The endpoint does not tell its backend. Begin the path of a folder with ./ or /, and the address of a server "
+        "The endpoint does not name a backend. Begin the path of a folder with ./ or /, and the address of a server "
         f"with BACKEND://. Or add --backend. {installed}"
     )
