@@ -243,9 +243,9 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
         sentence="End the job after this many rounds that crash, hang or lose a node before they reach a new step. "
-        "Without `worker.progress()`, rounds shorter than a minute count. 0: never. A value of 5 tolerates "
-        "an outage of two minutes. If the option is not set, five hangs in a row without progress still end "
-        "the job.",
+        "Without `worker.progress()`, rounds shorter than a minute count. 0: never. The default of 5 also "
+        "retries for at least two minutes. If the option is not set, five hangs in a row without progress still "
+        "end the job.",
     ),
     _seconds("failure_window", 3600.0, "How long a failure counts against its host, in training time."),
     Option(

@@ -138,12 +138,12 @@ def test_foreign_bytes_end_the_join_with_a_sentence(party: Party):
 
 
 def test_other_rules_name_both_sets(party: Party):
-    party.meet(party.guest(1, 1))
-    other = party.guest(2, 4)
+    party.meet(party.guest(1, 1, options=BRISK))  # the refusal takes a TTL
+    other = party.guest(2, 4, options=BRISK)
     with pytest.raises(RendezvousStateError) as told:
         other.handler.next_rendezvous()
-    assert "(nodes 1:1, keep-alive every 5 s, dead after 60 s)" in told.value.message
-    assert "(nodes 2:4, keep-alive every 5 s, dead after 60 s)" in told.value.message
+    assert "(nodes 1:1, keep-alive every 0.5 s, dead after 10 s)" in told.value.message
+    assert "(nodes 2:4, keep-alive every 0.5 s, dead after 10 s)" in told.value.message
     assert "same --nnodes and keep-alive options, or use another run id" in told.value.message
     about(other, told.value)
     party.until("it has withdrawn", lambda: other.handler.node_id not in party.records)

@@ -63,7 +63,7 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
         return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
     # An exit without a word may be the result of another worker's abort.
     if strongest is Evidence.UNEXPLAINED and sum(record.report.evidence > Evidence.LOST_PEER for record in failed) > 1:
-        return Cause(reason=f"{who} failed, and recorded no error (torch's @record does): {failure}")
+        return Cause(reason=f"{who} failed, and recorded no error (add `import rdzv_core.worker`): {failure}")
     is_card_fault = strongest is Evidence.CARD_FAULT
     if not _are_few(suspects, members):
         verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
