@@ -152,7 +152,7 @@ def test_a_job_that_always_hangs_ends(tmp_path):
     """
     status, log = launch_program(tmp_path, "hang_timeout=2", program, *FORKS)
     assert status == 70, log
-    assert "5 rounds have failed without progress" in log
+    assert "5 rounds have hung without progress" in log
     assert log.count("raised the timeout of its process group") == 1
     assert len(re.findall("WARNING Round . has stalled", log)) == 5
     assert "worker/watch.py" not in log

@@ -206,4 +206,5 @@ def futility(ledger: Ledger) -> str:
     beyond = "" if ledger.step is None else f" beyond step {ledger.step:,}"
     rounds = "1 round has" if ledger.futile == 1 else f"{ledger.futile} rounds have"
     causes = "; ".join([*last.values()][:NAMED_CAUSES])
-    return f"{causes}; {rounds} failed without progress{beyond} (max_rounds_without_progress)"
+    verb = "hung" if ledger.hangs >= ledger.futile else "failed"
+    return f"{causes}; {rounds} {verb} without progress{beyond} (max_rounds_without_progress)"

@@ -123,7 +123,8 @@ class _Pacer:
             self._journal.open_gate(update.step)
         if is_last or self.progress.seconds - self._said_at > SAY_EVERY:
             self._said_at = self.progress.seconds
-            self._say(f"  step {update.step}, " + (f"saved after step {saves[-1]}" if saves else "no save yet"))
+            saved = f"saved after step {saves[-1]}" if saves else "no save yet"
+            self._say(f"  in this start: step {update.step}, {saved}")
 
 
 def _describe(goal: Goal) -> str:
