@@ -106,7 +106,7 @@ class Saves:
         return path if step == self._updates.step and os.path.isfile(path) and not os.path.getsize(path) else ""
 
     def _note_write(self, path: str) -> None:
-        if path:
+        if path and (self._current or not is_log(path)):
             self._journal.write("overwrite" if path == self._overwritten else "write", path)
         if save := self._asked:
             self._asked, self._written = None, save
