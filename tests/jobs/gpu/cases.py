@@ -218,7 +218,7 @@ def _drill(scene: Scene) -> str:
     if found["verdict"] != "right":
         return f"{found['verdict']}: {found['reason']}"
     scene.seconds = found["cost"]["seconds_to_first_step"]
-    return f"the recipe resumes rightly after step {found['cost']['resumed_after']}"
+    return f"the recipe resumes correctly after step {found['cost']['resumed_after']}"
 
 
 def _open_files(pid: int) -> list[str]:
@@ -278,5 +278,5 @@ CASES = (
         expected=f"{_BOTH}; 2 workers start warm; 2 standbys had 0 files of a GPU open",
         play=_warm,
     ),
-    Case(name="drill", expected="the recipe resumes rightly after step 10", play=_drill),
+    Case(name="drill", expected="the recipe resumes correctly after step 10", play=_drill),
 )
