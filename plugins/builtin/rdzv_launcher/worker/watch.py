@@ -164,7 +164,7 @@ class _Watch:
         while (stage := _own_stage()) is not Stage.JOINED:
             self._stage = stage
             if (now := monotonic()) >= due and self._is_furthest():
-                self._write(sampler.take(now, stage))
+                self._write(_take(sampler, stage))
                 due = now + INTERVAL
             if self._may_end.acquire(timeout=FIRST_INTERVAL):
                 return
@@ -172,13 +172,22 @@ class _Watch:
         if not self._is_furthest():
             return
         self._on_join()
-        self._write(sampler.take(monotonic(), stage))
+        self._write(_take(sampler, stage))
         while not self._may_end.acquire(timeout=INTERVAL):
-            self._write(sampler.take(monotonic(), stage))
-        self._write(sampler.take(monotonic(), stage)._replace(stack="", awaited=Awaited.EXIT))
+            self._write(_take(sampler, stage))
+        self._write(_take(sampler, stage)._replace(stack="", awaited=Awaited.EXIT))
 
     def _is_furthest(self) -> bool:
         return _stage_of_another(self._samples, self._rank) < self._stage
 
     def _write(self, sample: Sample) -> None:
         self._samples.write(self._rank, sample)
+
+
+def _take(sampler: Sampler, stage: Stage) -> Sample:
+    """An error may pass, because the main thread changes torch's state while it is read. So try again."""
+    for _ in range(3):
+        with suppress(Exception):
+            return sampler.take(monotonic(), stage)
+        threading.Event().wait(0.2)
+    return sampler.take(monotonic(), stage)
