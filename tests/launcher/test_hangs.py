@@ -217,6 +217,8 @@ def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
         (still(gaps=frozenset([Gap.TRANSFERS])), 1, "send and recv"),
         (still(blindness="no counters"), 1, "newer torch"),
         (still(blindness="no counters", gaps=frozenset([Gap.SEQUENCE_NUMBERS])), 1, "report the steps"),
+        (still(blindness="no counters", sampling_error="KeyError('pg')"), 101, "KeyError('pg')"),
+        (still(blindness="no counters", sampling_error="KeyError('pg')"), 101, "hang_timeout"),
         (still(raised_timeout=7200), 1, "raised the timeout"),
         (still(blindness="no sample"), 101, "PYTHONPATH"),
     ],

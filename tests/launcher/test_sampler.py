@@ -149,6 +149,13 @@ def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch,
     assert (watched.look(60).state, watched.look(60).unknown) == (processes.STOPPED, 50)
 
 
+def test_a_worker_is_known_again_when_an_error_of_its_thread_has_passed(watch):
+    watched = watch()
+    assert watched.sample(50, is_readable=False, error="KeyError()").sampling_error == "KeyError()"
+    signs = watched.sample(60)
+    assert (signs.sampling_error, signs.blindness, signs.unknown) == ("", None, 50)
+
+
 FORK = "fork()"
 PYTHON = "(child := __import__('subprocess').Popen([sys.executable, '-S', '-c', 'input()'], stdin=-1)).pid"
 TRAINS = "fork(first=lambda: open('/proc/self/comm', 'wb', 0).write(b'pt_nccl_watchdg'))"

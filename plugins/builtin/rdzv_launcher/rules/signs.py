@@ -107,6 +107,8 @@ class Signs(Struct, frozen=True, kw_only=True):
     """By sign of work: the process that showed it last."""
     blindness: Literal["no sample", "no counters"] | None = None
     """Why it is ``unknown``."""
+    sampling_error: str = ""
+    """The exception that is the cause of ``no counters``, if any."""
     gaps: frozenset[Gap] = frozenset()
 
     @property

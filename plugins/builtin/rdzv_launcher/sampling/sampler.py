@@ -179,6 +179,7 @@ class WorkerSampler:
             awaited=awaited,
             stack=sample.stack if is_fresh else "",
             blindness="no sample" if is_replaced else None if sample.is_readable else "no counters",
+            sampling_error=sample.error,
             gaps=frozenset(gap for gap in Gap if gap in sample.gaps),
             doers={**self.signs.doers, "ran": self._name(sample.pid)},
         )

@@ -11,7 +11,7 @@ from dataclasses import replace
 from logging import ERROR, INFO, WARNING
 from typing import Any
 
-from rdzv_core.text import show_duration
+from rdzv_core.text import mask_secrets, show_duration
 from rdzv_engine.for_launcher import Place, Position, Restart, Standstill, WorkersCounted
 from rdzv_launcher.rules.signs import AGAINST_HANG, AGAINST_LIMIT, MOVE, NEVER, Proof, Signs
 from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
@@ -157,7 +157,14 @@ class Hangs(Watcher):
                     "hang_timeout too, or call worker.progress(pause=SECONDS)."
                 )
                 yield from self._once("timeout", WARNING, text)
-            if signs.blindness == "no counters" and Gap.SEQUENCE_NUMBERS not in signs.gaps:
+            if signs.sampling_error:
+                if has_started:
+                    text = (
+                        f"has no effect while rank {rank} cannot be watched: {mask_secrets(signs.sampling_error)}. "
+                        "If this lasts, only stall_timeout ends a hang."
+                    )
+                    yield from self._once("sampling error", WARNING, text)
+            elif signs.blindness == "no counters" and Gap.SEQUENCE_NUMBERS not in signs.gaps:
                 text = (
                     f"cannot work: the torch of rank {rank} does not tell which collectives are complete. torch 2.6 "
                     "does so only for NCCL. Use a newer torch, or report the steps and set stall_timeout."

@@ -102,6 +102,8 @@ class Sample(NamedTuple):
     """Its main thread is in a native call, and it is certain that the worker waits for its peers."""
     raised_timeout: float = 0.0
     """The timeout of its first process group in seconds, if that is above torch's default."""
+    error: str = ""
+    """The exception that has kept the thread from taking a real sample. It tries again."""
 
 
 class Samples:

@@ -136,6 +136,7 @@ class _Watch:
     def __init__(self, samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
         self._samples, self._rank, self._on_join = samples, rank, on_join
         self._pid, self._stage = os.getpid(), Stage.STARTED
+        self._sampler: Sampler | None = None
         self._may_end, self._has_ended = _thread.allocate_lock(), _thread.allocate_lock()
         self._may_end.acquire()
         self._has_ended.acquire()
@@ -151,43 +152,51 @@ class _Watch:
     def _run(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the program's threads
         try:
-            self._sample()
-        except Exception:  # another torch may raise anything. The silence of this thread would look like a hang
-            with suppress(Exception):
-                if self._is_furthest():
-                    self._write(Sample(self._pid, 0.0, 0.0, 0.0, {}, [], is_readable=False, stage=self._stage))
+            while True:
+                try:
+                    self._sample()
+                    return
+                except Exception as error:  # another torch may raise anything, and so may a half-imported module
+                    self._report(error)
+                if self._ends_within(INTERVAL):
+                    return
         finally:
             self._has_ended.release()
 
     def _sample(self) -> None:
-        sampler, due = Sampler(MainThreadProbe(), self._samples.request.patience), 0.0
+        # Only one, because it wraps methods of torch and of sockets.
+        sampler = self._sampler = self._sampler or Sampler(MainThreadProbe(), self._samples.request.patience)
+        due = 0.0
         while (stage := _own_stage()) is not Stage.JOINED:
             self._stage = stage
             if (now := monotonic()) >= due and self._is_furthest():
-                self._write(_take(sampler, stage))
+                self._write(sampler.take(now, stage))
                 due = now + INTERVAL
-            if self._may_end.acquire(timeout=FIRST_INTERVAL):
+            if self._ends_within(FIRST_INTERVAL):
                 return
         self._stage = stage
         if not self._is_furthest():
             return
         self._on_join()
-        self._write(_take(sampler, stage))
-        while not self._may_end.acquire(timeout=INTERVAL):
-            self._write(_take(sampler, stage))
-        self._write(_take(sampler, stage)._replace(stack="", awaited=Awaited.EXIT))
+        self._write(sampler.take(monotonic(), stage))
+        while not self._ends_within(INTERVAL):
+            self._write(sampler.take(monotonic(), stage))
+        self._write(sampler.take(monotonic(), stage)._replace(stack="", awaited=Awaited.EXIT))
+
+    def _report(self, error: Exception) -> None:
+        """The silence of this thread would look like a hang."""
+        with suppress(Exception):
+            if self._is_furthest():
+                unknown = Sample(self._pid, 0.0, 0.0, 0.0, {}, [], is_readable=False, stage=self._stage)
+                self._write(unknown._replace(error=f"{error!r:.200}"))
+
+    def _ends_within(self, seconds: float) -> bool:
+        if ends := self._may_end.acquire(timeout=seconds):
+            self._may_end.release()
+        return ends
 
     def _is_furthest(self) -> bool:
         return _stage_of_another(self._samples, self._rank) < self._stage
 
     def _write(self, sample: Sample) -> None:
         self._samples.write(self._rank, sample)
-
-
-def _take(sampler: Sampler, stage: Stage) -> Sample:
-    """An error may pass, because the main thread changes torch's state while it is read. So try again."""
-    for _ in range(3):
-        with suppress(Exception):
-            return sampler.take(monotonic(), stage)
-        threading.Event().wait(0.2)
-    return sampler.take(monotonic(), stage)

@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.13"
+__version__ = "0.1.14"
 
 
 _HOMES = {
