@@ -1003,3 +1003,10 @@ class LastNodeDeletesTheRun(MemoryBackend):
 class KeepsTheOldEntry(MemoryBackend):
     def replace_entry(self, old, new, keep):
         self.remember(new, keep)
+
+
+@breaks("test_an_entry_of_the_history_is_replaced")
+class DeletesAllEntries(MemoryBackend):
+    def replace_entry(self, *_):
+        with self._writing() as run:
+            run.history = []

@@ -709,8 +709,9 @@ class CoordinationConformance(RegisterConformance):
         _skip_if_inherited(backend, "replace_entry")
         backend.replace_entry(b"", b"old", LONG)
         backend.remember(b"other", LONG)
+        keeps_history = bool(backend.history())
         backend.replace_entry(b"old", b"new", LONG)
-        assert backend.history() in ((b"other", b"new"), ())
+        assert backend.history() == ((b"other", b"new") if keeps_history else ())
 
     def test_an_empty_register_has_no_expiry(self, backend: CoordinationBackend) -> None:
         """``expires_in()`` is None for an empty register, and otherwise None or a time that has not passed."""
