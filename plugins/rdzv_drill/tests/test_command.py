@@ -113,6 +113,11 @@ def test_the_output_ends_before_the_traceback_of_torchrun(tmp_path):
     assert last_output(log) == lines
 
 
+def test_the_output_leaves_out_only_how_torchrun_stops_the_other_workers(tmp_path):
+    (log := tmp_path / "log").write_text("W0101 Sending process 7 closing signal SIGTERM\nOSError: no closing signal")
+    assert last_output(log) == ("OSError: no closing signal",)
+
+
 def test_a_restarted_worker_sees_a_restart_count(tmp_path):
     variables = variables_for(tmp_path / "journal", guard_before=0, to_interrupt=None, is_restart=True)
     program = "import os; print(os.environ['TORCHELASTIC_RESTART_COUNT'])"

@@ -17,6 +17,7 @@ from rdzv_drill.running.leftovers import Leftovers
 LAST_LINES = 12
 _TAIL = 64 * 1024
 _EXCEPTION = re.compile(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)\b")
+_STOPPING = re.compile(r"Sending process \d+ closing signal")
 _LAUNCHER_REPORT = re.compile(r"elastic.*failed \(exitcode")
 
 
@@ -86,7 +87,7 @@ class JournalReader:
 
 def last_output(log: Path) -> tuple[str, ...]:
     """Return the lines that most likely say why a job has ended: up to its first exception, or to torchrun's report."""
-    lines = [line.rstrip()[:300] for line in _tail(log).splitlines() if line.strip() and "closing signal" not in line]
+    lines = [line.rstrip()[:300] for line in _tail(log).splitlines() if line.strip() and not _STOPPING.search(line)]
     for at, line in enumerate(lines):
         if _EXCEPTION.match(line) or _LAUNCHER_REPORT.search(line):
             return tuple(lines[: at + 1][-LAST_LINES:])
