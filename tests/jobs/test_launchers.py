@@ -343,6 +343,7 @@ NAMED = "--rdzv-backend=rdzv-c10d --rdzv-endpoint=localhost:0 --rdzv-id=one"
     [
         (NAMED, NO_OVERRIDE, "joins run"),
         (NAMED, NO_OVERRIDE | TIMEOUTS, "joins run"),
+        ("--rdzv-backend=rdzv-c10d", NO_OVERRIDE | {"RDZV_ENDPOINT": "localhost:0", "SLURM_JOB_ID": "7"}, "joins run"),
         ("--standalone", {"RDZV_MAX_RESTARTS": "1"}, "RDZV_OVERRIDE replaces .* checkpoint"),
         ("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint"),
     ],

@@ -43,9 +43,9 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
     )
     handler = _build(ours, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
     if run_id != params.run_id:
-        logger.info("No --rdzv-id was given: using '%s', from the Slurm job.", run_id)
+        logger.debug("No --rdzv-id was given: using '%s', from the Slurm job.", run_id)
     if endpoint and not clean(params.endpoint or ""):
-        logger.info("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
+        logger.debug("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
     warn_of_unused_variables(os.environ)
     return handler
 
