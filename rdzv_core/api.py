@@ -56,7 +56,7 @@ class Store(Protocol):
 
 
 def read_run_id(text: str) -> str:
-    """Return the run id that a user gave, without the blanks and quotes around it.
+    """Return the run id that a user gave, without the whitespace and quotes around it.
 
     Raises:
         ValueError: It is not text, or too long.
@@ -69,7 +69,7 @@ def read_run_id(text: str) -> str:
 
 
 def check_nodes(min_nodes: int, max_nodes: int) -> None:
-    """Raise ``ValueError`` if no round can have so many nodes."""
+    """Raise ``ValueError`` if no round can have this many nodes."""
     if min_nodes < 1:
         raise ValueError(f"The minimum number of nodes ({min_nodes}) must be greater than zero.")
     if max_nodes < min_nodes:

@@ -154,7 +154,7 @@ def parse_endpoint(
     if not stripped:
         if not allow_empty:
             raise ValueError(
-                "The rendezvous endpoint is empty; give the host and port of the store, such as "
+                "The rendezvous endpoint is empty; give the host and port of the backend, such as "
                 f"HOST:{default_port}. Is a variable unset?"
             )
         return Endpoint(addresses=(Address(host="localhost", port=default_port),))

@@ -235,7 +235,7 @@ def some(names: Sequence[str], most: int) -> str:
 
 
 def _strip(text: str) -> str:
-    """Strip blanks, line ends, and characters that have no width, such as a byte order mark."""
+    """Strip spaces, line ends, and characters that have no width, such as a byte order mark."""
     return text.strip("".join(c for c in set(text) if c.isspace() or category(c) == "Cf"))
 
 

@@ -27,8 +27,8 @@ class LeaderGaveWay(Event):
 
     level = logging.WARNING
     template = (
-        "{addr} lets another node lead run '{run_id}': it reaches the store too slowly to notice lost nodes. Check the "
-        "network and the load of this host"
+        "{addr} lets another node lead run '{run_id}': it reaches the backend too slowly to notice lost nodes. Check "
+        "the network and the load of this host"
     )
 
     addr: str

@@ -168,7 +168,7 @@ class StoreLost(Event):
     """Seconds until this node gives up; 0.0 if it does not retry."""
 
     def _text(self) -> str:
-        lost = f"This node cannot reach the {self.backend} store"
+        lost = f"This node cannot reach the {self.backend} backend"
         workers = "; its workers keep running" if self.at_work else ""
         retries = f"; retrying for {self.patience:.0f} s" if self.patience > 0 else ""
         return f"{lost}{workers}{retries}: {self.error}"
@@ -179,7 +179,7 @@ class StoreBack(Event):
     """The backend's store answers again."""
 
     level = logging.WARNING
-    template = "This node reaches the {backend} store again after {outage:.1f} s"
+    template = "This node reaches the {backend} backend again after {outage:.1f} s"
 
     outage: float
     """Seconds since it last answered."""
@@ -190,7 +190,7 @@ class NewsRelayed(Event):
     """This node cannot reach the store, and another has told it that its round or its job ends."""
 
     level = logging.WARNING
-    template = "{addr} cannot reach the store, but another node has told it that the round ends"
+    template = "{addr} cannot reach the backend, but another node has told it that the round ends"
 
     addr: str
 
@@ -200,7 +200,7 @@ class RegisterRepublished(Event):
     """The store had lost the run's register, and this node restored it."""
 
     level = logging.WARNING
-    template = "The {backend} store lost the state of run '{run_id}': this node restored revision {revision}"
+    template = "The {backend} backend lost the state of run '{run_id}': this node restored revision {revision}"
 
     revision: int
 

@@ -145,8 +145,9 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=0.5,
         unit="s",
         minimum=0.05,
-        sentence="The longest polling interval of a level-1 backend; at most a third of the TTL. A longer interval "
-        "saves requests but slows down restarts. Other backends reject this option.",
+        sentence="The longest polling interval of a backend that has only `get_state()` and `set_state()`. It can be "
+        "at most a third of the TTL. A longer interval saves requests but slows down restarts. Other backends reject "
+        "this option.",
     ),
     _seconds(
         "closed_ttl",
@@ -166,8 +167,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default="always",
         choices=RESTARTS,
         sentence="Whether workers restart when a node is lost. `always`: restart, and wait for new nodes if too few "
-        "are left. `if_possible`: restart only if enough nodes are left. `never`: keep running. If the "
-        "workers finish without a restart, the job counts as failed.",
+        "are left. `if_possible`: restart only if enough nodes are left. `never`: keep running. If a node is lost "
+        "and the other workers finish without a restart, the job counts as failed.",
     ),
     Option(
         name="placement",
@@ -243,9 +244,9 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
         sentence="End the job after this many rounds that crash, hang or lose a node before they reach a new step. "
-        "Without `worker.progress()`, rounds shorter than a minute count. 0: never. The default of 5 also "
-        "retries for at least two minutes. If the option is not set, five hangs in a row without progress still "
-        "end the job.",
+        "Without `worker.progress()`, rounds shorter than a minute count. 0: never. When `drain_bad_nodes` sets "
+        "the limit, the job also retries for at least two minutes. If the option is not set, five hangs in a "
+        "row without progress still end the job.",
     ),
     _seconds("failure_window", 3600.0, "How long a failure counts against its host, in training time."),
     Option(
@@ -259,7 +260,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         name="fail_when_drained",
         kind="flag",
         default=False,
-        sentence="Whether a drained or preempted node exits with 69 instead of 0, so that a scheduler replaces it. "
+        sentence="Whether a node exits with 69 instead of 0 after `rdzv drain`, `drain_stragglers` or "
+        "`notice_command`, so that a scheduler replaces it. "
         "torchrun then also exits with 143 after any SIGTERM, and with 75 after a timeout. Defaults to "
         "`true` in a pod with the Kubernetes backend.",
     ),

@@ -82,10 +82,10 @@ def test_nodes_can_meet(redis: RedisServer, examine, capsys: pytest.CaptureFixtu
         ("ok", "address", "Other nodes reach this one at 127.0.0.1. Reverse DNS for it took N ms."),
         ONLY_HERE,
     ]
-    assert found[4] == ("ok", "access", "The store answers, and accepts this node (backend 'redis').")
+    assert found[4] == ("ok", "access", "The redis backend answers, and accepts this node.")
     assert [finding for finding in found if finding[1] != "torchrun"][-3:] == [
         ("ok", "run key", "A run key is set, so nodes ignore unsigned data."),
-        ("ok", "latency", "A call to the store takes N ms, the median of 9."),
+        ("ok", "latency", "A call to the backend takes N ms, the median of 9."),
         ("ok", "round trip", "A node joined a trial run, and left it."),
     ]
     assert main(["list", "--endpoint", f"redis://{redis.endpoint}"]) == 0
@@ -107,7 +107,7 @@ def test_one_node_needs_no_address_for_others(redis: RedisServer, examine):
 
 def test_a_store_for_many_nodes_needs_a_run_key(redis: RedisServer, examine, monkeypatch):
     monkeypatch.setattr(Endpoint, "is_loopback", False)
-    text = "No run key is set: anyone who may write to the store can join a job and become its rank 0."
+    text = "No run key is set: anyone who may write to the backend can join a job and become its rank 0."
     assert ("warning", "run key", text) in examine(f"redis://{redis.endpoint}")[1]
 
 
@@ -195,7 +195,7 @@ def test_a_store_that_loses_data(redis: RedisServer, examine, monkeypatch):
 
     monkeypatch.setattr(RedisRendezvousBackend, "page", lambda *_: None)
     status, found = examine(f"redis://{redis.endpoint}")
-    assert (status, found[-1]) == (1, ("failure", "round trip", "The store lost what a trial run had just written."))
+    assert (status, found[-1]) == (1, ("failure", "round trip", "The backend lost what a trial run had just written."))
 
 
 def test_each_limit_of_a_large_job_is_named(redis: RedisServer, examine, monkeypatch):

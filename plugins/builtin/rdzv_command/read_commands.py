@@ -98,7 +98,7 @@ def _doubt_on_store(store: CoordinationBackend) -> str:
     """A mistyped endpoint may look like an empty store until its runs are listed."""
     listing = in_thread(store.runs)
     if wait([listing], DOUBT_SECONDS).done and (error := listing.exception()):
-        return f" The store's runs cannot be listed either: {visible(str(error))}"
+        return f" The backend's runs cannot be listed either: {visible(str(error))}"
     return ""
 
 

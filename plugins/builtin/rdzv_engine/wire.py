@@ -333,7 +333,7 @@ def _decode(data: bytes, form: type[_Form], kind: type[_T], limit: int, what: st
 def _read(data: bytes, form: type[_F], limit: int, what: str) -> _F:
     if len(data) > limit:
         raise RendezvousStateError(
-            f"The {what} in the store is {len(data)} bytes long; at most {limit} are expected. It was not "
+            f"The {what} in the backend is {len(data)} bytes long; at most {limit} are expected. It was not "
             f"written by rdzv-core, or by one that is newer than this."
         )
     try:
@@ -341,7 +341,7 @@ def _read(data: bytes, form: type[_F], limit: int, what: str) -> _F:
         if b"\\" in data or not data.isascii():
             read = msgspec.convert(_all_visible(msgspec.to_builtins(read)), type=form)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RendezvousStateError(f"The {what} in the store cannot be read: {_explain(data, error)}") from error
+        raise RendezvousStateError(f"The {what} in the backend cannot be read: {_explain(data, error)}") from error
     return read
 
 
@@ -349,7 +349,7 @@ def _convert(read: _Form, kind: type[_T], what: str) -> _T:
     try:
         return msgspec.convert(read, kind, from_attributes=True)
     except msgspec.ValidationError as error:  # the one check that is not in a form: Rules
-        raise RendezvousStateError(f"The {what} in the store holds impossible rules: {error.__cause__}") from error
+        raise RendezvousStateError(f"The {what} in the backend holds impossible rules: {error.__cause__}") from error
 
 
 def _explain(data: bytes, error: Exception) -> str:
@@ -425,7 +425,7 @@ def decode_register(data: bytes) -> Register:
         register = replace(register, drained=drained, trouble=None if register.closed else trouble)
     if len({register.round > 0, bool(register.round_id), register.world > 0}) > 1:
         raise RendezvousStateError(
-            f"The register in the store contradicts itself: round {register.round}, round id '{register.round_id}', "
+            f"The register in the backend contradicts itself: round {register.round}, round id '{register.round_id}', "
             f"world {register.world}."
         )
     return register

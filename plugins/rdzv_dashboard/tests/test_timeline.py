@@ -218,5 +218,5 @@ def test_a_run_without_history(tmp_path: Path, capsys: pytest.CaptureFixture[str
     with RedisServer() as server:
         arguments = ["timeline", "job", "--endpoint", f"redis://{server.endpoint}", "-o", str(tmp_path / "job.svg")]
         assert main(arguments) == 1
-    assert capsys.readouterr().err == "rdzv: The store has no history of run 'job'.\n"
+    assert capsys.readouterr().err == "rdzv: The backend has no history of run 'job'.\n"
     assert not (tmp_path / "job.svg").exists()

@@ -253,19 +253,20 @@ class TestEveryEvent:
         (
             events.StoreLost,
             {},
-            "This node cannot reach the redis store; its workers keep running; retrying for 300 s: connection refused.",
+            "This node cannot reach the redis backend; its workers keep running; retrying for 300 s: "
+            "connection refused.",
         ),
         (
             events.StoreLost,
             {"error": "Is there a server?", "at_work": False},
-            "This node cannot reach the redis store; retrying for 300 s: Is there a server?",
+            "This node cannot reach the redis backend; retrying for 300 s: Is there a server?",
         ),
         (
             events.StoreLost,
             {"error": "a password is wanted", "at_work": False, "patience": 0.0},
-            "This node cannot reach the redis store: a password is wanted.",
+            "This node cannot reach the redis backend: a password is wanted.",
         ),
-        (events.StoreBack, {}, "This node reaches the redis store again after 12.3 s."),
+        (events.StoreBack, {}, "This node reaches the redis backend again after 12.3 s."),
     ],
 )
 def test_sentences(kind: type[Event], values: dict[str, Any], sentence: str):

@@ -43,7 +43,7 @@ def test_the_node_is_a_spare(reader):
 
 def test_the_store_does_not_answer(reader):
     reader.play("Log", f"$ torchrun --rdzv-backend=redis --rdzv-endpoint=127.0.0.1:{free_port()} --rdzv-id=my-job x.py")
-    reader.follow(PAGE, "The store does not answer")
+    reader.follow(PAGE, "The backend does not answer")
 
 
 def test_it_restarts_again_and_again(reader):

@@ -88,7 +88,9 @@ def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(pos
     assert (stall_cause(standing(*positions), 1, are_all=False) is not None) == hangs
     delay = find_delay(standing(*positions), 1, are_all=False)
     assert (
-        delay is None if hangs else delay.reason.endswith("a node that is cut off from the store may still be working")
+        delay is None
+        if hangs
+        else delay.reason.endswith("a node that is cut off from the backend may still be working")
     )
 
 

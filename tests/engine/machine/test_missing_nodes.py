@@ -50,7 +50,7 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
         (
             view(record("a", last_round=1), record("b", last_round=1), members={"a": 0, "b": 1}),
             "waiting: 2 of at least 2 nodes (a (host-a, pid 7), b (host-b, pid 7)). Enough nodes are here. "
-            "Either last_call_timeout is not over, or no leader has decided, or rank 0 did not open its store. "
+            "Either last_call_timeout is not over, or no leader has decided, or rank 0 did not open its TCPStore. "
             "See the logs of the other nodes.",
         ),
         (

@@ -466,7 +466,7 @@ def test_a_join_that_times_out_names_a_run_whose_id_is_nearly_the_same(hall: Hal
         MemoryBackend(hall.store, run).announce("n1", 1, b"", 100.0)
     waits = hall.node("a", 2, 2).join(timeout=5.0)
     hall.advance(6.0)
-    with pytest.raises(RendezvousTimeoutError, match=r"This store also has runs with a similar id: job-8\."):
+    with pytest.raises(RendezvousTimeoutError, match=r"This backend also has runs with a similar id: job-8\."):
         waits.result(0)
 
 
@@ -495,7 +495,7 @@ def test_a_rank_0_that_never_publishes_is_given_up(hall: Hall):
     nodes[0].hosts = True
     hall.advance(0.2)
     reasons = [event.reason for node in nodes for event in node.events if isinstance(event, RoundGivenUp)]
-    assert any("rank 0 of round 1 did not publish its store within" in reason for reason in reasons), reasons
+    assert any("rank 0 of round 1 did not publish its TCPStore within" in reason for reason in reasons), reasons
     hall.advance(2.0)
     assert [promise.result(0).seat.round for promise in joins] == [2, 2]
 
@@ -668,7 +668,7 @@ def test_a_register_that_cannot_be_read_is_told_to_whoever_asks(hall: Hall):
     close = a.close()
     hall.advance(1.0)
     for promise in (look, close):
-        with pytest.raises(RendezvousStateError, match="register in the store cannot be read"):
+        with pytest.raises(RendezvousStateError, match="register in the backend cannot be read"):
             promise.result(0)
     assert a.session.follower.waiting == 0, "its workers go on"
     a.leave()
@@ -826,7 +826,7 @@ def test_a_join_that_times_out_says_if_the_store_is_slow(hall: Hall, seconds: fl
     slow_down(hall, a, seconds)
     joined = a.join(timeout=10)
     run_until(hall, a, joined.done)
-    assert ("The store is slow: a call takes 1.5 s" in str(joined.exception(0))) == is_named
+    assert ("The backend is slow: a call takes 1.5 s" in str(joined.exception(0))) == is_named
 
 
 def test_nodes_that_leave_together_cost_a_few_calls_each_and_one_notes_it(hall: Hall):

@@ -122,7 +122,7 @@ def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more
 
     assert {info.world_size for info in together([partial(meet, guest) for guest in guests])} == {2}
     reasons = [event.reason for guest in guests for event in guest.events if isinstance(event, RoundGivenUp)]
-    assert any("the store of round 1 could not be reached: Connection reset by peer" in reason for reason in reasons)
+    assert any("the TCPStore of round 1 could not be reached: Connection reset by peer" in reason for reason in reasons)
     assert party.register.round >= 2
 
 
@@ -442,7 +442,7 @@ def test_the_second_host_is_asked_if_the_first_is_not_known(dns):
 def test_a_name_that_is_not_known_yet_is_no_reason_to_be_called_loopback(dns):
     with pytest.raises(RendezvousConnectionError) as told:
         own_address(at("zeta.example", "alpha.example"), shared=True)
-    assert "there is no route to the store at 'zeta.example:6379,alpha.example:6379'" in told.value.message
+    assert "there is no route to the backend at 'zeta.example:6379,alpha.example:6379'" in told.value.message
     assert "Name or service not known" in told.value.message
     assert "give --local-addr" in told.value.message
     assert not told.value.permanent, "DNS may know it in a moment"

@@ -367,7 +367,7 @@ def test_leaving_says_whether_the_store_was_told(party: Party):
     party.meet(guests[1])
     guests[1].line.cut = True
     assert not guests[1].handler.leave("it is time", 0.3)
-    assert "left without notifying the other nodes: the store does not answer" in guests[1].handler.story[-1]
+    assert "left without notifying the other nodes: the backend does not answer" in guests[1].handler.story[-1]
 
 
 def test_no_thread_outlives_the_handler(party: Party):

@@ -77,7 +77,7 @@ def test_beyond_the_outage_timeout_the_whole_story_is_told(party: Party):
     assert "has not answered for" in error.message
     assert "longer than store_outage_timeout; the last cause: The store is cut off" in error.message
     assert any("in round 1 as rank 0 of 1" in line for line in error.story)
-    assert any("the store does not answer" in line for line in error.story)
+    assert any("the backend does not answer" in line for line in error.story)
     about(guest, error)
 
 
@@ -86,7 +86,7 @@ def test_a_join_ends_when_the_store_was_never_reached(party: Party):
     guest = party.guest(1, 1, join=0.5)
     with pytest.raises(RendezvousConnectionError) as told:
         guest.handler.next_rendezvous()
-    where = r"The store of run 'job-7' \(backend 'memory'\)"
+    where = "The memory backend of run 'job-7'"
     assert re.match(rf"{where} could not be reached in \d+ s and \d+ attempts; the last cause: ", told.value.message)
     assert "the last cause: The store is cut off" in told.value.message
     about(guest, told.value)
@@ -132,7 +132,7 @@ def test_an_answer_that_was_lost_is_no_second_close(party: Party):
 def test_foreign_bytes_end_the_join_with_a_sentence(party: Party):
     party.store.poke(RUN, b"\x80\x04\x95 a pickle")
     guest = party.guest(1, 1)
-    with pytest.raises(RendezvousStateError, match="The register in the store cannot be read") as told:
+    with pytest.raises(RendezvousStateError, match="The register in the backend cannot be read") as told:
         guest.handler.next_rendezvous()
     about(guest, told.value)
 
@@ -248,7 +248,7 @@ def test_a_fault_that_stays_does_not_keep_a_node_from_ending(party: Party, alone
     party.meet(alone)
     for name in ("keep_alive", "withdraw"):
         monkeypatch.setattr(alone.line, name, lambda *args, **kwargs: 1 / 0)
-    assert alone.handler.leave("it is time", timeout=0.5) is False, "the store does not know"
+    assert alone.handler.leave("it is time", timeout=0.5) is False, "the backend does not know"
 
 
 def test_a_watcher_that_breaks_is_told_and_the_node_goes_on(party: Party, caplog, monkeypatch):

@@ -507,7 +507,7 @@ def test_a_value_with_a_signature_is_not_called_foreign(name: str):
 def test_size_is_looked_at_before_anything_else(decode: Callable[[bytes], Any], limit: int, what: str):
     with pytest.raises(RendezvousStateError) as refused:
         decode(b"[" * (limit + 1))
-    assert f"The {what} in the store is {limit + 1} bytes long; at most {limit} are expected." in str(refused.value)
+    assert f"The {what} in the backend is {limit + 1} bytes long; at most {limit} are expected." in str(refused.value)
     with pytest.raises(RendezvousStateError, match="cannot be read"):
         decode(b" " * limit)
 

@@ -68,6 +68,6 @@ def _check_ports(nodes: int, ports: range | None) -> Iterator[Finding]:
         count = local[-1] - local[0] + 1
         text = (
             f"This machine has {count} ports for outgoing connections. If all {nodes} nodes share its address, "
-            f"as behind a NAT, they need {3 * nodes} to reach rank 0's store."
+            f"as behind a NAT, they need {3 * nodes} to reach rank 0's TCPStore."
         )
         yield warn_if(3 * nodes > count, "ports", text, "Widen net.ipv4.ip_local_port_range, or use more addresses.")

@@ -103,7 +103,7 @@ def _await_store(backend: CoordinationBackend, seconds: float) -> None:
             if getattr(error, "permanent", True):
                 return  # the checks say why
             if not has_said:
-                sys.stderr.write(f"Waiting up to {seconds} s for the store. {error}\n")
+                sys.stderr.write(f"Waiting up to {seconds} s for the backend. {error}\n")
             has_said = True
         sleep(0.5)
 

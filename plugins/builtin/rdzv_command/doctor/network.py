@@ -64,7 +64,7 @@ def _check_port(address: Address) -> Finding:
             level="failure",
             check="port",
             text=f"This node cannot connect to {address}: {error.strerror or error}.",
-            advice="Start the server, or the node that hosts the store. Check the port, and the firewall.",
+            advice="Start the server, or the node that hosts the backend. Check the port, and the firewall.",
         )
     return Finding(level="ok", check="port", text=f"This node can connect to {address}.")
 
@@ -102,7 +102,7 @@ def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str
             level="warning",
             check="address",
             text=f"Only nodes on this machine can reach {own}.",
-            advice="If there are others, use an endpoint that all can reach. If a tunnel leads to the store, give "
+            advice="If there are others, use an endpoint that all can reach. If a tunnel leads to the backend, give "
             "torchrun --local-addr.",
         )
 

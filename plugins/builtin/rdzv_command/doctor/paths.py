@@ -84,7 +84,7 @@ def _exchange(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node
         sleep(PAUSE)
         backend.keep_alive(own.node_id, own.step, TTL, lead=False)
     raise RendezvousTimeoutError(
-        f"No other node answered within {timeout:g} s. Run this command on two nodes, with the same store and run key."
+        f"No other node answered within {timeout:g} s. Run this command on two nodes with the same backend and run key."
     )
 
 

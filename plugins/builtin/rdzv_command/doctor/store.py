@@ -22,9 +22,7 @@ TTL = 15.0
 def check_access(backend: CoordinationBackend) -> Iterator[Finding]:
     """Check that the store accepts this node."""
     backend.get_state()
-    yield Finding(
-        level="ok", check="access", text=f"The store answers, and accepts this node (backend '{backend.name}')."
-    )
+    yield Finding(level="ok", check="access", text=f"The {backend.name} backend answers, and accepts this node.")
 
 
 def check_server(backend: CoordinationBackend, nodes: int) -> Iterator[Finding]:
@@ -41,7 +39,7 @@ def check_run_key(endpoint: Endpoint | None, own: str, has_key: bool) -> Iterato
         yield Finding(
             level="warning",
             check="run key",
-            text="No run key is set: anyone who may write to the store can join a job and become its rank 0.",
+            text="No run key is set: anyone who may write to the backend can join a job and become its rank 0.",
             advice="Give each job a random RDZV_RUN_KEY, the same on all its nodes. 'openssl rand -hex 32' makes one.",
         )
 
@@ -54,8 +52,8 @@ def check_latency(backend: CoordinationBackend) -> Iterator[Finding]:
         backend.get_state()
         times.append(monotonic() - began)
     took = median(times)
-    text = f"A call to the store takes {duration(took)}, the median of {CALLS}."
-    advice = "Use a store that is nearer or less busy: a node makes several calls before it can start."
+    text = f"A call to the backend takes {duration(took)}, the median of {CALLS}."
+    advice = "Use a backend that is nearer or less busy: a node makes several calls before it can start."
     yield warn_if(took >= SLOW_CALL, "latency", text, advice)
 
 
@@ -78,6 +76,6 @@ def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
         yield Finding(
             level="failure",
             check="round trip",
-            text="The store lost what a trial run had just written.",
+            text="The backend lost what a trial run had just written.",
             advice="Check that it does not evict keys, and that reads and writes reach the same server.",
         )

@@ -180,10 +180,10 @@ def follow(me: Me, stored: Register | None, known: Register | None, page: PageLo
             return Wait(spare=False, why="no round has been formed yet")
         if known.closed is not None and me.seat is None:  # a node that has left does not keep the run closed
             return _ended(me, known, known.closed, page)
-        return Republish(why=f"the store has lost the register, revision {known.revision}")
+        return Republish(why=f"the backend has lost the register, revision {known.revision}")
     if known is not None and stored.precedes(known):
         older = f"revision {stored.revision}" if stored.life == known.life else "the previous job, which has ended"
-        return Republish(why=f"the store fell back from revision {known.revision} to {older}")
+        return Republish(why=f"the backend fell back from revision {known.revision} to {older}")
     if known is not None and stored.life != known.life and (known.closed is not None or stored.after == known.life):
         # This node belongs to a life that has ended: the next one is not for it.
         unseen = Closed(by="another node", outcome="failed", reason="the job was started again", at="an unknown time")
@@ -267,7 +267,7 @@ def _seated(me: Me, register: Register, rank: int, waited: float) -> Answer:
     if register.lost:
         return GiveUp(round=register.round, why=f"round {register.round} lost a member: {register.reason}")
     if (register.waiting or register.restart) and register.bootstrap is None:
-        why = f"round {register.round} ends before rank 0 has published its store: {register.reason}"
+        why = f"round {register.round} ends before rank 0 has published its TCPStore: {register.reason}"
         return GiveUp(round=register.round, why=why)
     if register.bootstrap is not None:
         return Completed(
@@ -276,6 +276,6 @@ def _seated(me: Me, register: Register, rank: int, waited: float) -> Answer:
             why=f"in round {register.round} as rank {rank} of {register.world}",
         )
     if waited >= me.bootstrap_timeout:
-        why = f"rank 0 of round {register.round} did not publish its store within {waited:.0f} s"
+        why = f"rank 0 of round {register.round} did not publish its TCPStore within {waited:.0f} s"
         return GiveUp(round=register.round, why=why)
-    return Seated(seat=seat, why=f"round {register.round} has no store yet; rank {rank} of {register.world} here")
+    return Seated(seat=seat, why=f"round {register.round} has no TCPStore yet; rank {rank} of {register.world} here")

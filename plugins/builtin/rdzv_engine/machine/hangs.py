@@ -149,7 +149,7 @@ def _why_it_goes_on(counts: Counts) -> str:
     if not counts.is_complete:
         return "other nodes have not reported a hang"
     if counts.waiting:
-        return "a node that is cut off from the store may still be working"
+        return "a node that is cut off from the backend may still be working"
     if any(position.mute for _, position in counts.positions):
         return "all ranks hold the GIL, and may be computing"
     return "no rank is blocked on another part of the job, such as a collective or a DataLoader"

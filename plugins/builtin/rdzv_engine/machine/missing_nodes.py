@@ -59,7 +59,7 @@ def _advice(occupied: bool, mixed: bool, short: bool, has_left: bool) -> str:
         )
     return (
         "Enough nodes are here. Either last_call_timeout is not over, or no leader has decided, or rank 0 did not open "
-        "its store. See the logs of the other nodes."
+        "its TCPStore. See the logs of the other nodes."
     )
 
 

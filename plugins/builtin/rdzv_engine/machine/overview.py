@@ -140,7 +140,7 @@ def _with_nodes(view: View) -> Overview:
         sentence = f"Round {register.round} runs on {count_nodes(register.world)}."
         silent = [node.host or node.node_id for node in nodes if node.state == "lost"]
         if standing.cut_off:
-            sentence += f" At work, but cut off from the store: {some(silent, NAMED)}."
+            sentence += f" At work, but cut off from the backend: {some(silent, NAMED)}."
             nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
         elif silent:
             sentence += f" Not heard of any more: {some(silent, NAMED)}."

@@ -68,8 +68,8 @@ class Contact:
         if (usual := self.delay) <= SLOW:
             return ""
         return (
-            f" The store is slow: a call takes {usual:.1f} s, and a round needs about seven in a row. Check the load "
-            "of the store and of this host, or raise join_timeout and keep_alive_interval."
+            f" The backend is slow: a call takes {usual:.1f} s, and a round needs about seven in a row. Check the load "
+            "of the backend and of this host, or raise join_timeout and keep_alive_interval."
         )
 
     def answered(self, sent: float, now: float) -> float | None:

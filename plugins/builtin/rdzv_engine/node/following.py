@@ -458,7 +458,7 @@ class Follower:
         if register is not None and (register.round_id != seat.round_id or register.closed is not None):
             return  # too late: the register names another round by now, or is closed
         if message.error is not None:
-            self._give_up(seat.round, f"the store of round {seat.round} could not be reached: {message.error}")
+            self._give_up(seat.round, f"the TCPStore of round {seat.round} could not be reached: {message.error}")
             self.stage = self.stage.cannot_connect(storable(str(message.error)))
             if isinstance(message.error, RendezvousStateError) or getattr(message.error, "permanent", False):
                 self._fatal = _as_rendezvous_error(message.error)

@@ -63,5 +63,5 @@ class Hosting:
         if not (yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))):
             self._replica.read_soon(GRACE)
             return False
-        self._reporter.note(f"as rank 0 published the store at {address.addr}:{address.port}")
+        self._reporter.note(f"as rank 0 published the TCPStore at {address.addr}:{address.port}")
         return True

@@ -74,7 +74,7 @@ class Lease:
         # If the store has become slow for all, the others need this time to find that out, and to say so.
         is_certain = now >= min(self._faster_since.values(), default=now) + rules.ttl + rules.interval
         if is_certain and not contact.is_fit(now) and self.is_wanted:
-            self.decline("it cannot stay informed, and other nodes reach the store faster")
+            self.decline("it cannot stay informed, and other nodes reach the backend faster")
             self._reporter.tell(LeaderGaveWay, addr=addr)
 
     def took(self, *, leads: bool) -> Steps[None]:

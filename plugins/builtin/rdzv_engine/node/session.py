@@ -239,7 +239,7 @@ class Session:
         if outage is not None:
             self.failure = None
             self.replica.read_soon()
-            self.reporter.note(f"the store answers again after {outage:.1f} s")
+            self.reporter.note(f"the backend answers again after {outage:.1f} s")
             self.reporter.tell(StoreBack, outage=outage)
 
     def _turn(self) -> Steps[None]:
@@ -404,7 +404,7 @@ class Session:
         group = stored.round_id if stored is not None else ""
         answer = yield from self.presence.keep_alive(group, lead=self.lease.is_wanted)
         if not answer.known:
-            self.reporter.note("the store does not know this node any more; announcing again")
+            self.reporter.note("the backend does not know this node any more; announcing again")
             self.contact.break_off()
             self.follower.claim()
             self.replica.read_soon()
@@ -502,7 +502,7 @@ class Session:
     def _lost_store(self, error: RendezvousConnectionError) -> None:
         now = self._clock.monotonic()
         if self.contact.outage_since is None:
-            self.reporter.note(f"the store does not answer: {error.message}")
+            self.reporter.note(f"the backend does not answer: {error.message}")
         is_news = self.contact.failed(error.message, now)
         self.replica.read_soon()
         assert self.contact.outage_since is not None
@@ -518,7 +518,7 @@ class Session:
         if outage > patience:
             what = "refused this node" if error.permanent else "not answered"
             gone = RendezvousConnectionError(
-                f"The store of run '{self._settings.run_id}' (backend '{self._settings.backend}') has {what} for "
+                f"The {self._settings.backend} backend of run '{self._settings.run_id}' has {what} for "
                 f"{outage:.0f} s, longer than {name}; the last cause: {self.contact.cause.rstrip('.')}. "
                 + see("It waits")
             )
@@ -551,13 +551,13 @@ class Session:
                 self.follower.fail(self._unreachable(now - joining.since))
             self.requests.fail(self._unreachable(now - since), due_by=now)
         if self.leaving is not None and now >= self.leave_by and not self._is_over:
-            self.reporter.note("left without notifying the other nodes: the store does not answer")
+            self.reporter.note("left without notifying the other nodes: the backend does not answer")
             self._is_over = True
 
     def _unreachable(self, waited: float) -> RendezvousConnectionError:
         settings, contact = self._settings, self.contact
         return RendezvousConnectionError(
-            f"The store of run '{settings.run_id}' (backend '{settings.backend}') could not be reached in "
+            f"The {settings.backend} backend of run '{settings.run_id}' could not be reached in "
             f"{waited:.0f} s and {contact.attempts} attempts; the last cause: {contact.cause}"
         )
 

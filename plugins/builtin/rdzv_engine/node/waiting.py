@@ -143,7 +143,7 @@ class WaitReports:
             with suppress(RendezvousError):  # a user of the store may not be allowed to list them
                 runs = (yield from ask(CoordinationBackend.runs)) or ()
                 near = [visible(run) for run in get_close_matches(run_id, [run for run in runs if run != run_id])]
-        return f" This store also has runs with a similar id: {', '.join(near)}." if near else ""
+        return f" This backend also has runs with a similar id: {', '.join(near)}." if near else ""
 
     def _timeout_text(self, view: View) -> str:
         settings, register, stage = self._settings, view.register, self._follower.stage

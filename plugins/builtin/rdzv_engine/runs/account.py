@@ -110,7 +110,7 @@ class Account:
         elif not self.is_time_complete:
             remarks.append("Not all the lost time is known: only reported steps show when workers are back at work.")
         if self.dropped is None:
-            remarks.append("The store no longer has the oldest entries, and nobody had added them up.")
+            remarks.append("The backend no longer has the oldest entries, and nobody had added them up.")
         elif self.dropped:
             remarks.append(f"The {self.dropped:,} oldest entries were dropped. The summary includes them.")
         return remarks

@@ -195,7 +195,7 @@ class TCPBootstrap:
                 address.host, address.port, is_master=False, wait_for_workers=False, timeout=self._timeout, **tls
             )
         except RuntimeError as error:
-            failed = f"{self._local_addr} cannot use the store of rank 0 at {address}"
+            failed = f"{self._local_addr} cannot use the TCPStore of rank 0 at {address}"
             if seat.tls or (difference := describe_refusal(error)) is None:
                 first_line = str(error).partition("\n")[0]
                 raise RendezvousConnectionError(f"{failed}: {first_line}") from error
@@ -207,7 +207,7 @@ class TCPBootstrap:
         if seat.tls:
             return self._tls.secured("round", self._run_id, seat.life, seat.round_id)
         self._tls.do_without(
-            "the store of rank 0",
+            "the TCPStore of rank 0",
             "another node has a torch before 2.16, an older rdzv-core, store_tls=off, or TORCH_TCPSTORE_TLS_* set",
         )
         return self._tls.unsecured()

@@ -525,7 +525,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         if not self._runner.is_in_this_process:
             child = RendezvousError(
                 f"This handler of run '{reporter.run_id}' belongs to the process that created it, not to this child "
-                "of fork(). Create a new handler here, or pass the parent's rank and store address to the child."
+                "of fork(). Create a new handler here, or pass the parent's rank and TCPStore address to the child."
             )
             raise reporter.sign(child)
         reply: Reply[T] = Reply()
@@ -533,8 +533,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         answer = reply.wait(timeout + SLACK_SECONDS)
         if answer is None:
             late = RendezvousTimeoutError(
-                f"The store of run '{reporter.run_id}' (backend '{reporter.backend}') did not answer "
-                f"within {timeout:g} s."
+                f"The {reporter.backend} backend of run '{reporter.run_id}' did not answer within {timeout:g} s."
             )
             raise reporter.sign(late)
         return answer

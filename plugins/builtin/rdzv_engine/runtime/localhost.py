@@ -47,14 +47,14 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
         outer = outer_address()
         if outer is None and shared:
             raise RendezvousConnectionError(
-                f"This node cannot find the address at which others reach it. The store's host '{address.host}' is "
+                f"This node cannot find the address at which others reach it. The backend's host '{address.host}' is "
                 f"this machine ({found}), which has no default route to choose an interface by. Give --local-addr an "
                 f"address of one of its interfaces that the other nodes can reach.",
                 permanent=True,
             )
         return outer or found
     raise RendezvousConnectionError(
-        f"This node cannot find the address at which others reach it: there is no route to the store at "
+        f"This node cannot find the address at which others reach it: there is no route to the backend at "
         f"'{endpoint}' ({last}). A name may not be known to DNS yet; else check the endpoint, or give --local-addr."
     ) from last
 

@@ -57,14 +57,14 @@ class Joining:
                 cause, kind = handler.trouble
             if (left := deadline - self._clock()) <= 0:
                 break
-            logger.warning("Not all members reached the store of the round: joining the next one.")
+            logger.warning("Not all members reached the TCPStore of the round: joining the next one.")
             try:
                 info = handler.next_rendezvous(left)
             except RendezvousTimeoutError as error:
                 cause = cause if kind is Restart.UNREACHABLE else error.message
                 break
         raise RendezvousTimeoutError(
-            f"In {limit:.0f} s, run '{handler.get_run_id()}' had no round in which all members reached the store of "
+            f"In {limit:.0f} s, run '{handler.get_run_id()}' had no round in which all members reached the TCPStore of "
             f"rank 0: {cause.removesuffix(see('It waits')).rstrip('. ')}. {see('It waits')}",
             story=handler.story,
         )

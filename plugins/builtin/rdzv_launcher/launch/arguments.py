@@ -86,8 +86,8 @@ def refuse_own_job(run_id: str, endpoint: str) -> None:
     is_private = endpoint.endswith(":0")  # a new store on a free port
     if os.environ.get("TORCHELASTIC_RUN_ID") == clean(run_id) and not is_private and find_board() is not None:
         text = (
-            f"A worker of run '{clean(run_id)}' has started this torchrun with the same run id. On the same store, it "
-            "would join the job that waits for it. Workers inherit variables such as PET_RDZV_ID and PET_NNODES. "
+            f"A worker of run '{clean(run_id)}' has started this torchrun with the same run id. On the same backend, "
+            "it would join the job that waits for it. Workers inherit variables such as PET_RDZV_ID and PET_NNODES. "
             "Start it with --standalone --nnodes=1, or with another --rdzv-id."
         )
         if os.environ.get(STORE) == store:
@@ -102,7 +102,7 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
     if handler.get_run_id() == DEFAULT_RUN_ID and shared and not handler.options["allow_default_run_id"]:
         text = (
             f"The run id is '{DEFAULT_RUN_ID}', torchrun's default without --rdzv-id. Jobs without an id would mix on "
-            f"this store, which other machines can reach. {_GIVE_AN_ID}, or allow the default with "
+            f"this backend, which other machines can reach. {_GIVE_AN_ID}, or allow the default with "
             "--rdzv-conf=allow_default_run_id=true."
         )
         raise OptionError([text])

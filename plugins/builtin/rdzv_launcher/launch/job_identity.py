@@ -131,7 +131,7 @@ def _jobs_in(backend: str, endpoint: str, run_id: str) -> list[Job]:
                     raise
                 if waited >= warn_at:
                     warn_at = waited + 60
-                    text = "This node cannot reach the %s store; retrying for %.0f s: %s"
+                    text = "This node cannot reach the %s backend; retrying for %.0f s: %s"
                     logger.warning(text, backend, STORE_PATIENCE - waited, error.message)
             time.sleep(STORE_PAUSE)
 

@@ -247,8 +247,8 @@ def _choose_run_id(
     if not master.is_local:
         return f"{master.short_name}:{master.port}", "from the master address"
     text = (
-        f"{OVERRIDE} needs a run id, or this job would mix with others on that store. The launcher gives none, no job "
-        f"of Slurm, Kubernetes, SkyPilot or SageMaker was found, and the master '{master.typed or 'localhost'}' is "
+        f"{OVERRIDE} needs a run id, or this job would mix with others on that backend. The launcher gives none, no "
+        f"job of Slurm, Kubernetes, SkyPilot or SageMaker was found, and the master '{master.typed or 'localhost'}' is "
         f"not unique to this job. Set {RUN_ID} to the same name on all nodes."
     )
     raise OptionError([text])

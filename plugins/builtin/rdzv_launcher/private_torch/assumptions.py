@@ -327,7 +327,7 @@ AT_START = (
     Assumption(_check_stderr_files, "where the stderr of workers goes", "an abort may never count against a host"),
     Assumption(_check_loader_signals, "the signal handlers of DataLoader", "SIGTERM to all processes prevents a save"),
     Assumption(_check_loader_classes, "how DataLoader makes a batch", "slow loading is not noticed"),
-    Assumption(_check_tls, "the TLS of TCPStore", "the stores of rounds have no TLS"),
+    Assumption(_check_tls, "the TLS of TCPStore", "the TCPStores of rounds have no TLS"),
 )
 
 ALL = (

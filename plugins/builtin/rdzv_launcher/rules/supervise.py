@@ -130,7 +130,7 @@ class Ending(Enum):
     """Why a launcher exits."""
 
     OUTCOME = "the job has ended"
-    NO_STORE = "the store has been away for too long"
+    NO_STORE = "the backend has been away for too long"
     NO_RESTART = "its workers have failed with no restart left, and the leader has not answered"
     FINISH_TIMEOUT = "its workers have finished, and finish_timeout is over"
     SIGTERM = "it got SIGTERM"
@@ -266,7 +266,7 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
     if now < leave_at:
         return state, Wait(until=min(rejoin_at, notice_ends, leave_at))
     if facts.hosts_store and not news.is_over:
-        why = "finish_timeout is over, but this node stays: it is rank 0, and others use its store."
+        why = "finish_timeout is over, but this node stays: it is rank 0, and others use its TCPStore."
         return state, Wait(until=min(rejoin_at, notice_ends), why=why)
     return state, _exit(Ending.FINISH_TIMEOUT, facts, LauncherResult.STAYED)
 

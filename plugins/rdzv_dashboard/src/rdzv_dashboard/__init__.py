@@ -42,7 +42,7 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
         found = read_run(handler.backend)
     if not found.events:
         is_unreadable = found.seen.state == "unreadable"
-        raise ValueError(found.seen.sentence if is_unreadable else f"The store has no history of run '{run}'.")
+        raise ValueError(found.seen.sentence if is_unreadable else f"The backend has no history of run '{run}'.")
     picture = draw(run, found.events, found.now, found.account)
     if output:
         Path(output).write_text(picture, encoding="utf-8")

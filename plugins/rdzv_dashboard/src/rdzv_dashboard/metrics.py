@@ -26,7 +26,7 @@ KINDS = {
     "rdzv_restarts": "gauge The restarts of the job, by cause.",
     "rdzv_lost_seconds": "gauge The time that the job has lost, by cause. Without steps, it is a lower bound.",
     "rdzv_repeated_steps": "gauge Steps that the job has done twice.",
-    "rdzv_runs_complete": "gauge 0 while the dashboard still reads the store, so that runs may be missing or outdated.",
+    "rdzv_runs_complete": "gauge 0 while the dashboard still reads the backend, so runs may be missing or outdated.",
 }
 
 HOST_FAULTS = {"loss": "lost", "failure": "failed", "hang": "stalled"}

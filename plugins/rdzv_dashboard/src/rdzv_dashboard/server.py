@@ -103,7 +103,7 @@ class _Request(BaseHTTPRequestHandler):
 
     def _runs(self) -> dict[str, Any]:
         runs, is_complete = self.server.store.survey()
-        notes = [] if is_complete else ["Still reading the store: runs may be missing or outdated."]
+        notes = [] if is_complete else ["Still reading the backend: runs may be missing or outdated."]
         if len(runs) > MOST_ROWS:
             notes.append(f"These are the newest {MOST_ROWS:,} of {len(runs):,} runs. `rdzv list --all` lists all.")
         return {"runs": [_row(*item) for item in [*runs.items()][:MOST_ROWS]], "note": " ".join(notes)}

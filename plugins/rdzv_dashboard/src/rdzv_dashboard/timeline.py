@@ -197,7 +197,7 @@ def draw(run: str, events: Sequence[Event], now: float | None = None, account: A
     if found:
         since = f"{_clock(begin, '%Y-%m-%d %H:%M:%S')} to {_clock(end, '%Y-%m-%d %H:%M:%S')} UTC."
         is_cut = account is not None and account.dropped != 0
-        _add(svg, "text", "soft", since + (" The store has dropped older entries." if is_cut else ""), x=16, y=70)
+        _add(svg, "text", "soft", since + (" The backend has dropped older entries." if is_cut else ""), x=16, y=70)
     _add_legend(svg)
     _add_axis(svg, begin, end, x, bottom)
     y = TOP

@@ -42,7 +42,7 @@ class JoinTracer:
     """A hook plugin that turns events into spans.
 
     Args:
-        provider: Makes the spans; None for the global provider, also if that is set later.
+        provider: Makes the spans; None for the global provider, even if that is set later.
     """
 
     def __init__(self, provider: TracerProvider | None = None) -> None:
