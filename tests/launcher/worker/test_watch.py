@@ -31,14 +31,8 @@ def at_exit(monkeypatch: pytest.MonkeyPatch):
 
 
 def await_sample(samples: Samples, *, is_readable: bool):
-    found = []
-
-    def has_come():
-        found[:] = [samples.read(0)]
-        return found[0] and found[0].is_readable == is_readable
-
-    eventually(f"a sample with {is_readable=}", has_come, within=60)
-    return found[0]
+    what = f"a sample with {is_readable=}"
+    return eventually(what, lambda: samples.read(0), until=lambda last: last.is_readable == is_readable, within=60)
 
 
 @pytest.mark.usefixtures("at_exit")
