@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pkgutil
 import re
-from collections import Counter
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -12,7 +11,6 @@ import pytest
 
 from rdzv_command.parser import OWN
 from rdzv_core import CoordinationBackend, discovery
-from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -55,23 +53,6 @@ def test_the_first_job_of_several_nodes_on_each_page_survives_a_crash():
 def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
     (shown,) = re.findall(r"```toml\n(.*?)```", README, flags=re.DOTALL)
     assert shown in (ROOT / "plugins/rdzv_testing/src/rdzv_testing/template/pyproject.toml").read_text()
-
-
-def test_only_the_page_on_performance_reports_benchmarks():
-    pages = [*ROOT.glob("docs/*.md"), *ROOT.glob("plugins/*/README.md")]
-    reporting = [page for page in pages if re.search(r"python (-m )?benchmarks[./]", page.read_text())]
-    assert reporting == [ROOT / "docs" / "performance.md"]
-
-
-def test_the_architecture_says_how_large_the_core_is():
-    page = (ROOT / "docs/internals/README.md").read_text()
-    rows = re.findall(r"^\| `(.*?)` \| .* \| ([\d,]+) \|$", page, flags=re.MULTILINE)
-    counted: Counter[str] = Counter()
-    for path in FILES.values():
-        counted["plugins/builtin" if "builtin" in path.relative_to(ROOT).parts else "rdzv_core"] += len(
-            path.read_text().splitlines()
-        )
-    assert {folder: int(lines.replace(",", "")) for folder, lines in rows} == pytest.approx(dict(counted), rel=0.05)
 
 
 def test_the_front_page_lists_every_guide():

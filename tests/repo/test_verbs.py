@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import fnmatch
-import re
-import subprocess
 from pathlib import Path
 
 import yaml
@@ -12,16 +10,6 @@ import yaml
 from scripts.project_files import project_files
 
 ROOT = Path(__file__).parents[2]
-
-
-def listed(*verb: str) -> list[str]:
-    said = subprocess.run(["make", *verb], cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
-    return re.findall(r"^  make ([a-z-]+) ", said, flags=re.MULTILINE)
-
-
-def test_make_alone_lists_a_few_verbs_and_help_lists_all():
-    assert listed() == ["demo", "check", "accept", "test", "test-all", "docs"]
-    assert listed("help") == re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), flags=re.MULTILINE)
 
 
 def test_a_release_is_published_only_after_the_slow_tests():

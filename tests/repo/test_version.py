@@ -1,8 +1,7 @@
-"""pip upgrades only to a higher version. So code that differs from what users may have needs one."""
+"""pip upgrades only to a higher version. So code that differs from the last release needs one."""
 
 from __future__ import annotations
 
-import itertools
 import re
 import subprocess
 from pathlib import Path
@@ -11,64 +10,69 @@ import pytest
 from packaging.version import Version
 
 from scripts.raise_version import VERSION, raise_version
+from tests.compat.releases import LATEST
 
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("rdzv_core*", "pyproject.toml", "plugins/builtin/*", "plugins/*/src/*", "plugins/*/pyproject.toml")
-PAUSE = 2 * 3600
-"""A commit that was the newest for so many seconds counts as published. This needs no remote and no tag."""
 
 
-def git(root: Path, *words: str, check: bool = True) -> str:
-    return subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, check=check, timeout=60).stdout
+def git(root: Path, *words: str) -> str:
+    return subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, check=True, timeout=60).stdout
 
 
 def version_in(project: str) -> Version:
     return Version(VERSION.findall(project)[0][1])
 
 
-def not_upgraded(root: Path) -> list[str]:
-    """The published commits that have other code than this tree, and no lower version."""
-    log = [line.split() for line in git(root, "log", "--first-parent", "--format=%ct %h").splitlines()]
-    rested = [commit for (until, _), (since, commit) in itertools.pairwise(log) if int(until) - int(since) > PAUSE]
-    pushed = git(root, "merge-base", "HEAD", "origin/main", check=False).split()
-    version = version_in((root / "pyproject.toml").read_text())
-    return [
-        commit
-        for commit in (*pushed, *rested[:1])
-        if git(root, "diff", "--name-only", commit, "HEAD", "--", *SHIPPED)
-        and version_in(git(root, "show", f"{commit}:pyproject.toml")) >= version
-    ]
+def version_of(root: Path, commit: str) -> Version:
+    return version_in(git(root, "show", f"{commit}:pyproject.toml"))
+
+
+def sections_of_the_changelog() -> list[Version]:
+    return [*map(Version, re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE))]
+
+
+def needs_a_higher_version(root: Path, release: str) -> bool:
+    """Compare the working tree, so that a commit does not change the answer."""
+    changed = git(root, "diff", "--name-only", release, "--", *SHIPPED)
+    added = git(root, "ls-files", "--others", "--exclude-standard", "--", *SHIPPED)
+    return bool(changed or added) and version_in((root / "pyproject.toml").read_text()) <= version_of(root, release)
 
 
 @pytest.mark.needs_history
-def test_changed_code_has_a_higher_version():
-    assert not not_upgraded(ROOT), "users may have installed this commit; run: python scripts/raise_version.py"
+def test_all_changes_since_the_last_release_share_one_higher_version():
+    assert not needs_a_higher_version(ROOT, LATEST), "Run: python scripts/raise_version.py"
+    released = version_of(ROOT, LATEST)
+    unreleased = [version for version in sections_of_the_changelog() if version > released]
+    assert len(unreleased) <= 1, "Merge these sections, or add the new release to tests/compat/releases.py."
 
 
 def test_the_changelog_begins_with_this_version():
-    newest = re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)[0]
-    assert Version(newest) == version_in((ROOT / "pyproject.toml").read_text())
+    assert sections_of_the_changelog()[0] == version_in((ROOT / "pyproject.toml").read_text())
 
 
 @pytest.mark.needs_git
-@pytest.mark.parametrize("published_by", ["push", "pause"])
-def test_a_forgotten_version_is_noticed(tmp_path, monkeypatch, published_by):
-    def commit(name: str, text: str, hour: int) -> None:
-        (tmp_path / name).write_text(text)
-        monkeypatch.setenv("GIT_COMMITTER_DATE", f"2020-01-01T{hour:02}:00:00Z")
+@pytest.mark.parametrize(
+    ("name", "is_code"), [("rdzv_core/api.py", True), ("rdzv_core/new.py", True), ("CHANGELOG.md", False)]
+)
+def test_a_forgotten_version_is_noticed_before_and_after_the_commit(tmp_path, name, is_code):
+    def commit() -> str:
         git(tmp_path, "add", ".")
-        git(tmp_path, "-c", "user.name=a", "-c", "user.email=a", "commit", "--no-gpg-sign", "-m", name)
+        git(tmp_path, "-c", "user.name=a", "-c", "user.email=a", "commit", "--no-gpg-sign", "--no-verify", "-m", "a")
+        return git(tmp_path, "rev-parse", "HEAD").strip()
 
     git(tmp_path, "init")
     (tmp_path / "rdzv_core").mkdir()
-    commit("pyproject.toml", 'version = "0.1.9"', 0)
-    commit("rdzv_core/api.py", "first", 1)
-    if published_by == "push":
-        git(tmp_path, "update-ref", "refs/remotes/origin/main", "HEAD")
-    later = 1 if published_by == "push" else 4
-    commit("CHANGELOG.md", "\n## 0.1.9", later)
-    assert not not_upgraded(tmp_path)
-    commit("rdzv_core/api.py", "second", later)
-    assert not_upgraded(tmp_path)
+    for each, text in {"pyproject.toml": 'version = "0.1.9"', "rdzv_core/api.py": "", "CHANGELOG.md": ""}.items():
+        (tmp_path / each).write_text(text)
+    release = commit()
+
+    (tmp_path / name).write_text("changed")
+    assert needs_a_higher_version(tmp_path, release) == is_code
+    commit()
+    assert needs_a_higher_version(tmp_path, release) == is_code
+
     raise_version(tmp_path)
-    assert not not_upgraded(tmp_path)
+    commit()
+    (tmp_path / name).write_text("changed again")
+    assert not needs_a_higher_version(tmp_path, release)

@@ -23,39 +23,6 @@ ALLOWED = [
         ours="a free one",
         reason="Each round of several nodes has its own master.",
     ),
-    Allowed(
-        version="57c7267",
-        sequences="ctrl_c|sigterm|sigkill other_arguments|other_program|other_size",
-        facts=r"next.*\.(start|RDZV_ROUND|TORCHELASTIC_RESTART_COUNT|round|run_closed\..*|account\..*)",
-        reason="It refused another command, or took it for a restart. Now the old job is closed, and a new one begins.",
-    ),
-    Allowed(
-        version="57c7267",
-        sequences="ctrl_c|sigterm|sigkill other_arguments|other_program|other_size",
-        facts=r"next.*\.round_decided\.\d\.left\.length",
-        ours=0,
-        reason="It listed the nodes of the old job as gone from the new one.",
-    ),
-    Allowed(
-        version="57c7267",
-        sequences="ctrl_c|sigterm|sigkill same_command",
-        facts=r"next.*\.account\.0\.(causes|hosts|lost_seconds)\b.*",
-        reason="It blamed the hosts when all nodes went, and did not count the time without nodes.",
-    ),
-    Allowed(
-        version="57c7267",
-        sequences="override one_node|other_size",
-        facts=r".*MASTER_PORT",
-        ours="as typed",
-        reason="It did not let one node keep its port.",
-    ),
-    Allowed(
-        version="57c7267",
-        sequences="override etcd_v2",
-        facts=r".*\.start",
-        ours="runs",
-        reason="It refused a URL with the name of this backend.",
-    ),
 ]
 
 pytestmark = [pytest.mark.xdist_group("everyday"), *MARKS]

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 __all__ = ["create_handler"]
 
-__version__ = "0.1.14"
+__version__ = "0.1.15"
 
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:

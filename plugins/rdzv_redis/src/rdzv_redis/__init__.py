@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.14"
+__version__ = "0.1.15"
 
 
 _HOMES = {
