@@ -1,5 +1,6 @@
-"""Tests that need what is not here are left out, by name and number, never in silence."""
+"""Gives all tests a clean start. Tests that need what is not here are left out, and counted."""
 
+# ruff: noqa: E402 - the check for the tools and the clean start come before the imports that depend on them
 from __future__ import annotations
 
 import ast
@@ -8,12 +9,21 @@ import gc
 import importlib.util
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import threading
 from collections import Counter
 from pathlib import Path
 from typing import Any
+
+TOOLS = ("hypothesis", "psutil", "pytest_timeout", "rdzv_testing", "trustme", "xdist")
+if missing := [name for name in TOOLS if importlib.util.find_spec(name) is None]:
+    sys.exit(f"This Python lacks {', '.join(missing)}. Run `make test`: it installs the development tools into .venv.")
+
+from scripts import clean_start
+
+clean_start.reset_environment()
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -80,6 +90,7 @@ NEEDS = {
         lambda: all(shutil.which(name, path="/usr/bin:/usr/sbin") for name in ("linux.uml", "rpc.nfsd", "modprobe")),
         "there is no NFS (Debian: apt-get install user-mode-linux nfs-kernel-server kmod iproute2)",
     ),
+    "needs_root": (lambda: os.geteuid() == 0, "only root can act as other users"),
     "needs_torch": (
         lambda: importlib.util.find_spec("torch") is not None,
         "torch is not installed (make venv TORCH=yes)",
@@ -157,6 +168,14 @@ def pytest_configure(config: pytest.Config) -> None:
     if worker := getattr(config, "workerinput", None):
         # Each process has its own ports. Nothing reserves that of a killed launcher's store, or etcd's port for peers.
         servers._PORTS = servers._PORTS[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _clean_signals(pytestconfig: pytest.Config) -> None:
+    """Reset the signals only in a process that runs tests. So xdist's workers can still see a ``nohup``."""
+    if hasattr(pytestconfig, "workerinput") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        os.setsid()  # or a logout would end the programs that the tests start
+    clean_start.reset_signals()
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

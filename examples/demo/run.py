@@ -24,6 +24,9 @@ from rdzv_core import RendezvousError
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.kit.servers import DevServer
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+from scripts.clean_start import start_clean
+
 OPTIONS = {
     "keep_alive_interval": 1,  # a lost node is missed after three of these
     "last_call_timeout": 2,  # how long two of three nodes wait for the third
@@ -90,6 +93,7 @@ def main() -> int:
         print("demo: torch is not installed here; `make demo TORCH=yes` lets pip fetch it", file=sys.stderr)
         return 1
 
+    start_clean(keep=("TMPDIR", "RDZV_REDIS_BINARY", "TORCHELASTIC_ETCD_BINARY_PATH"))
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     folder = arguments.folder or Path(tempfile.mkdtemp(prefix="rdzv-demo-"))
     folder.mkdir(parents=True, exist_ok=True)

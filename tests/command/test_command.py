@@ -191,7 +191,7 @@ def test_a_run_of_any_size_fits_the_terminal(columns: int, rows: int, shown: int
 def test_it_writes_where_it_can(shell: str, tmp_path: Path):
     """To a stream that is closed, or that lacks a letter."""
     folder = tmp_path / "größer"
-    command = shell.format(f"{Path(sys.executable).with_name('rdzv')} new-backend my-store {folder}")
+    command = shell.format(f"rdzv new-backend my-store '{folder}'")
     done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stderr) == (0, "")
     assert (folder / "pyproject.toml").exists()

@@ -6,13 +6,17 @@ import os
 import subprocess
 from pathlib import Path
 
+from scripts.clean_start import proxies_for_installs
+
 ROOT = Path(__file__).parents[2]
 REPOSITORY = "https://git.example/owner/rdzv-core"
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **more: str) -> str:
     """Run a program that sees neither this tree nor its environment; its output."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")} | more
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+    outside = [folder for folder in os.get_exec_path() if not Path(folder).is_relative_to(ROOT)]
+    environment |= {"PATH": os.pathsep.join(outside)} | proxies_for_installs() | more
     done = subprocess.run([*map(str, command)], capture_output=True, text=True, timeout=500, cwd=cwd, env=environment)
     assert done.returncode == 0, f"{command} ended with {done.returncode}:\n{done.stdout}\n{done.stderr}"
     return done.stdout

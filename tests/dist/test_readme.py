@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 from rdzv_redis import RedisServer
 
+from scripts.clean_start import proxies_for_installs
 from tests.dist.outside import ROOT, lend_torch, run
 from tests.docs.guides.reader import Reader, blocks
 
@@ -23,8 +24,10 @@ def test_the_commands_that_are_not_typed_here_have_their_own_tests():
 @pytest.mark.needs_history
 @pytest.mark.needs_torch
 @pytest.mark.timeout(900)
-def test_each_command_runs_as_printed(tmp_path, torch_alone):
+def test_each_command_runs_as_printed(tmp_path, torch_alone, monkeypatch):
     """Only the two addresses are replaced."""
+    for name, value in proxies_for_installs().items():
+        monkeypatch.setenv(name, value)
     python = tmp_path / "venv" / "bin" / "python"
     run(sys.executable, "-m", "venv", python.parents[1])
     lend_torch(python, torch_alone)

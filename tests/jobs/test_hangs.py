@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
+import shlex
 from dataclasses import replace
 from functools import partial
 from textwrap import dedent
@@ -229,9 +229,9 @@ def test_the_program_sees_what_it_would_see_without_the_option(tmp_path):
 @pytest.mark.parametrize("way", ["shell", "warm", exhaustive("script"), exhaustive("module"), exhaustive("spawn")])
 def test_a_hang_ends_however_the_program_is_started(tmp_path, way):
     program = [str(WORKERS / "stock.py"), "evaluates", "sleeps", f"--folder={tmp_path}"]
-    helpers = f"{sys.executable} -c 'raise KeyError'; {sys.executable} -c 'import time; time.sleep(600)' &"
+    helpers = "python -c 'raise KeyError'; python -c 'import time; time.sleep(600)' &"
     command = {
-        "shell": ["--no-python", "sh", "-c", f"{helpers} {sys.executable} {' '.join(program)}; s=$?; kill $!; exit $s"],
+        "shell": ["--no-python", "sh", "-c", f"{helpers} python {shlex.join(program)}; s=$?; kill $!; exit $s"],
         "module": ["-m", "stock", *program[1:]],
         "spawn": ["--run-path", *program],
     }.get(way, program)

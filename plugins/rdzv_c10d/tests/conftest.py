@@ -1,12 +1,8 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 
 import pytest
-
-# A TCPStore asks DNS at every connect. The C library reads this at its first look-up.
-os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 collect_ignore_glob = [] if importlib.util.find_spec("torch") else ["test_*.py"]
 """Without torch these modules cannot be imported."""

@@ -79,7 +79,7 @@ def test_a_wrong_script_gets_status_1():
         ([sys.executable, "-c", "pass"], "saw no step of an optimizer"),
         ([sys.executable, "-c", "{}['lost']"], "KeyError: 'lost'"),
         ([sys.executable, "-I", "-c", "pass"], "saw no Python"),
-        (["sh", "-c", f"PYTHONPATH=src {sys.executable} -c pass"], "saw no Python"),
+        (["sh", "-c", f"PYTHONPATH=src '{sys.executable}' -c pass"], "saw no Python"),
         (["--timeout=0.1", "--", "tail", "-f", os.devnull], "for longer than --timeout"),
     ],
 )

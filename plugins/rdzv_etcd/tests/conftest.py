@@ -22,9 +22,6 @@ import trustme
 from rdzv_etcd import EtcdV3RendezvousBackend
 from rdzv_etcd.server import EtcdServer, _wheel_binary
 
-# A TCPStore asks DNS for the peer's name at every connect; an answer that is lost costs 5 s.
-os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
-
 USER, PASSWORD = "trainer", "p@ss:w/rd%"  # all characters that a URL must escape
 
 

@@ -200,9 +200,9 @@ def test_a_new_folder_is_private_unless_its_parent_belongs_to_a_team(client, fol
     assert {path.stat().st_mode & 0o777 for path in (folder, folder / run_name("job"))} == {expected}
 
 
+@pytest.mark.slow
+@pytest.mark.needs_root
 def test_a_colleague_uses_the_folder_or_learns_what_helps():
-    if os.geteuid():
-        pytest.skip("needs root")
     program = """if True:
         import os, sys
         from rdzv_folder.backend import FolderBackend
@@ -234,9 +234,9 @@ def test_a_colleague_uses_the_folder_or_learns_what_helps():
     assert re.match(rf"True .*/{run_name('a')} belongs to the user \w+\. Use another run id", same_id)
 
 
+@pytest.mark.slow
+@pytest.mark.needs_root
 def test_root_does_not_write_what_the_owner_of_a_run_cannot_read(client, folder):
-    if os.geteuid():
-        pytest.skip("needs root")
     token = client().set_state(b"state")[1]
     os.chown(folder / run_name("job"), 4711, 4711)
     before = {*folder.rglob("*")}
@@ -248,10 +248,10 @@ def test_root_does_not_write_what_the_owner_of_a_run_cannot_read(client, folder)
     assert client().set_state(b"drained", token)[2]
 
 
+@pytest.mark.slow
+@pytest.mark.needs_root
 def test_a_leader_does_not_sweep_the_runs_of_other_users(client, folder):
     """Their links could lead to our files."""
-    if os.geteuid():
-        pytest.skip("needs root")
     client("theirs").set_state(b"state")
     os.chown(folder / run_name("theirs"), 4711, 4711)
     make_older(folder, DAYS)

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack, closing
 
 import pytest
@@ -20,13 +19,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_other_cluster(monkeypatch, tmp_path):
-    """The tests may run in a pod themselves. They must never find its cluster."""
-    for name in [
-        name for name in os.environ if name.startswith(("KUBE", "POD_", "JOB_", "NODE_NAME", "RDZV_ENDPOINT"))
-    ]:
-        monkeypatch.delenv(name)
+    """The tests may run in a pod themselves. They must never find its service account."""
     monkeypatch.setenv("RDZV_SERVICE_ACCOUNT", str(tmp_path / "no account"))
-    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "no kubeconfig"))
 
 
 @pytest.fixture(scope="session")

@@ -62,8 +62,8 @@ def play(release, kubernetes, tmp_path_factory) -> Iterator[Callable[[str, Seque
         (folder / "seen.json").write_text(json.dumps(seen, indent=2))
         return seen
 
-    # The jobs must not find the scheduler or the cluster in which the tests run.
-    kept = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH", "TMPDIR") if name in os.environ}
+    # The workers' variables are compared and saved. Those of pytest change, and those of pip may hold a password.
+    kept = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH") if name in os.environ}
     with mock.patch.dict(os.environ, kept | {"HOME": str(home)}, clear=True), ExitStack() as stack:
         for version, python in pythons.items():
             with mock.patch.object(sys, "executable", str(python)):

@@ -41,7 +41,7 @@ def start() -> Iterator[Callable[..., subprocess.Popen[str]]]:
                 stderr=subprocess.PIPE,
                 text=True,
                 preexec_fn=begin_like_a_command,
-                env={**os.environ, "RES_OPTIONS": "timeout:1 attempts:1", MARK: mark, **environment},
+                env={**os.environ, MARK: mark, **environment},
             )
             stack.enter_context(process)  # closes the pipes and waits, after
             stack.callback(process.kill)
@@ -55,7 +55,8 @@ def start() -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 
 def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
-    process = start(f"--folder={tmp_path}")
+    shell = {"GLOO_SOCKET_IFNAME": "ib9", "RDZV_RUN_KEY_FILE": "/no/key", "LOGLEVEL": "ERROR"}  # each would break it
+    process = start(f"--folder={tmp_path}", **shell)
     said, complaints = process.communicate()  # each wait of the demo has a deadline
 
     assert process.returncode == 0, complaints

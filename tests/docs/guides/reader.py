@@ -17,7 +17,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -171,9 +170,7 @@ class Reader:
         if name not in self._terminals:
             environment = {
                 **os.environ,
-                "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
                 "OMP_NUM_THREADS": "1",
-                "RES_OPTIONS": "timeout:1 attempts:1",  # a TCPStore asks DNS for the name of each peer
                 MARK: self._mark,
             }
             self._terminals[name] = Terminal(self.folder.with_name(f"{name}.log"), self.folder, environment)

@@ -26,6 +26,7 @@ for store in ("10.77.96.1", "10.77.96.2", "10.77.2.1"):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.needs_namespaces
 def test_a_node_does_not_take_the_address_of_a_service_as_its_own():
     command = ["unshare", "--net", "sh", "-ec", MACHINE, "-", sys.executable, "-c", PROGRAM]

@@ -16,9 +16,13 @@ from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 
+from scripts.clean_start import start_clean
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.gpu.cases import CASES, Scene
 from tests.jobs.gpu.report import play, table
+
+OF_THE_MACHINE = ("TMPDIR", "LD_*", "*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "FI_*", "UCX_*")
+"""The variables that its GPUs and its network may need."""
 
 
 def obstacle(*, stand_in: bool) -> str:
@@ -56,6 +60,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="CASE", help=", ".join(names))
     parser.add_argument("--stand-in", action="store_true", help="use gloo on the CPU in place of the GPUs")
     arguments = parser.parse_args()
+    start_clean(keep=OF_THE_MACHINE)
     if why := obstacle(stand_in=arguments.stand_in):
         print(f"Nothing was tested. {why}", file=sys.stderr)
         return 2

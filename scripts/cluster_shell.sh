@@ -1,0 +1,51 @@
+#!/bin/sh
+# Runs make as a user of a cluster might: sh scripts/cluster_shell.sh TARGET [VARIABLE=VALUE ...]
+# That is in a copy whose path has a blank, without root, under nohup in the background, and without a terminal.
+# The shell has the variables of a Slurm job, a pod, a proxy, torch and rdzv-core. They all name a closed port.
+set -eu
+cd "$(dirname "$0")/.."
+target=$1
+shift
+
+home=$(mktemp -d /tmp/rdzv-shell.XXXXXX) # another user must be able to enter it
+trap 'rm -rf "$home"' EXIT
+copy="$home/my work/rdzv core"
+mkdir -p "$home/private tmp"
+git clone -q --no-hardlinks . "$copy"
+git diff --binary HEAD | git -C "$copy" apply --index --allow-empty
+cd "$copy"
+make venv servers "$@" # now, because the proxy below leads nowhere
+
+as_user=
+if [ "$(id -u)" = 0 ]; then
+    as_user="setpriv --reuid=nobody --regid=$(id -g nobody) --clear-groups env USER=nobody LOGNAME=nobody"
+    chown -R nobody: "$home"
+    if ! $as_user .venv/bin/python -c ''; then
+        echo "cluster_shell: only root can run this Python. Choose another with PYTHON=/usr/bin/python3." >&2
+        exit 1
+    fi
+fi
+
+umask 077
+ulimit -S -n 1024
+chmod 700 "$home/private tmp"
+closed=127.0.0.1:9
+export HOME="$home" TMPDIR="$home/private tmp" COLUMNS=60 LINES=10 FORCE_COLOR=1 LC_ALL=C TZ=Asia/Kathmandu
+export http_proxy=http://$closed https_proxy=http://$closed ALL_PROXY=http://$closed
+export SLURM_JOB_ID=4711 SLURM_STEP_ID=0 SLURM_NODEID=3 SLURM_PROCID=3 SLURM_NTASKS=4 SLURM_STEP_NUM_NODES=4 \
+    SLURM_STEP_NUM_TASKS=4 SLURM_CLUSTER_NAME=lab SLURM_TOPOLOGY_ADDR=spine.leaf.node3
+export KUBERNETES_SERVICE_HOST=127.0.0.1 KUBERNETES_SERVICE_PORT=9 POD_NAMESPACE=team JOB_NAME=train JOB_COMPLETION_INDEX=3
+export MASTER_ADDR=127.0.0.1 MASTER_PORT=9 RANK=3 LOCAL_RANK=3 WORLD_SIZE=4 PET_NNODES=4 PET_NPROC_PER_NODE=8 \
+    PET_RDZV_ENDPOINT=$closed GLOO_SOCKET_IFNAME=ib9 TORCH_NCCL_BLOCKING_WAIT=1 LOGLEVEL=ERROR BACKEND=nccl
+export RDZV_HANG_TIMEOUT=5m RDZV_OVERRIDE=redis://$closed RDZV_ENDPOINT=redis://$closed RDZV_RUN_ID=mine \
+    RDZV_RUN_KEY_FILE="$home/no key"
+
+# shellcheck disable=SC2086 # several words, or none
+setsid nohup $as_user make "$target" "$@" </dev/null >"$home/log" 2>&1 &
+job=$!
+trap 'kill -TERM -$job; exit 130' HUP INT TERM
+tail -n +1 -F --pid=$job "$home/log" 2>/dev/null &
+status=0
+wait $job || status=$?
+wait
+exit $status
