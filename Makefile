@@ -1,6 +1,7 @@
 # `make` alone lists the common targets, and `make help` lists all.
 # Only test-hosts and test-cluster need root.
 #
+# Give these on make's command line. A shell may have a BACKEND or a VENV that means something else.
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
 # TORCH=yes|no        fetch torch whatever its size, or do without (default: auto, see CONTRIBUTING.md)
 # BACKEND=redis       the backend that the demo meets on
@@ -11,24 +12,27 @@
 # ARGS="-k token"     more arguments for the program that the target runs; for the tests also files and folders
 
 SHELL := /bin/sh
-VENV ?= .venv
-BACKEND ?= redis
+VENV := .venv
+BACKEND := redis
 RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
 QUICK := -m "not slow and not alone and not exhaustive and not chaos"
 PURE := tests/repo tests/engine/machine tests/engine/node tests/engine/wire tests/launcher
-VERSION ?= 2.6.0
-RUNS ?= 10
-EXAMPLES ?= 1000000
+VERSION := 2.6.0
+RUNS := 10
+EXAMPLES := 1000000
+ARGS :=
 
 # The tests start hundreds of processes. Without cached bytecode, each would compile the project again.
 unexport PYTHONDONTWRITEBYTECODE
+# These act before scripts/clean_start.py can. A cluster's PYTHONPATH would hide the packages in .venv.
+unexport PYTHONPATH PYTHONWARNINGS PYTHONOPTIMIZE PYTHONSAFEPATH
 
 .DEFAULT_GOAL := usual
 .PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
-	programs hang-libraries simulate-meanwhile FORCE
+	test-newest programs hang-libraries simulate-meanwhile FORCE
 
 list_targets = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
@@ -91,10 +95,14 @@ simulate-meanwhile: # on the CPU time that installs and waiting tests leave
 	nice -n 19 $(MAKE) simulate ARGS=
 
 test-lowest: venv servers ## The tests of `make test` with the oldest supported dependencies, installed into build/
-	@sh scripts/lowest.sh $(VENV) build/lowest
+	@sh scripts/libraries.sh $(VENV) build/lowest lowest-direct
 	PYTHONPATH='$(CURDIR)/build/lowest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
-test-compat: venv ## Programs, plugins and nodes of the earlier releases: part of `make test-all`
+test-newest: venv servers ## The tests of `make test` with the newest dependencies, installed into build/
+	@sh scripts/libraries.sh $(VENV) build/newest highest
+	PYTHONPATH='$(CURDIR)/build/newest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
+
+test-compat: venv servers conda ## Programs, plugins and nodes of the earlier releases: part of `make test-all`
 	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part of `make test-all`, needs root
@@ -106,7 +114,7 @@ test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a
 test-gpu: venv ## Not in CI: faults on two real GPUs, as a table for a bug report; needs no server
 	@$(RUN) -m tests.jobs.gpu $(ARGS)
 
-test-torch: venv servers ## torchrun of torch VERSION, installed into build/ (several GB)
+test-torch: venv servers trainers ## torchrun of torch VERSION, installed into build/ (several GB)
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
 	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/rdzv_*)) # also after TORCH=no
 	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" tests/launcher \

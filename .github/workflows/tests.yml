@@ -35,7 +35,25 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: sudo sh scripts/servers.sh
-      - run: make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
+      # The image has the conda that installs further servers.
+      - run: PATH="$PATH:$CONDA/bin" make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
+
+  # rdzv-redis uses inner parts of redis-py, which any release may change.
+  newest:
+    name: newest dependencies
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the earlier releases
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: sudo sh scripts/servers.sh
+      - run: make test-newest PYTHON=python TORCH=yes ARGS=--require-needs
 
   torch:
     name: torch ${{ matrix.torch }}

@@ -51,6 +51,11 @@ PATIENCE = 60.0
 Progress = Mapping[str, Any]
 
 
+def python_path(folder: Path) -> str:
+    """Add ``folder`` to the ``PYTHONPATH`` of the tests. Under `make test-torch`, that has torch."""
+    return os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(folder)]))
+
+
 def run_torchrun(arguments: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
     """Start the command ``torchrun``, as from a shell."""
     return run_command([str(Path(sys.executable).with_name("torchrun")), *arguments], environment, log)

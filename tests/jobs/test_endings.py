@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from rdzv_redis import RedisServer
 
-from tests.jobs.launcher import PATIENCE, MakeJob
+from tests.jobs.launcher import PATIENCE, MakeJob, python_path
 from tests.jobs.looking import history
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -111,7 +111,7 @@ def test_a_node_that_is_not_fit_has_an_exit_status_of_its_own(make):
 
 
 def test_workers_from_a_fork_server_see_the_variables_of_their_own_round(make):
-    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "forkserver", "PYTHONPATH": str(HERE / "workers")}
+    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "forkserver", "PYTHONPATH": python_path(HERE / "workers")}
     job = make("1", max_restarts=1, fork_server=None, environment=how)
     node = job.start("a", "--fail-at=1", "--steps=1")
     job.expect_to_end_well()

@@ -20,7 +20,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.command import main as rdzv
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run, read_namesakes
-from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node
+from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
 from tests.jobs.looking import rounds, steps_in, wait_for_world
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
 
@@ -69,7 +69,7 @@ def training(job: Job, pace: float = 0.02) -> list[str]:
 
 def start(job: Job, name: str, launcher: str, rank: int, *program: str, **variables: str) -> Node:
     if not launcher.startswith("torchrun"):
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TRAINERS)]))
+        variables["PYTHONPATH"] = python_path(TRAINERS)
     return job.run(name, command(job, launcher, rank, *(program or training(job))), **variables)
 
 
@@ -271,7 +271,7 @@ def test_one_node_has_a_new_store_at_its_typed_port_in_each_round(job, launcher,
     program.write_text(f"import sys; sys.path.append({str(WORKERS)!r})" + MEETS_AT_ITS_ARGUMENT)
     job.environment |= {"RDZV_MAX_RESTARTS": "1", "PET_NPROC_PER_NODE": "2", "GLOO_SOCKET_IFNAME": "lo"}
     if "accelerate" in launcher:
-        job.environment |= {"PYTHONPATH": str(TRAINERS)}
+        job.environment |= {"PYTHONPATH": python_path(TRAINERS)}
     node = job.run("node", [*launcher.format(port=port).split(), str(program), f"tcp://{host or 'localhost'}:{port}"])
     job.expect_to_end_well()
     assert [line["master"] == f"{host}:{port}" for line in node.progress("begun")] == [bool(host)] * 4

@@ -13,7 +13,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.command import main
 from rdzv_launcher.supervisor.logs import KEPT_ROUNDS
-from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
+from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -248,7 +248,7 @@ while not life:
 
 def test_functions_that_have_returned_are_not_waited_for(run):
     program = "ready(); rank and (wait_for('returned'), 1 / 0); Path('returned').touch()"
-    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": str(WORKERS)}
+    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": python_path(WORKERS)}
     job, node = run(program, "1", 1, {"exit_timeout": 600}, workers_per_node=2, environment=how)
     assert job.statuses() == {"a": 1}
     assert "rank 1 exited with status 1 (ZeroDivisionError" in node.log().splitlines()[-1]

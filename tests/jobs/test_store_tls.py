@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import sysconfig
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from rdzv_redis import RedisServer
@@ -24,6 +26,7 @@ KEY = {"RDZV_RUN_KEY": "0123456789abcdef" * 4}
 BY_HAND = {"TORCH_TCPSTORE_TLS_PSK": "k" * 32}
 OLD_TORCH = {"PYTHONPATH": ""}
 """The torch of .venv."""
+HAS_OLD_TORCH = os.getenv("PYTHONPATH") and Path(sysconfig.get_path("purelib"), "torch").is_dir()
 
 
 @pytest.fixture
@@ -38,7 +41,7 @@ def job(backend: str, make_job):
 def start(job: Job, *environments: dict[str, str]) -> None:
     fork_server = job.fork_server
     for name, environment in zip("ab", environments, strict=True):
-        if "PYTHONPATH" in environment and not os.getenv("PYTHONPATH"):
+        if "PYTHONPATH" in environment and not HAS_OLD_TORCH:
             pytest.skip("needs an older torch, too")
         job.fork_server = None if "PYTHONPATH" in environment else fork_server
         job.start(name, **environment, RDZV_RANK_HINT=str(len(job.nodes)))

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.jobs.launcher import TRAINERS
+from tests.jobs.launcher import TRAINERS, python_path
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -74,7 +74,7 @@ DROPS = {"drops": ("transformers", 16, {"samples": 46, "dataloader_drop_last": T
 def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     answer = tmp_path_factory.mktemp("resumes") / "answer.json"
     command = [sys.executable, Path(__file__).with_name("resumes.py"), json.dumps(RIGHT | SPOILT | DROPS), answer]
-    variables = {**os.environ, "PYTHONPATH": str(TRAINERS), "OMP_NUM_THREADS": "1"}
+    variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1"}
     ended = subprocess.run(command, env=variables, cwd=answer.parent, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-3000:]
     return json.loads(answer.read_text())

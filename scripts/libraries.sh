@@ -1,5 +1,6 @@
 #!/bin/sh
-# Installs the oldest libraries that the distributions allow, except torch: sh scripts/lowest.sh VENV DIRECTORY
+# Installs the oldest or the newest libraries that the distributions allow, except torch:
+#   sh scripts/libraries.sh VENV DIRECTORY lowest-direct|highest
 set -eu
 
 {
@@ -7,4 +8,4 @@ set -eu
         grep -v '^rdzv-\|^torch'
     sed -n 's/^kubeconfig = \["\(.*\)"\]/\1/p' plugins/rdzv_k8s/pyproject.toml
     echo 'opentelemetry-sdk>=1.20' # the tests need the one that belongs to the API
-} | "$1/bin/uv" pip install --python "$1" --resolution lowest-direct --upgrade --target "$2" -r -
+} | "$1/bin/uv" pip install --python "$1" --resolution "$3" --upgrade --target "$2" -r -
