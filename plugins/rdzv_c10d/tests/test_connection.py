@@ -104,6 +104,19 @@ def test_if_the_host_is_gone_calls_fail_at_once_and_name_it(proxy, open_backend,
     assert answer.token is None
 
 
+@pytest.mark.parametrize(("writes", "tries"), [(False, 2), (True, 1)])
+def test_if_the_connection_breaks_a_read_is_retried_once_and_a_write_never(open_backend, writes, tries):
+    connection, tried = open_backend()._connection, []
+
+    def job(_):
+        tried.append(True)
+        raise RuntimeError("Connection reset by peer")
+
+    failure = fails(lambda: connection.call("do the job", job, writes=writes))
+    assert len(tried) == tries
+    assert failure.maybe_applied == writes
+
+
 def test_a_value_that_is_too_large_is_refused_before_it_is_sent(open_backend):
     backend = open_backend()
     with pytest.raises(RendezvousStateError, match="accepts at most 8000000"):

@@ -420,3 +420,12 @@ def test_a_lease_that_is_given_up_between_two_waits_ends_the_second(open_backend
     token = member.wait_state(None, LONG)[1]
     leader.withdraw("leader", 2, LONG)
     assert Waiting(lambda: member.wait_state(token, 10 * LONG)).result() is None
+
+
+def test_the_store_keeps_only_the_newest_entries_of_the_history(open_backend, store, keys, monkeypatch):
+    monkeypatch.setattr("rdzv_c10d.coordination.HISTORY_LENGTH", 2)
+    backend = open_backend()
+    for entry in (b"a", b"b", b"c", b"d"):
+        backend.remember(entry, LONG)
+    assert backend.history() == (b"c", b"d")
+    assert [peek(store, keys.history_entry(number)) for number in (1, 2, 3, 4)] == [None, None, b"c", b"d"]

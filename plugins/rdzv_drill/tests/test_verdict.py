@@ -93,6 +93,7 @@ TABLE = {
     "later arithmetic differs": ({}, {"weights": lambda n: "w1.3" if n == 3 else "?"}, RIGHT, "weights restored"),
     "no state": ({"moments": "none"}, {}, RIGHT, "optimizer restored"),
     "a later rate": ({}, LATER_RATE, WRONG, "the rate in step 4 is 0.01, and was 0.4"),
+    "a small rate": ({"rates": (5e-7,)}, {"rates": (1e-7,)}, WRONG, "the rate in step 3 is 1e-07, and was 5e-07"),
     "a rate up to rounding": ({}, {"rates": lambda n: (n / 10 + 1e-12,)}, RIGHT, "learning rate restored"),
     "a rate that follows the loss": (PLATEAU, LATER_RATE, RIGHT, "learning rate restored"),
     "such a rate is not loaded": (PLATEAU, {"rates": (1.0,)}, WRONG, "the rate in step 3 is 1, and was 0.3"),

@@ -7,6 +7,7 @@ import uuid
 from contextlib import closing
 from datetime import timedelta
 from functools import partial
+from unittest.mock import patch
 
 import etcd
 import pytest
@@ -113,6 +114,17 @@ def test_keys_may_be_bytes_and_timeouts_numbers(etcd35, run_id):
         assert getting.result() == store.get("ü") == b"value"
         with pytest.raises(TypeError, match="Expected a list of keys"):
             store.multi_set("ab", ["1", "2"])
+
+
+def test_a_write_renews_the_lease_after_a_tenth_of_the_ttl(etcd35, run_id):
+    with (
+        closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=LONG, ttl=1000)) as store,
+        patch.object(store._keys._gateway, "keep_alive", return_value=True) as keep_alive,
+    ):
+        for now, renewals in [(0, 0), (99, 0), (101, 1), (200, 1), (202, 2)]:
+            with patch("rdzv_etcd.keyspace.monotonic", return_value=now):
+                store.set("key", "value")
+            assert keep_alive.call_count == renewals, f"after {now} s"
 
 
 def test_keys_end_with_a_lease_and_a_new_one_is_made(etcd35, raw):
