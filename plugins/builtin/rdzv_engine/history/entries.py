@@ -74,7 +74,7 @@ def encode_event(event: Event) -> bytes:
 
 def decode_event(entry: bytes) -> Event | None:
     """Return the event in an entry; None if it holds something else."""
-    with suppress(ValueError, LookupError, TypeError, RecursionError):
+    with suppress(msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError):
         values = msgspec.json.decode(entry)
         name = str(values["event"]).title().replace("_", "")  # round_decided is a RoundDecided
         return msgspec.convert(values, _BY_NAME[name])

@@ -67,6 +67,6 @@ def _lasting(events: Sequence[tuple[bytes, Event]]) -> list[bytes]:
 
 
 def _decode_totals(entry: bytes) -> _Totals | None:
-    with suppress(ValueError, RecursionError):
+    with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         return msgspec.json.decode(entry, type=_Totals)
     return None

@@ -150,7 +150,7 @@ def job_of(value: Record | Register) -> Job:
 
 @lru_cache(256)
 def _read(command: str, tag: str, origin: str) -> Job:
-    with suppress(ValueError, RecursionError):
+    with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         return structs.replace(msgspec.json.decode(origin or "{}", type=Job), command=command, tag=tag)
     return Job(command=command, tag=tag)
 

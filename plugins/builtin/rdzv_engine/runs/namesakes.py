@@ -21,7 +21,7 @@ def read_namesakes(entries: Iterable[bytes]) -> list[str]:
     """Return the runs of the latest other jobs that wanted the id of this history, oldest first."""
     runs = []
     for entry in dict.fromkeys(entries):
-        with suppress(ValueError, RecursionError):
+        with suppress(msgspec.MsgspecError, ValueError, RecursionError):
             runs.append(msgspec.json.decode(entry, type=_Note).run)
     return runs
 
