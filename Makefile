@@ -117,7 +117,8 @@ test-gpu: venv ## Not in CI: faults on two real GPUs, as a table for a bug repor
 test-torch: venv servers trainers ## torchrun of torch VERSION, installed into build/ (several GB)
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
 	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/rdzv_*)) # also after TORCH=no
-	PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' $(PYTEST) $(SPREAD) -m "not needs_conda" tests/launcher \
+	PATH='$(CURDIR)/build/torch-$(VERSION)/bin':"$$PATH" PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' \
+		$(PYTEST) $(SPREAD) -m "not needs_conda" tests/launcher \
 		$(patsubst %,tests/jobs/test_%.py,any_store endings stopping bad_nodes hangs launchers store_tls) $(ARGS)
 
 trainers: venv ## Install Lightning, Transformers and Accelerate into build/, for tests and benchmarks

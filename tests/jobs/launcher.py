@@ -58,7 +58,8 @@ def python_path(folder: Path) -> str:
 
 def run_torchrun(arguments: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
     """Start the command ``torchrun``, as from a shell."""
-    return run_command([str(Path(sys.executable).with_name("torchrun")), *arguments], environment, log)
+    ours = Path(sys.executable).with_name("torchrun")  # missing if only `make test-torch` has installed torch
+    return run_command([str(ours) if ours.exists() else "torchrun", *arguments], environment, log)
 
 
 def run_command(command: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, MakeJob
 from tests.jobs.looking import first_but_the_host, host, leader, others, rounds, three_at_work, wait_for_world
+from tests.jobs.old_torch import FAILURE_COMES_LAST
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -154,6 +155,7 @@ def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
     assert all(in_a_round), "a launcher was refused"
 
 
+@FAILURE_COMES_LAST
 def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_with_the_reason(make):
     job = make("3", worker="alone", conf={**CONF, "exit_timeout": 1})
     for name in "abc":

@@ -22,6 +22,7 @@ from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run, read_namesakes
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
 from tests.jobs.looking import rounds, steps_in, wait_for_world
+from tests.jobs.old_torch import NEEDS_COUNTERS, is_torch_before
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -226,6 +227,7 @@ dist.destroy_process_group()
 """
 
 
+@NEEDS_COUNTERS
 def test_two_jobs_of_one_node_end_their_hangs_side_by_side(job):
     job.environment |= {"RDZV_OVERRIDE": "redis://127.0.0.1:1", "RDZV_HANG_TIMEOUT": "3", "GLOO_SOCKET_IFNAME": "lo"}
     (job.folder / "hang.py").write_text(HANGS_ONCE)
@@ -247,6 +249,7 @@ dist.destroy_process_group()
 assert life, "the first round fails"
 """
 RARELY = pytest.mark.exhaustive
+BEFORE_2_16 = pytest.mark.skipif(not is_torch_before("2.16"), reason="plain torch fails too: its worker binds the port")
 
 
 @pytest.mark.parametrize(
@@ -256,7 +259,9 @@ RARELY = pytest.mark.exhaustive
         pytest.param("torchrun --master_addr=localhost --master_port {port}", "localhost", marks=RARELY),
         pytest.param("env PET_MASTER_PORT={port} PET_MASTER_ADDR=127.0.0.2 torchrun", "127.0.0.2", marks=RARELY),
         pytest.param("torchrun --master-port={port} --run-path --start-method=fork", "127.0.0.1", marks=RARELY),
-        pytest.param("torchrun --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:{port}", None, marks=RARELY),
+        pytest.param(
+            "torchrun --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:{port}", None, marks=[RARELY, BEFORE_2_16]
+        ),
         pytest.param("env TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --master-port={port}", None, marks=RARELY),
         pytest.param(
             "python -m accelerate.commands.launch --multi_gpu --num_processes=2 --main_process_port={port}",
@@ -342,10 +347,10 @@ NAMED = "--rdzv-backend=rdzv-c10d --rdzv-endpoint=localhost:0 --rdzv-id=one"
     ("flags", "variables", "second_line"),
     [
         (NAMED, NO_OVERRIDE, "joins run"),
-        (NAMED, NO_OVERRIDE | TIMEOUTS, "joins run"),
+        pytest.param(NAMED, NO_OVERRIDE | TIMEOUTS, "joins run", marks=NEEDS_COUNTERS),
         ("--rdzv-backend=rdzv-c10d", NO_OVERRIDE | {"RDZV_ENDPOINT": "localhost:0", "SLURM_JOB_ID": "7"}, "joins run"),
         ("--standalone", {"RDZV_MAX_RESTARTS": "1"}, "RDZV_OVERRIDE replaces .* checkpoint"),
-        ("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint"),
+        pytest.param("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint", marks=NEEDS_COUNTERS),
     ],
 )
 def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, second_line):
@@ -363,7 +368,8 @@ def test_without_the_variable_torch_loads_nothing_of_the_core_and_keeps_its_regi
         import sys, torch.distributed.run
         from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry
         print("rdzv_core" in sys.modules, "create_handler" in vars(registry))"""
-    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False", "False"]
+    plain = {name: value for name, value in os.environ.items() if not name.startswith("RDZV_")}
+    assert subprocess.check_output([sys.executable, "-c", program], env=plain, text=True).split() == ["False", "False"]
 
 
 def test_a_launcher_that_has_configured_logging_still_shows_what_it_waits_for(job, monkeypatch, capsys):

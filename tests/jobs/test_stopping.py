@@ -14,6 +14,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.command import main
 from rdzv_launcher.supervisor.logs import KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
+from tests.jobs.old_torch import FAILURE_COMES_LAST
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -68,7 +69,7 @@ def says(job: Job, node: Node, words: str) -> None:
 # --- no next round ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("nodes", "workers"), [(2, 1), (1, 2)])
+@pytest.mark.parametrize(("nodes", "workers"), [(2, 1), pytest.param(1, 2, marks=FAILURE_COMES_LAST)])
 def test_rank_0_completes_its_save_after_a_peer_has_aborted_with_no_restart_left(run, nodes, workers):
     program = "ready(); wait_for('abort'); rank and os.abort(); wait_for('save'); Path('model').touch()"
     job, first, *_ = run(program, str(nodes), nodes, {"exit_timeout": 600}, workers_per_node=workers)
@@ -98,6 +99,7 @@ Path("complete").touch()
     assert (job.folder / "complete").exists()
 
 
+@FAILURE_COMES_LAST
 def test_the_cause_is_chosen_when_the_evidence_is_in(run):
     program = """
 from rdzv_core import worker
@@ -246,6 +248,7 @@ while not life:
     job.expect_to_end_well()
 
 
+@FAILURE_COMES_LAST
 def test_functions_that_have_returned_are_not_waited_for(run):
     program = "ready(); rank and (wait_for('returned'), 1 / 0); Path('returned').touch()"
     how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": python_path(WORKERS)}

@@ -1,0 +1,23 @@
+"""Marks for what does not work with an older torch. `make test-torch` meets them."""
+
+from __future__ import annotations
+
+from importlib.metadata import PackageNotFoundError, version
+
+import pytest
+from packaging.version import Version
+
+
+def is_torch_before(release: str) -> bool:
+    try:
+        return Version(version("torch")) < Version(release)
+    except PackageNotFoundError:
+        return False
+
+
+NEEDS_COUNTERS = pytest.mark.skipif(is_torch_before("2.9"), reason="this torch does not count the collectives of gloo")
+FAILURE_COMES_LAST = pytest.mark.xfail(
+    is_torch_before("2.8"),
+    reason="a known fault: the agent calls shutdown() before it raises, so torch's report follows our last line",
+    raises=AssertionError,
+)
