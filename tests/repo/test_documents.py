@@ -80,7 +80,8 @@ def test_all_declarations_have_a_table():
     for declaration in found:
         rows = [option for where in TABLES if where.split()[0] == declaration for option in declared(where)]
         expected = [option.name for option in declared(declaration) if option is not WARM_WORKERS]
-        assert sorted(option.name for option in rows) == sorted(expected), "each option belongs into one table"
+        remedy = f"Name each option in one `<!-- table of {declaration} ... -->` of docs/options.md or a README."
+        assert sorted(option.name for option in rows) == sorted(expected), remedy
 
 
 def test_options_that_a_text_speaks_of_exist():
