@@ -193,7 +193,6 @@ class V2BackDoor(EtcdBackDoor):
             backend._access.timeout = backend._access.patience.timeout = seconds
 
 
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 class V2Laws(EtcdLaws):
     connections = 5  # it writes no history
 

@@ -72,7 +72,6 @@ def test_a_right_is_missing(guarded_etcd, trainer, examine):
     assert "this user may not use these keys" in said
 
 
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 def test_both_apis_say_when_the_register_expires(backend, etcd35, run_id):
     for each in (backend, EtcdRendezvousBackend(etcd35.get_client(), run_id, ttl=900)):
         assert each.expires_in() is None

@@ -26,7 +26,6 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
 pytestmark = [
-    pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning"),
     pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning"),
 ]
 

@@ -22,7 +22,6 @@ from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.kit.dialling import LARGEST_ANSWER
 from tests.damage import damaged
 
-pytestmark = [pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")]
 
 LONG = 60.0
 

@@ -22,7 +22,7 @@ from tests.jobs.etcd_cluster import Cluster
 from .conftest import Raw, new_binary, protect, run_readme, wheel_binary
 from .test_failures import came_through
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")]
+pytestmark = pytest.mark.slow
 
 LONG = 60.0
 

@@ -75,7 +75,6 @@ def test_the_legacy_certificates_are_understood(certificates):
 
 
 @pytest.mark.needs_torch
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:The rendezvous backend 'etcd':DeprecationWarning")
 @pytest.mark.parametrize("name", ["etcd", "etcd-v2", "etcd-v3"])
 def test_two_nodes_meet_by_each_name(name, etcd35):
@@ -94,7 +93,6 @@ def test_two_nodes_meet_by_each_name(name, etcd35):
 
 
 @pytest.mark.needs_torch
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 def test_create_backend_answers_a_backend_and_a_store_as_torchs_does(etcd35):
     asked = RendezvousParameters("etcd-v2", etcd35.endpoint, f"pair-{uuid.uuid4().hex[:8]}", 1, 1, read_timeout=60)
     backend, store = rdzv_etcd.create_backend(asked)

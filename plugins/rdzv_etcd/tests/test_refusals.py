@@ -104,7 +104,6 @@ def test_a_push_that_may_have_been_applied_is_not_repeated(front, gateway):
         GatewayKeyspace(gateway, b"store/", 60).push("queue", b"value")
 
 
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 @pytest.mark.parametrize(("status", "page", "permanent"), [(403, "Forbidden", True), (502, "Bad Gateway", False)])
 def test_a_proxy_is_quoted(front, connect, one_try, status, page, permanent):
     front.answers = dict.fromkeys(["range", "register?quorum=true"], lambda: (status, f"<h1>{page}</h1>"))
@@ -115,7 +114,6 @@ def test_a_proxy_is_quoted(front, connect, one_try, status, page, permanent):
         assert caught.value.permanent == permanent
 
 
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 @pytest.mark.parametrize("status", [403, 404])
 def test_a_page_of_a_proxy_is_not_final_once_etcd_has_answered(front, connect, status):
     v2 = EtcdRendezvousBackend(clients_of(target_of(front.endpoint, {"read_timeout": 6}, {}).cluster), "run")

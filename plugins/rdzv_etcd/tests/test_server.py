@@ -64,7 +64,6 @@ def test_a_missing_program_is_an_error(nowhere, monkeypatch):
         EtcdServer()
 
 
-@pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning")
 @pytest.mark.parametrize("version", [pytest.param("3.4", marks=pytest.mark.needs_etcd_server), "3.5"])
 def test_it_has_torchs_interface(binaries, version):
     own = EtcdServer(binary=binaries[version]())

@@ -23,7 +23,6 @@ from tests.server_stores import ServerStoreLaws
 
 pytestmark = [
     pytest.mark.needs_torch,
-    pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning"),
 ]
 
 SHORT, LONG = timedelta(seconds=0.3), timedelta(seconds=60)

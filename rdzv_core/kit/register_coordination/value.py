@@ -226,9 +226,12 @@ def decode(stored: bytes, largest: int = LARGEST) -> Value:
     if len(stored) > largest:
         raise ValueError(f"it has {len(stored)} bytes; the limit is {largest}")
     try:
-        value = _decoder.decode(stored)
-    except msgspec.ValidationError:
-        value = _decoder.decode(upgrade_register(bytes(stored)))
+        try:
+            value = _decoder.decode(stored)
+        except msgspec.ValidationError:
+            value = _decoder.decode(upgrade_register(bytes(stored)))
+    except msgspec.DecodeError as error:  # no ValueError before msgspec 0.21
+        raise ValueError(str(error)) from error
     for what, names in (
         ("node", [n.id for n in value.nodes]),
         ("tombstone", [g.id for g in value.tombstones]),

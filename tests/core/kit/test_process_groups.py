@@ -19,7 +19,6 @@ from rdzv_testing.conformance import together
 
 pytestmark = [
     pytest.mark.needs_torch,
-    pytest.mark.filterwarnings("ignore:HTTPResponse.getheader:DeprecationWarning"),
 ]
 
 PATIENT = timedelta(seconds=60)
