@@ -22,7 +22,6 @@ from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.kit.dialling import LARGEST_ANSWER
 from tests.damage import damaged
 
-
 LONG = 60.0
 
 
