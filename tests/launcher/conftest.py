@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
@@ -8,6 +9,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from rdzv_testing.suite import eventually
@@ -19,6 +21,13 @@ from tests.engine.runtime.party import SOON, Party
 from tests.launcher.parts import SIGNALS, Told
 from tests.launcher.puppets import Puppet, await_state
 from tests.launcher.scenes import OPTIONS
+
+
+@pytest.fixture(autouse=True)
+def _no_variable_stays() -> Iterator[None]:
+    """A launcher sets variables for its workers, such as ``RDZV_ROUND``. The jobs of later tests would inherit them."""
+    with mock.patch.dict(os.environ):
+        yield
 
 
 @pytest.fixture
