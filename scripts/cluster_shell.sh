@@ -14,6 +14,9 @@ mkdir -p "$home/private tmp"
 git clone -q --no-hardlinks . "$copy"
 git diff --binary HEAD | git -C "$copy" apply --index --allow-empty
 cd "$copy"
+if [ -z "${PYTHON:-}" ] && /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null; then
+    export PYTHON=/usr/bin/python3.11 # the one on PATH may be in root's home
+fi
 make venv servers "$@" # now, because the proxy below leads nowhere
 
 as_user=
