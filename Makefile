@@ -28,6 +28,8 @@ ARGS :=
 unexport PYTHONDONTWRITEBYTECODE
 # These act before scripts/clean_start.py can. A cluster's PYTHONPATH would hide the packages in .venv.
 unexport PYTHONPATH PYTHONWARNINGS PYTHONOPTIMIZE PYTHONSAFEPATH
+# These would send packages to another place than .venv.
+unexport PIP_USER PIP_TARGET PIP_PREFIX
 
 .DEFAULT_GOAL := usual
 .PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \

@@ -16,9 +16,9 @@ from fnmatch import fnmatchcase
 KEPT = (
     *("HOME", "USER", "LOGNAME", "NO_COLOR"),
     # Where programs and libraries are.
-    *("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH", "DYLD_*", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE"),
+    *("PATH", "PYTHONPATH", "PYTHONHOME", "LD_*", "DYLD_*", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE"),
     # How pip and uv reach their index.
-    *("PIP_*", "UV_*", "SSL_CERT_*", "*_CA_BUNDLE", "XDG_CACHE_HOME", "XDG_CONFIG_*"),
+    *("PIP_*", "UV_*", "NETRC", "SSL_CERT_*", "*_CA_BUNDLE", "XDG_CACHE_HOME", "XDG_CONFIG_*"),
     # The settings of the tests themselves.
     *("PYTEST_*", "COVERAGE_*", "COMPARE_*", "RDZV_ACCEPT", "RDZV_FUZZ_*", "RDZV_STORM_*", "RDZV_TEST_*"),
 )

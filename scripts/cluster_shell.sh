@@ -4,16 +4,19 @@
 # The shell has the variables of a Slurm job, a pod, a proxy, torch and rdzv-core. They all name a closed port.
 set -eu
 cd "$(dirname "$0")/.."
-target=$1
+target=${1:?name a target of make, such as test or demo}
 shift
 
 home=$(mktemp -d /tmp/rdzv-shell.XXXXXX) # another user must be able to enter it
 trap 'rm -rf "$home"' EXIT
+trap 'exit 130' HUP INT TERM
 copy="$home/my work/rdzv core"
 mkdir -p "$home/private tmp"
-git clone -q --no-hardlinks . "$copy"
-git diff --binary HEAD | git -C "$copy" apply --index --allow-empty
+git clone -q --no-hardlinks --no-checkout . "$copy"
+git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x -C "$copy"
 cd "$copy"
+git reset -q
+git add --all
 if [ -z "${PYTHON:-}" ] && /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null; then
     export PYTHON=/usr/bin/python3.11 # the one on PATH may be in root's home
 fi
@@ -39,14 +42,14 @@ export SLURM_JOB_ID=4711 SLURM_STEP_ID=0 SLURM_NODEID=3 SLURM_PROCID=3 SLURM_NTA
     SLURM_STEP_NUM_TASKS=4 SLURM_CLUSTER_NAME=lab SLURM_TOPOLOGY_ADDR=spine.leaf.node3
 export KUBERNETES_SERVICE_HOST=127.0.0.1 KUBERNETES_SERVICE_PORT=9 POD_NAMESPACE=team JOB_NAME=train JOB_COMPLETION_INDEX=3
 export MASTER_ADDR=127.0.0.1 MASTER_PORT=9 RANK=3 LOCAL_RANK=3 WORLD_SIZE=4 PET_NNODES=4 PET_NPROC_PER_NODE=8 \
-    PET_RDZV_ENDPOINT=$closed GLOO_SOCKET_IFNAME=ib9 TORCH_NCCL_BLOCKING_WAIT=1 LOGLEVEL=ERROR BACKEND=nccl
+    PET_RDZV_ENDPOINT=$closed GLOO_SOCKET_IFNAME=ib9 TORCH_NCCL_BLOCKING_WAIT=1 LOGLEVEL=ERROR BACKEND=nccl PIP_USER=1
 export RDZV_HANG_TIMEOUT=5m RDZV_OVERRIDE=redis://$closed RDZV_ENDPOINT=redis://$closed RDZV_RUN_ID=mine \
     RDZV_RUN_KEY_FILE="$home/no key"
 
 # shellcheck disable=SC2086 # several words, or none
 setsid nohup $as_user make "$target" "$@" </dev/null >"$home/log" 2>&1 &
 job=$!
-trap 'kill -TERM -$job; exit 130' HUP INT TERM
+trap 'kill -TERM -$job; wait; exit 130' HUP INT TERM
 tail -n +1 -F --pid=$job "$home/log" 2>/dev/null &
 status=0
 wait $job || status=$?

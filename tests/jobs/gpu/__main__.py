@@ -21,7 +21,7 @@ from tests.jobs.fork_server import ForkServer
 from tests.jobs.gpu.cases import CASES, Scene
 from tests.jobs.gpu.report import play, table
 
-OF_THE_MACHINE = ("TMPDIR", "LD_*", "*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "FI_*", "UCX_*")
+OF_THE_MACHINE = ("TMPDIR", "*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "FI_*", "UCX_*")
 """The variables that its GPUs and its network may need."""
 
 
