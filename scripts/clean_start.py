@@ -26,6 +26,7 @@ FIXED = {
     "CUDA_VISIBLE_DEVICES": "",  # the GPUs may belong to another job
     "KUBECONFIG": os.devnull,  # the default is the user's cluster
     "LANG": "C.UTF-8",
+    "PYTHONUNBUFFERED": "1",  # logs are read while they grow, and a killed process flushes nothing
     "RES_OPTIONS": "timeout:1 attempts:1",  # a TCPStore asks DNS at each connect, and a lost answer costs 5 s
 }
 HIDDEN_PROXY = "RDZV_TEST_PROXY_"

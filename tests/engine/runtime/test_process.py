@@ -69,6 +69,7 @@ def test_a_process_that_was_shut_down_has_nothing_left_to_say():
 
 def test_a_process_in_the_middle_of_a_join_ends_when_it_is_told_to():
     status, said, _ = run(
+        "threading.excepthook = lambda _: None  # Python may abort if a daemon thread prints during its exit\n"
         "waiter = make()\n"
         "handler.next_rendezvous()\n"
         "threading.Thread(target=waiter.next_rendezvous, daemon=True).start()\n"
