@@ -158,10 +158,21 @@ def test_a_job_that_always_hangs_ends(tmp_path):
     assert "worker/watch.py" not in log
 
 
-def test_with_no_restart_left_a_worker_that_only_waits_gets_no_time(tmp_path):
-    program = "assert rank == 0; dist.init_process_group('gloo')"
+def test_with_no_restart_left_a_worker_that_waits_completes_its_background_save(tmp_path):
+    program = f"""
+        import pathlib, threading
+        def save():
+            while "has failed" not in pathlib.Path({str(tmp_path / "job")!r}).read_text():
+                time.sleep(0.05)
+            time.sleep(4)  # it compresses, and writes nothing
+            pathlib.Path({str(tmp_path / "model")!r}).touch()
+            os._exit(1)
+        assert rank == 0
+        threading.Thread(target=save).start()
+        dist.init_process_group("gloo")
+    """
     status, log = launch_program(tmp_path, "hang_timeout=1h,exit_timeout=1h", program, *FORKS)
-    assert status == 1, log
+    assert (status, (tmp_path / "model").exists()) == (1, True), log
 
 
 @pytest.mark.exhaustive

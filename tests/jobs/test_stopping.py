@@ -81,6 +81,15 @@ def test_rank_0_completes_its_save_after_a_peer_has_aborted_with_no_restart_left
     assert "rank 1 was killed by SIGABRT; no restart was left" in first.log().splitlines()[-1]
 
 
+def test_the_child_of_a_crashed_worker_completes_its_save(run):
+    program = "ready(); os.fork() and os._exit(1); wait_for('save'); Path('model').touch()"
+    job, node = run(program, "1", 1, {"exit_timeout": 600})
+    says(job, node, "the children of the workers get 600 s")
+    (job.folder / "save").touch()
+    assert job.statuses() == {"a": 1}
+    assert (job.folder / "model").exists()
+
+
 def test_a_save_outlasts_exit_timeout_while_it_writes(run):
     program = """
 if rank:

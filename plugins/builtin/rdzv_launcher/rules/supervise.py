@@ -12,7 +12,6 @@ the next round waits for them, or has run  SIGTERM, and SIGKILL after ``kill_tim
 a planned restart                          SIGTERM on all nodes together, and SIGKILL after ``shutdown_timeout``
 ========================================== ==========================================================================
 
-Workers that only wait for a failed peer cannot end by themselves, and get no time for that.
 During a notice, no worker is stopped because another has failed: it may be saving.
 """
 
@@ -31,9 +30,6 @@ from rdzv_launcher.rules.status import LauncherResult, exit_status, result_after
 
 LONGEST_SAVE = 300.0
 """Seconds that workers which write files may take to end by themselves."""
-
-SAVE_CHECK_SECONDS = 1.0
-"""Seconds to see whether a thread saves, in a worker that waits for a peer which has failed."""
 
 SIGNAL_SECONDS = 0.5
 """A scheduler that signals all processes may reach the launcher so long after a worker."""
@@ -84,10 +80,10 @@ class Facts(Struct, frozen=True, kw_only=True):
     """A worker lives."""
     has_processes: bool = True
     """A process lives that this launcher can stop: a worker, or what a worker has left behind."""
+    has_orphans: bool = False
+    """A worker has ended, and a process of its session lives."""
     wrote_at: float = -math.inf
     """When a worker that still lives last saved, or was in a pause that it has announced."""
-    are_blocked: bool = False
-    """All workers that live are known to wait for their peers."""
     has_error: bool = False
     """A worker has recorded an exception."""
     died_of_sigterm: bool = False
@@ -322,9 +318,7 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
         return _terminate(state, facts, limits.kill_timeout if has_lost_peer else limits.shutdown_timeout)
     since = facts.now if state.patient_since is None else state.patient_since
     wait = Wait(until=since)
-    if _awaits_verdict(state, facts) and facts.are_blocked and facts.wrote_at < since:
-        wait = Wait(until=since + min(limits.exit_timeout, max(SAVE_CHECK_SECONDS, limits.evidence_timeout)))
-    elif is_ending or (news.lacks_nodes and facts.sigterm_at is None and facts.has_ranks):
+    if is_ending or (news.lacks_nodes and facts.sigterm_at is None and facts.has_ranks):
         wait = _let_exit(since, facts, limits, is_ending=is_ending)
     elif news.restart is Restart.FAILURE and state.work is Work.RUNNING and not facts.has_error:
         wait = Wait(until=since + limits.evidence_timeout)
@@ -342,13 +336,14 @@ def _let_exit(since: float, facts: Facts, limits: Limits, *, is_ending: bool) ->
     """No round waits for the workers, so give them time to complete a save, or to print their error."""
     if not facts.has_workers and not facts.has_processes:
         return Wait(until=since)
-    idle = limits.exit_timeout if facts.has_workers else min(limits.exit_timeout, limits.kill_timeout)
+    may_end = facts.has_workers or facts.has_orphans  # a function that has returned stays until it is stopped
+    idle = limits.exit_timeout if may_end else min(limits.exit_timeout, limits.kill_timeout)
     until = min(max(since, facts.wrote_at) + idle, since + max(LONGEST_SAVE, idle))
     situation = "No next round is expected" if is_ending else "Too few nodes are here for the next round"
-    why = (
-        f"{situation}, so the workers get {idle:g} s to end by themselves (exit_timeout), and longer while they write."
-    )
-    return Wait(until=until, why=why if facts.has_workers else "")
+    who = "the workers" if facts.has_workers else "the children of the workers"
+    why = f"{situation}, so {who} get {idle:g} s to end by themselves (exit_timeout), and longer while they write."
+    is_news = facts.has_workers or (may_end and facts.now >= since + limits.kill_timeout)  # most orphans end at once
+    return Wait(until=until, why=why if is_news else "")
 
 
 def _terminate(state: State, facts: Facts, kill_timeout: float) -> Step:
@@ -357,13 +352,17 @@ def _terminate(state: State, facts: Facts, kill_timeout: float) -> Step:
 
 def _escalate(state: State, facts: Facts, limits: Limits) -> Step:
     """Processes have outlived SIGTERM so far."""
+    assert state.terminated_at is not None
+    was_saving = facts.wrote_at >= state.terminated_at - state.kill_timeout
     if state.killed_at is not None:
         if facts.now < (until := state.killed_at + UNKILLABLE_SECONDS):
             return state, Wait(until=until)
+        if was_saving and facts.now < (until := state.killed_at + LONGEST_SAVE):
+            why = f"A killed worker has not ended. It was saving, so its file system gets {LONGEST_SAVE:g} s."
+            return state, Wait(until=until, why=why)
         return state, _exit(Ending.UNKILLABLE, facts, LauncherResult.UNFIT)
-    assert state.terminated_at is not None
     seconds, why = state.kill_timeout, ""
-    if facts.wrote_at >= state.terminated_at - state.kill_timeout and limits.shutdown_timeout > seconds:
+    if was_saving and limits.shutdown_timeout > seconds:
         seconds = limits.shutdown_timeout
         why = f"A worker writes files or has announced a pause, so it gets {seconds:g} s to end after SIGTERM."
     if facts.now < state.terminated_at + seconds:

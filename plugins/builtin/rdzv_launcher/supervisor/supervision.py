@@ -168,8 +168,8 @@ class Supervision:
             work=workers.work,
             has_workers=workers.has_workers,
             has_processes=workers.has_processes,
+            has_orphans=workers.has_orphans,
             wrote_at=workers.wrote_at(now, have_hung=news.restart is Restart.STALL),
-            are_blocked=workers.are_blocked,
             has_error=workers.failure() is not None,
             died_of_sigterm=workers.died_of_sigterm,
         )

@@ -264,10 +264,9 @@ class WorkerProcesses:
         return any(worker.family.attached for worker in self._workers)
 
     @property
-    def are_blocked(self) -> bool:
-        """Whether workers live that have not failed, and all are known to wait for their peers."""
-        others = [worker.sampler.signs for worker in self._workers if worker.status is None and not worker.failure]
-        return bool(others) and all(signs.is_blocked for signs in others)
+    def has_orphans(self) -> bool:
+        """Whether one of these has outlived its worker."""
+        return any(worker.status is not None and worker.family.attached for worker in self._workers)
 
     def wrote_at(self, now: float, *, have_hung: bool = False) -> float:
         """Return when a worker that lives last saved; ``now`` if one is in a pause that it has announced.
