@@ -104,7 +104,7 @@ test-newest: venv servers ## The tests of `make test` with the newest dependenci
 	@sh scripts/libraries.sh $(VENV) build/newest highest
 	PYTHONPATH='$(CURDIR)/build/newest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
-test-compat: venv servers conda ## Programs, plugins and nodes of the earlier releases: part of `make test-all`
+test-compat: venv servers conda trainers ## Programs, plugins and nodes of the earlier releases: part of `make test-all`
 	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part of `make test-all`, needs root

@@ -20,7 +20,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 sys.path.insert(0, str(Path(__file__).parent))
 from progress import Progress
 
-import rdzv_launcher.worker
 from rdzv_core import worker
 
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
@@ -77,5 +76,4 @@ def is_first(name):
 torch.nn.modules.module.register_module_forward_pre_hook(note_samples)
 register_optimizer_step_post_hook(note_weights)
 worker.progress, torch.save, sys.argv = progress, save, [recipe]
-rdzv_launcher.worker.progress = progress  # for the callbacks
 runpy.run_path(recipe, run_name="__main__")

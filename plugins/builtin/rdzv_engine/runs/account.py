@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
+from rdzv_core._old.pickles import GainsFields
 from rdzv_core.errors import visible
 from rdzv_core.text import counted, read_time, show_duration
 from rdzv_engine.history.job_totals import Cause, JobTotals, Sums
@@ -43,7 +44,7 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Account:
+class Account(GainsFields):
     """The last job with a run id, from its first round on. What is None cannot be known."""
 
     rounds: int

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import math
+import sys
 from time import monotonic
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -104,7 +106,7 @@ class Training:
             self._all_take_part = store.add(self._key, 0) == dist.get_world_size() if store else not _has_peers()
         self._is_running, self._checks_evaluation = True, self._all_take_part
         forward = self.forward.read()
-        worker.progress(step, work=forward and forward + self._loading.delay)
+        _public().progress(step, work=forward and forward + self._loading.delay)
         self._loading.begin()
 
     def pause(self) -> None:
@@ -120,16 +122,20 @@ class Training:
 
     def must_save(self, step: int, device: Any) -> bool:
         """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""
-        has_notice = self._notice_every > 0 and worker.notice() is not None  # its first call defers SIGTERM
+        has_notice = self._notice_every > 0 and _public().notice() is not None  # its first call defers SIGTERM
         return self._is_due(step) and bool(_sum_of_all([has_notice], device).item())
 
     def must_save_in_evaluation(self, device: Any, *, is_last: bool = False) -> bool:
         """The same after a batch of an evaluation. The checks end with the last batch of the worker that has fewest."""
         if not (self._is_running and self._checks_evaluation and self._notice_every):
             return False
-        notices, ended = _sum_of_all([worker.notice() is not None, is_last], device).tolist()
+        notices, ended = _sum_of_all([_public().notice() is not None, is_last], device).tolist()
         self._checks_evaluation = not ended
         return bool(notices)
+
+    def await_restart(self) -> None:
+        """Report that the checkpoint for a notice is complete, and take no further step."""
+        _public().saved(wait=True)
 
     def _is_due(self, step: int) -> bool:
         return self._notice_every > 0 and step % self._notice_every == 0
@@ -142,6 +148,11 @@ def begins_each_epoch_anew(loader: Any, workers: int) -> bool:
         return False
     samplers = (data.DistributedSampler, *((data.SequentialSampler, data.RandomSampler) if workers == 1 else ()))
     return type(loader.batch_sampler.sampler) in samplers
+
+
+def _public() -> ModuleType:
+    """The module whose functions a user's test may have patched."""
+    return sys.modules.get("rdzv_core.worker", worker)
 
 
 def _has_peers() -> bool:

@@ -1,0 +1,21 @@
+"""Keeps the pickles of earlier releases whole."""
+
+from __future__ import annotations
+
+from dataclasses import MISSING
+from typing import TYPE_CHECKING, Any
+
+
+class GainsFields:
+    """A dataclass with slots. A field that an old pickle lacks has its default.
+
+    Such a pickle lists its values without their names, so a new field must be the last one.
+    """
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # a checker would accept any name
+        # Not __setstate__: dataclass() replaces that in each subclass.
+        def __getattr__(self, name: str) -> Any:
+            default = getattr(type(self).__dataclass_fields__.get(name), "default", MISSING)
+            return object.__getattribute__(self, name) if default is MISSING else default

@@ -1,0 +1,31 @@
+"""What an earlier release has pickled opens whole. A checkpoint may hold a callback among its hyperparameters."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.compat.releases import MARKS, RELEASES, run
+from tests.jobs.launcher import TRAINERS, python_path
+
+pytestmark = MARKS
+
+PICKLES = Path(__file__).with_name("pickles.py")
+PROMISED = RELEASES[RELEASES.index("57c7267") :]
+
+
+@pytest.mark.parametrize("commit", PROMISED)
+def test_events_and_other_values_have_all_their_fields(release, commit, tmp_path):
+    written = run(release(commit).python, PICKLES, "write", "values", cwd=tmp_path)
+    assert {"Account", "Notice", "RendezvousTimeoutError", "RoundStalled"} <= set(written.split())
+    assert run(sys.executable, PICKLES, "read", "values", cwd=tmp_path) == ""
+
+
+@pytest.mark.needs_trainers
+def test_callbacks_have_all_their_attributes_and_see_patches(release, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", python_path(TRAINERS))
+    for commit in PROMISED:
+        run(release(commit).python, PICKLES, "write", "callbacks", cwd=tmp_path)
+    assert run(sys.executable, PICKLES, "read", "callbacks", cwd=tmp_path) == ""
