@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import errno
 import logging
 import os
@@ -10,8 +11,8 @@ import socket
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from ipaddress import ip_address
 from time import monotonic
@@ -24,6 +25,7 @@ __all__ = [
     "NO_TORCH",
     "PORT_TAKEN",
     "await_keys",
+    "borrow_socket",
     "keep_in_forks",
     "listen",
     "listen_at",
@@ -74,6 +76,27 @@ def poll(condition: Callable[[], bool], stopped: Callable[[float], bool]) -> boo
         if stopped(min(max(FIRST_PAUSE, (monotonic() - began) / 4), LONGEST_PAUSE)):
             return False
     return True
+
+
+@contextmanager
+def borrow_socket(descriptor: int) -> Iterator[Any]:
+    """Wrap a socket that other code owns, to read its addresses, set its options or shut it down.
+
+    ``socket.fromfd()`` would make it non-blocking for its owner too, after ``setdefaulttimeout()`` or with gevent.
+
+    Raises:
+        OSError: The descriptor is not an open socket.
+    """
+    copy = os.dup(descriptor)
+    try:
+        # With this flag, Python believes that the mode is already set, and leaves it alone.
+        borrowed = _socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=copy)
+        try:
+            yield borrowed
+        finally:
+            borrowed.detach()
+    finally:
+        os.close(copy)
 
 
 def listen_everywhere(port: int) -> socket.socket:
@@ -162,6 +185,7 @@ def serve_tcp_store(
     tcp_store, port = torch_distributed().TCPStore, listener.getsockname()[1]
     with listener.dup() as spare:
         descriptor = listener.detach()
+        os.set_blocking(descriptor, True)  # as torch's own sockets are, whatever the default timeout
         try:
             store = tcp_store(host, port, master_listen_fd=descriptor, **options)
         except RuntimeError as error:

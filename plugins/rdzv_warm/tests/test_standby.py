@@ -911,3 +911,14 @@ def test_a_slow_restart_is_followed_by_one_hint(caplog, seconds: float):
                 until(lambda: "rdzv-warm-hint" not in [thread.name for thread in threading.enumerate()])
                 worker.kill()
             assert count(caplog, "set RDZV_WARM_WORKERS=true") == bool(seconds and restarts)
+
+
+def test_a_default_timeout_of_the_launcher_does_not_reach_the_standby(start, request):
+    request.addfinalizer(lambda: socket.setdefaulttimeout(None))
+    socket.setdefaulttimeout(600)
+    write(train="print('trained')")
+    standby = start(command())
+    sockets = [link for link in Path(f"/proc/{standby._process.pid}/fd").iterdir() if link.is_socket()]
+    flags = [(link.parents[1] / "fdinfo" / link.name).read_text().split()[3] for link in sockets if link.name != "0"]
+    assert [int(octal, 8) & os.O_NONBLOCK for octal in flags] == [0]
+    assert warm(standby, command()) == (0, "trained\n", "")

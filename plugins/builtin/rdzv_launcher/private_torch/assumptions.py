@@ -23,7 +23,7 @@ from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any
 
 from rdzv_core.kit import store_tls
-from rdzv_core.kit.tcp_store import serve_tcp_store
+from rdzv_core.kit.tcp_store import borrow_socket, serve_tcp_store
 from rdzv_core.options import OptionError
 from rdzv_launcher.proc import sources
 from rdzv_launcher.worker import collectives
@@ -268,7 +268,7 @@ def _check_tcp_store() -> bool:
     store = serve_tcp_store("127.0.0.1", listener, timeout=timedelta(seconds=30))
     peers = []
     for descriptor in map(int, os.listdir("/dev/fd")):
-        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
+        with suppress(OSError), borrow_socket(descriptor) as copy:
             peers.append(copy.getpeername()[1:2])
     with socket.create_connection(("127.0.0.1", store.port), timeout=30) as connection:
         connection.sendall(store_tls._COUNT_KEYS)

@@ -12,10 +12,11 @@ import socket
 import stat
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 from rdzv_core.kit.dialling import keep_alive
+from rdzv_core.kit.tcp_store import borrow_socket
 
 LOCK_TIMEOUT = 3.0
 """Seconds to wait while another thread creates a client; slow DNS may hold it up."""
@@ -40,10 +41,10 @@ class ClientSocket:
         with suppress(OSError), self._duplicate() as connection:
             connection.shutdown(socket.SHUT_RDWR)
 
-    def _duplicate(self) -> socket.socket:
+    def _duplicate(self) -> AbstractContextManager[Any]:
         if os.fstat(self._descriptor).st_ino != self._inode:
             raise OSError("torch has closed the socket, and its descriptor was reused")
-        return socket.socket(fileno=os.dup(self._descriptor))
+        return borrow_socket(self._descriptor)
 
 
 def create_with_socket(create: Callable[[], Any]) -> tuple[Any, ClientSocket | None]:
@@ -86,7 +87,7 @@ def _open_sockets() -> dict[int, int]:
 
 def _peer_port(descriptor: int) -> int | None:
     try:
-        with socket.socket(fileno=os.dup(descriptor)) as connection:
+        with borrow_socket(descriptor) as connection:
             return int(connection.getpeername()[1])
     except (OSError, IndexError, TypeError, ValueError):
         return None

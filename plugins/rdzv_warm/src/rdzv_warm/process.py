@@ -75,6 +75,7 @@ class StandbyProcess:
             self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             ours.enter_context(self._channel)
             theirs.enter_context(other_end)
+            os.set_blocking(other_end.fileno(), True)  # the standby does not know of our default timeout
             lifeline, _ = _pipe(theirs, ours)
             self._printed, outputs = zip(_pipe(ours, theirs), _pipe(ours, theirs), strict=True)
             for pipe in self._printed:
