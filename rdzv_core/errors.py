@@ -119,9 +119,9 @@ class RendezvousConnectionError(RendezvousError):
     * ``set_closed()``: ``close_timeout``.
     * During training: ``store_outage_timeout``. The workers keep running until then.
 
-    A ``permanent`` error fails a join or a call immediately. Examples are a wrong password, a rejected certificate, a
-    missing library, or a different kind of server at the address. During training you have ``store_outage_timeout`` to
-    fix it, and the log repeats the cause every minute.
+    A ``permanent`` error fails a node's first join immediately. Examples are a wrong password, a rejected certificate,
+    a missing library, or a different kind of server at the address. Once the backend has accepted the node, such an
+    error is an outage like any other, and the log repeats its cause every minute.
 
     Attributes:
         maybe_applied: Whether a write may have reached the store. If so, read before you repeat it.

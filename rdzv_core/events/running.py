@@ -10,7 +10,7 @@ from rdzv_core.errors import see
 from rdzv_core.events.base import Event
 from rdzv_core.text import counted
 
-LeaveKind: TypeAlias = Literal["preempted", "finish_timeout", "unfit", "other"]
+LeaveKind: TypeAlias = Literal["preempted", "interrupted", "finish_timeout", "unfit", "other"]
 """Why a node leaves: a scheduler has sent a signal; its workers have finished, and it waits no longer for the others;
 it cannot run workers any more; or anything else."""
 

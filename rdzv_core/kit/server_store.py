@@ -48,6 +48,8 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     _network_errors: ClassVar[tuple[type[Exception], ...]] = (RendezvousConnectionError,)
     _logger: ClassVar[logging.Logger] = logging.getLogger(__name__)
+    _has_worked = False
+    """A call was answered, so a refusal is an outage, as it is for a node of a run."""
 
     def __init__(self, timeout: timedelta | float) -> None:
         super().__init__()
@@ -136,11 +138,13 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
     def _asked(self, call: Callable[[], _T]) -> _T:
         """Make a call of the server, and raise its errors as torch's."""
         try:
-            return call()
+            answer = call()
         except self._network_errors as error:
             raise dist.DistNetworkError(str(error)) from error
         except RendezvousError as error:
             raise dist.DistStoreError(str(error)) from error
+        self._has_worked = True
+        return answer
 
     def _retry(self, call: Callable[[], _T], seconds: float | None = None, *, is_repeatable: bool = False) -> _T:
         """Wait for a call, and repeat it, until the timeout. Stop if it cannot succeed, or might take effect twice."""
@@ -152,7 +156,8 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
             except dist.DistNetworkError as raised:
                 error, left = raised.__cause__, end - time.monotonic()
                 is_unsafe = getattr(error, "maybe_applied", False) and not is_repeatable
-                if getattr(error, "permanent", True) or is_unsafe or left <= 0 or not self._pause(0):
+                is_final = getattr(error, "permanent", True) and not self._has_worked
+                if is_final or is_unsafe or left <= 0 or not self._pause(0):
                     raise
                 self._logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
             level = logging.DEBUG

@@ -28,11 +28,12 @@ from torch.distributed.elastic.rendezvous.api import rendezvous_handler_registry
 import rdzv_core_torchrun
 import rdzv_launcher
 from rdzv_core import create_handler
-from rdzv_core.errors import RendezvousTimeoutError
+from rdzv_core.errors import RendezvousConnectionError, RendezvousTimeoutError
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.torchrun.entry import create_handler_for_torchrun
 from rdzv_engine.machine.jobs import ONCE_ATTRIBUTE
+from rdzv_launcher.launch import job_identity
 from rdzv_launcher.launch.arguments import check_without_agent
 from rdzv_launcher.launch.variables import COMPANIONS
 from rdzv_launcher.private_torch import assumptions
@@ -97,6 +98,7 @@ ROWS = [
     Row("bootstrap_timeout=56", "arrival_timeout", 2 * 56),
     Row("bootstrap_ports=4000-4009", "spies.watching_for_callers.called", False, given=OVERRIDE),
     Row("keep_alive_interval=19", "limits.verdict_timeout", 2 * 3 * 19, given="--nnodes=1:2"),
+    Row("connect_timeout=61", lambda launch: "(61 s)" in launch.error_of_first_look, True, given=OVERRIDE),
     Row("closed_ttl=57", "closed_ttl_in_the_error", 57),
     Row("history_ttl=58", lambda launch: launch.spies.tell_wanted_run.call_args.args[2], 58, given=ONE_NODE),
     Row("placement=stable", "record.rank_hint", None, given=OVERRIDE),
@@ -243,6 +245,16 @@ class Launch:
         ):
             self.launcher._joining.join(list)
         return all_arrive.call_args.args[3]
+
+    @property
+    def error_of_first_look(self) -> str:
+        with (
+            mock.patch.object(job_identity, "read_jobs", side_effect=RendezvousConnectionError("It is away.")),
+            mock.patch.object(job_identity, "time", **{"monotonic.side_effect": range(0, 1000, 10)}),
+            pytest.raises(RendezvousConnectionError) as caught,
+        ):
+            job_identity.find_run(self.params, ("job", "job@1"), job_identity.Job())
+        return str(caught.value)
 
     @property
     def closed_ttl_in_the_error(self) -> float:

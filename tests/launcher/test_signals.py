@@ -98,7 +98,7 @@ def test_a_wrapped_signal_is_a_leave_and_then_torchs(told: Told, number: signal.
     with pytest.raises(SignalException) as seen:
         kill(number)
     assert seen.value.sigval == number
-    assert told.kinds == ["preempted" if number == signal.SIGTERM else "other"]
+    assert told.kinds == [{signal.SIGTERM: "preempted", signal.SIGHUP: "other"}.get(number, "interrupted")]
     assert told.said == [f"its launcher got {number.name}"]
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import logging
 import multiprocessing
 import os
 import sys
@@ -50,6 +51,7 @@ def crowd(seed: int, nodes: int) -> Plan:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line; returns 1 if an invariant broke."""
     options = _parse(argv)
+    logging.getLogger("rdzv_core").addHandler(logging.NullHandler())  # nodes warn of other run keys
     began = time.perf_counter()
     if options.plan is not None:
         text = sys.stdin.read() if options.plan == "-" else Path(options.plan).read_text()

@@ -422,6 +422,14 @@ def _next_job(end: str) -> Callable[[Random, Plan], Plan]:
             is_overridden=chance.random() < 0.5,
             frozen_for=chance.choice((0.0, 0.0, 25.0, 55.0)),
         )
+        own = Random(f"{plan.seed}/keys")
+        first, second = own.choice((("", ""), ("", ""), ("one", "one"), ("one", "two"), ("one", ""), ("", "two")))
+        job = replace(job, first_key=first, second_key=second)
+        if end in ("kill", "power") and own.random() < 0.5:  # from outside, these look the same
+            after = min(job.after, 25.0)
+            job = replace(
+                job, end="suspend", after=after, frozen_for=after + own.choice((20.0, plan.closed_ttl + 15.0))
+            )
         work, restarts = (5.0 if end == "success" else 70.0), 0 if end == "failure" else plan.max_restarts
         return replace(plan, next_job=job, work=work, max_restarts=restarts)
 

@@ -11,7 +11,6 @@ from rdzv_testing.memory import Snapshot
 from rdzv_core.events import RunClosed
 from rdzv_engine.machine.register import Closed, Exclusion, closing
 from rdzv_engine.machine.report import Notice
-from rdzv_engine.wire import encode_register
 from tests.simulator.plan import (
     BadHost,
     Bug,
@@ -208,8 +207,8 @@ def _spoil(world: World, fault: Fault) -> None:
             register = closing(world.register, "rival", closed)
             world.laws.closed[register.life] = register
             end = RunClosed(run_id="run", node_id="", backend="memory", by=closed.by, outcome="closed", reason="enough")
-            world.remember(replace(end, life=register.life))
-            world.store.poke(world.run_id, encode_register(register))
+            world.remember(replace(end, life=register.life), world.key or "")
+            world.poke(register)
         case Rival() if world.register is not None:
             register = replace(
                 world.register, revision=world.register.revision + 1, write_id="rival", restart=fault.restart
@@ -218,7 +217,7 @@ def _spoil(world: World, fault: Fault) -> None:
                 register = replace(
                     register, restart=True, drained={world.address(fault.drain): Exclusion(reason="it is faulty")}
                 )
-            world.store.poke(world.run_id, encode_register(register))
+            world.poke(register)
 
 
 def _remember(world: World, fault: Rollback) -> None:

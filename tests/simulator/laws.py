@@ -234,6 +234,11 @@ class Laws:
             raise Broken("I7", f"{node} left at {at:.3f}, and {AT_ONCE} s later nobody has told the others")
 
     def _wrote(self, node: Node, after: Register, before: Register | None, asked: _Asked) -> None:
+        if before is not None and self.world.key != node.key:
+            self._replaces_other_key(node, after, before)
+            if not after.round_id:
+                return
+            before = None
         if before is not None and before.life != after.life:
             self._begins_anew(node, after, before)
         elif before is not None:
@@ -263,6 +268,14 @@ class Laws:
         known = self.rounds.get(after.round_id)
         if known is not None and (after.disturbed or after.closed) and known.told_at is None:
             known.told_at = self.world.agenda.now
+
+    def _replaces_other_key(self, node: Node, after: Register, before: Register) -> None:
+        """I10: no node takes the run from a job whose members reach the store, unless that job had lost it before."""
+        self.disturb()
+        members = [self.world.by_id[name] for name in self._seats.get(before.round_id, ())]
+        is_live = any(m.alive and m.agent.is_in_round and self._had_time(m) for m in members)
+        if is_live and before.closed is None and after.after != before.life:
+            raise Broken("I10", f"{node} took the run from a live job with another run key")
 
     def _replaces_end(self, node: Node, after: Register, before: Register) -> None:
         """I5: only what the store had lost replaces an end, and nothing replaces a close by hand."""
@@ -586,7 +599,9 @@ class Laws:
             "a claim without a seat": stage.claims and stage.seat is None,
             "done, and waits for a round": stage.done and stage.join is not None,
             "leads, and is not in the store": session.lease.tenure is not None and not session.presence.is_there,
-            "a register without a token": replica.is_read and (replica.stored is None) != (replica.token is None),
+            "a register without a token": replica.is_read
+            and not replica.has_other_key
+            and (replica.stored is None) != (replica.token is None),
             "waits for others, and is no member": session.follower.waiting > 0 and stage.member_of is None,
         }
         if any(contradictions.values()):
@@ -706,7 +721,7 @@ class Laws:
     def _is_known(self, node: Node) -> None:
         """I6: a node that the store takes for dead says that it lives."""
         missing = node.agent.state in ("joining", "running", "barrier") and node.node_id not in self.world.live_ids
-        if self._lasts(self._unknown_since, node, holds=missing) > self._time_to_learn:
+        if self._lasts(self._unknown_since, node, holds=missing and not node.has_other_key) > self._time_to_learn:
             raise Broken("I6", f"{node} is {node.agent.state}, and the store has no record of it")
 
     def _is_released(self, node: Node) -> None:
@@ -773,7 +788,7 @@ class Laws:
         if now <= quiet + bound:
             return
         nodes = [n for n in self.world.nodes if n.served_since is not None and self.world.plays_by_the_rules(n)]
-        nodes = [n for n in nodes if not self.world.second_job.is_of_other_job(n)]
+        nodes = [n for n in nodes if not (self.world.second_job.is_of_other_job(n) or n.has_other_key)]
         joining = [n for n in nodes if n.agent.state == "joining"]
         there = [n for n in nodes if n.agent.state in ("joining", "running", "stopping")]
         active = [n for n in there if n.agent.deaf_until <= now - bound]

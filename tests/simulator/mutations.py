@@ -126,6 +126,13 @@ def _never_rejoins() -> tuple[Edit, ...]:
 LOSSES = ("Wipe", "Rollback", "LoseRegister", "LosePages", "loss and death")
 
 MUTATIONS = {
+    "a member ignores a register of another key": Mutation(
+        rule="10",
+        says="a suspended job stops when it wakes beside a successor with another run key",
+        changes=lambda: (without(Replica, "adopt", ("theirs is None or self.known is None", "True")),),
+        kinds=("next job after kill",),
+        laws=frozenset({"I6"}),
+    ),
     "another command goes on with the rounds": Mutation(
         rule="10",
         says="when no node of a run lives, another command is a new job",

@@ -28,11 +28,16 @@ class SecondJob:
         self._world, self._plan = world, world.plan.next_job
         self.is_awaited = self._plan is not None
         self._nodes: set[str] = set()
-        self._frozen: Node | None = None
+        self._frozen: list[Node] = []
         self._has_met = False
         self._found: Register | None = None
         if self._plan is not None:
             world.agenda.at(self._plan.at, self._end_first)
+
+    @property
+    def key(self) -> str:
+        """The run key of a node that starts now."""
+        return "" if self._plan is None else self._plan.first_key if self.is_awaited else self._plan.second_key
 
     def describe(self, node: Node) -> None:
         """Give a node that starts the command of its job."""
@@ -47,12 +52,14 @@ class SecondJob:
     def _end_first(self) -> None:
         world, plan, now = self._world, self._plan, self._world.agenda.now
         assert plan is not None
-        if plan.frozen_for and (members := [node for node in world.nodes if node.seat is not None]):
-            self._frozen = members[-1]
-            schedule(world, Pause(at=now, node=self._frozen.place, seconds=plan.frozen_for))
+        if plan.frozen_for:
+            members = [node for node in world.nodes if node.seat is not None]
+            self._frozen = [*world.nodes] if plan.end == "suspend" else members[-1:]
+        for node in self._frozen:
+            schedule(world, Pause(at=now, node=node.place, seconds=plan.frozen_for))
         kinds = {"failure": FailWorkers, "signal": Leave, "kill": Crash, "power": PowerOff}
         for node in world.nodes:
-            if plan.end in kinds and node is not self._frozen:
+            if plan.end in kinds and node not in self._frozen:
                 schedule(world, kinds[plan.end](at=now + world.chance.uniform(0.0, plan.spread), node=node.place))
         if plan.end == "close":
             schedule(world, Rival(at=now, close=True))
@@ -61,7 +68,7 @@ class SecondJob:
     @property
     def _is_first_over(self) -> bool:
         world = self._world
-        return not world.to_start and all(node is self._frozen and node.paused for node in world.nodes)
+        return not world.to_start and all(node in self._frozen and node.paused for node in world.nodes)
 
     def _await_end(self) -> None:
         assert self._plan is not None
@@ -73,20 +80,20 @@ class SecondJob:
             self._await_end()
             return
         self.is_awaited, self._found = False, self._world.register
-        self._world.start_again()
+        self._world.start_again(is_beside=self._plan is not None and self._plan.end == "suspend")
 
     @property
     def _must_begin_cleanly(self) -> bool:
         """The second job has had no round yet, and no node of the first has shown that it lives."""
-        is_alone = self._frozen is None or self._frozen.paused
+        is_alone = all(node.paused for node in self._frozen)
         return not self._has_met and is_alone and self._world.data_lost_at is None
 
     def is_of_other_job(self, node: Node) -> bool:
         """Nodes of both jobs live, they may not share a round, and the run is not this node's."""
-        plan, frozen = self._plan, self._frozen
-        if plan is None or not plan.is_overridden or plan.has_same_command or frozen is None or not frozen.alive:
+        plan, frozen = self._plan, [node for node in self._frozen if node.alive]
+        if plan is None or not plan.is_overridden or plan.has_same_command or not frozen:
             return False
-        return node is frozen if self._has_met else node is not frozen and not frozen.paused
+        return node in frozen if self._has_met else node not in frozen and not all(each.paused for each in frozen)
 
     def decided(self, register: Register, members: set[str]) -> None:
         """A round has formed."""

@@ -69,6 +69,8 @@ class Node:
         self.world = world
         self.place = place
         self.node_id = f"n{place}.{number}"
+        self.key = world.second_job.key
+        self.backend = world.client(self.key)
         self.clock = NodeClock(world.agenda, origin=world.chance.uniform(0.0, 1e5))
         self.chance = Random(f"{plan.seed}/{self.node_id}")
         self.alive = True
@@ -126,6 +128,11 @@ class Node:
     def seat(self) -> Seat | None:
         """The seat of a member."""
         return self.stage.member_of
+
+    @property
+    def has_other_key(self) -> bool:
+        """It cannot read the register, or still waits for a job that it could not read."""
+        return self.world.key not in (None, self.key) or self.session._other_key is not None
 
     def start(self) -> None:
         """Begin: the session and the watcher of the register."""
@@ -280,7 +287,7 @@ class Node:
 
     def _remember(self, event: Event) -> None:
         if isinstance(event, RunClosed) and event.by == self.node_id and self.world.network.reaches(self):
-            self.world.remember(event)
+            self.world.remember(event, self.key)
 
     def _emit(self, event: Event) -> None:
         self.world.journal.hear(event)

@@ -398,7 +398,8 @@ class NextJob:
 
     at: float
     end: str
-    """``success``, ``failure``, ``signal``, ``kill``, ``power`` or ``close``."""
+    """``success``, ``failure``, ``signal``, ``kill``, ``power`` or ``close``; or ``suspend``: all its nodes stand still
+    for ``frozen_for``."""
     spread: float = 0.0
     """Seconds within which that strikes all nodes."""
     after: float = 0.0
@@ -407,6 +408,9 @@ class NextJob:
     """The launchers run under ``RDZV_OVERRIDE``, so a live job refuses other arguments."""
     frozen_for: float = 0.0
     """One member misses the end: it stands still for so long."""
+    first_key: str = ""
+    second_key: str = ""
+    """The run keys of the two jobs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,7 @@ from rdzv_core.backend import KeepAliveAnswer, Roster
 from rdzv_core.events import Event
 from rdzv_engine.machine.register import Register
 from rdzv_engine.node.orders import Call
-from rdzv_engine.wire import decode_record, decode_register
+from rdzv_engine.wire import decode_record, decode_register, without_signature
 from tests.simulator.agenda import Agenda
 from tests.simulator.plan import Fault
 
@@ -56,7 +56,7 @@ class Transcript:
 
     def pushed(self, node: Node, state: bytes) -> None:
         """The watcher of the register brings news."""
-        self._say(node, f"sees {tell(decode_register(state))}")
+        self._say(node, f"sees {tell(decode_register(without_signature(state)))}")
 
     def called(self, node: Node, call: Call) -> None:
         """A session asks something of the store."""
@@ -137,9 +137,9 @@ def _told(answer: Any) -> str:
             )
             return f"[{names}]{change}"
         case (bytes(), _):
-            return tell(decode_register(answer[0]))
+            return tell(decode_register(without_signature(answer[0])))
         case (bytes(), _, did):
-            return f"{'written' if did else 'LOST THE RACE to'} {tell(decode_register(answer[0]))}"
+            return f"{'written' if did else 'LOST THE RACE to'} {tell(decode_register(without_signature(answer[0])))}"
         case bytes():
             return "a page"
         case None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from rdzv_core.backend import Roster, Token
+from rdzv_core.errors import RendezvousStateError
 from rdzv_engine.node.orders import Nudge, StateSeen
+from rdzv_engine.runtime.signed import SignedBackend
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -107,7 +110,8 @@ class StateWatcher(_Watcher):
         state, token = self.node.world.register_now
         is_woken = self.node.world.only_for.get(token) in (None, self.node.node_id)
         if state is not None and token != self._token and is_woken:
-            return state, token
+            client = self.node.backend
+            return client._read_register((state, token)) if isinstance(client, SignedBackend) else (state, token)
         if self.nudge:
             self.nudge = False
             return Nudge()
@@ -168,7 +172,9 @@ class RosterWatcher(_Watcher):
 
     def _news(self) -> Any:
         seen = self._roster.version if self._roster is not None else None
-        return self.node.world.backend.roster(seen, 0.0)
+        with suppress(RendezvousStateError):  # most nodes have another run key
+            return self.node.backend.roster(seen, 0.0)
+        return None
 
     def _take(self, news: Any) -> None:
         self._roster = news.onto(self._roster)

@@ -10,13 +10,14 @@ from typing import Any, cast
 
 from rdzv_testing.memory import Change, MemoryBackend, MemoryStore, Snapshot
 
-from rdzv_core.backend import Audience
+from rdzv_core.backend import Audience, CoordinationBackend
 from rdzv_core.events import RunClosed
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.node.orders import Call
 from rdzv_engine.node.settings import SessionSettings
-from rdzv_engine.wire import decode_register
+from rdzv_engine.runtime.signed import SignedBackend
+from rdzv_engine.wire import decode_register, encode_register, without_signature
 from tests.simulator.agenda import Agenda
 from tests.simulator.agent import Agent
 from tests.simulator.faults import pause, schedule
@@ -183,8 +184,10 @@ class World:
         node.agent.died(orphans=False)
         self.agenda.after(self.chance.uniform(0.1, 3.0), self._first, node.place, flaps - 1)
 
-    def start_again(self) -> None:
-        """Start a second job at all free places."""
+    def start_again(self, *, is_beside: bool) -> None:
+        """Start a second job at all free places. If it ``is_beside`` a suspended one, all places are free."""
+        if is_beside:
+            self._at_place = {place: node for place, node in self._at_place.items() if not node.paused}
         self.job.work, self.last_fault = min(self.plan.work, 30.0), max(self.last_fault, self.agenda.now)
         for place in range(len(self.plan.nodes)):
             self.to_start += 1
@@ -250,6 +253,25 @@ class World:
 
     # --- the store ---------------------------------------------------------------------------------------
 
+    def client(self, key: str) -> CoordinationBackend:
+        """The store, as a process with this run key sees it."""
+        return SignedBackend(self.backend, self.run_id, key) if key else self.backend
+
+    def _stored_as(self, state: bytes, key: str) -> bytes:
+        return SignedBackend(self.backend, self.run_id, key)._sign("the register", state) if key else state
+
+    @property
+    def key(self) -> str | None:
+        """The run key of the register; None without one."""
+        state, job = self.register_now[0], self.plan.next_job
+        if state is None or job is None:
+            return None if state is None else ""
+        return job.first_key if state == self._stored_as(without_signature(state), job.first_key) else job.second_key
+
+    def poke(self, register: Register) -> None:
+        """Replace the register, as a command with its key does."""
+        self.store.poke(self.run_id, self._stored_as(encode_register(register), self.key or ""))
+
     def apply(self, node: Node, call: Call, context: Any) -> Any:
         """Do a call at the store."""
         before = self.register
@@ -257,7 +279,7 @@ class World:
             self.store.snapshot() if self.forget_round is not None and call.name.startswith("set_state") else None
         )
         self.led_by = self.lease_owner
-        answer = getattr(self.backend, call.name)(*call.args, **call.kwargs)
+        answer = getattr(node.backend, call.name)(*call.args, **call.kwargs)
         if call.name == "set_state_for" and self.plan.seed % 2 and answer is not None and answer[2]:
             self.only_for[answer[1]] = cast("Audience", call.args[2]).first
         self.laws.applied(node, call, context, before, answer)
@@ -265,16 +287,16 @@ class World:
             self._forget(call, before, snapshot)
         return answer
 
-    def remember(self, event: RunClosed) -> None:
+    def remember(self, event: RunClosed, key: str) -> None:
         """Write the end of a job into the history, if there is one."""
         if self.plan.has_history:
-            self.backend.remember(json.dumps(event.to_dict()).encode(), 86400.0)
+            self.client(key).remember(json.dumps(event.to_dict()).encode(), 86400.0)
             self.remembered.add(event.life)
 
     def _forget(self, call: Call, before: Register | None, snapshot: Snapshot | None) -> None:
         """Lose a round that has just been written, or its pages."""
         held = self.backend.get_state()
-        after = decode_register(held[0]) if held is not None else None
+        after = decode_register(without_signature(held[0])) if held is not None else None
         if not call.name.startswith("set_state") or after is None or after == before:
             return
         if before is None or before.round_id != after.round_id:
@@ -323,7 +345,7 @@ class World:
         held = self.backend.get_state()
         lost = held is None and self.register_now[0] is not None
         self.register_now = (None, None) if held is None else held
-        self.register = None if held is None else decode_register(held[0])
+        self.register = None if held is None else decode_register(without_signature(held[0]))
         if lost:
             self._nudge()
         for node in self.nodes:

@@ -117,7 +117,7 @@ def _watch(given: Namespace) -> None:
             try:
                 lines = screen(given.run, look(handler.backend))
             except RendezvousConnectionError as error:
-                if error.permanent:
+                if error.permanent and last is None:
                     raise
                 lines = [str(error)]
             if in_place:

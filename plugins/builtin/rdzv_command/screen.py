@@ -66,7 +66,7 @@ def run_table(runs: Mapping[str, tuple[Overview, Account | None]]) -> list[str]:
 
 def _run_row(run: str, seen: Overview, account: Account | None) -> tuple[str, ...]:
     nodes, figures = seen.alive or (account and account.nodes) or 0, account.row if account else ("", "", "")
-    is_all_said = seen.since and seen.label in ("succeeded", "lost") and not seen.alive
+    is_all_said = seen.since and seen.label in ("succeeded", "lost", "stopped") and not seen.alive
     remark = "" if is_all_said else shorten(seen.sentence, LONGEST_SENTENCE, placeholder=" ...")
     return visible(run), seen.label, str(nodes), *figures, visible(seen.since[: len("2026-01-02 03:04")]), remark
 

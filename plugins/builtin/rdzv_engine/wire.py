@@ -58,7 +58,8 @@ SIGNATURE_LENGTH = 10
 """Bytes before a value, if the run has a key: see :mod:`rdzv_engine.runtime.signed`."""
 
 WRONG_SIGNATURE = bytes(SIGNATURE_LENGTH)
-_START = b'{"v":'
+_START = (b'{"v":', b'{"event":')
+"""How a value begins, and an event of the history."""
 
 OWN_ATTRIBUTE = "rdzv"
 """Nodes of minor version 0 refuse a record with an unknown field. So later fields are stored in its ``attrs``: the
@@ -370,9 +371,14 @@ def _is_signed(data: bytes) -> bool:
     return data.startswith(_START, SIGNATURE_LENGTH) and not data.startswith(_START)
 
 
+def without_signature(data: bytes) -> bytes:
+    """Return a value as if its run had no key. Nothing then shows that it is authentic."""
+    return data[SIGNATURE_LENGTH:] if _is_signed(data) else data
+
+
 def mark_wrongly_signed(data: bytes) -> bytes:
     """Return the value in a form that only :func:`peek_register` reads, whether it has a signature or none."""
-    value = data[SIGNATURE_LENGTH:] if _is_signed(data) else data
+    value = without_signature(data)
     return WRONG_SIGNATURE + value if value.startswith(_START) else b""
 
 

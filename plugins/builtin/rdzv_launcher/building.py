@@ -80,7 +80,7 @@ def _find_run(override: Override) -> str:
     from rdzv_launcher.private_torch.torch_errors import torch_errors
 
     with torch_errors():
-        return find_run(override.parameters.backend, override.parameters.endpoint, override.run_ids, override.job)
+        return find_run(override.parameters, override.run_ids, override.job)
 
 
 def _build_for_run(override: Override, name: str, run_id: str) -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
-from rdzv_core.events import Event, RoundAwaited
+from rdzv_core.events import Event, OtherJobFound, RoundAwaited
 from rdzv_launcher.handler import TorchrunHandler
 from rdzv_launcher.private_torch import agent
 
@@ -56,14 +56,14 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         self._must_move, interrupt = must_move, weakref.WeakMethod(handler.interrupt)
 
         def look_again() -> None:
-            """The other job may have ended just between the looks of two nodes of this one."""
+            """Another job may have begun or ended just after the look of this node."""
             with suppress(torch_api.RendezvousError):
                 if find() not in tried and not has_met.is_set() and (stop := interrupt()):
                     must_move.set()
                     stop()
 
         def hear(event: Event) -> None:
-            if isinstance(event, RoundAwaited) and not has_met.is_set():
+            if isinstance(event, OtherJobFound | RoundAwaited) and not has_met.is_set():
                 threading.Thread(target=look_again, name="rdzv-moving", daemon=True).start()
 
         handler.observe(hear)

@@ -8,6 +8,8 @@ import json
 import threading
 from collections import Counter
 from contextlib import closing, suppress
+from functools import partial
+from uuid import uuid4
 
 import pytest
 from rdzv_etcd import EtcdRendezvousBackend
@@ -17,7 +19,11 @@ from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.access import clients_of
 from rdzv_testing.conformance import Waiting, eventually
 
+from rdzv_core import DynamicRendezvousHandler, Observers
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.events import StoreBack
+from rdzv_core.kit.patience import in_thread
+from rdzv_engine.node.orders import Look
 
 from .test_gateway import Member, served
 
@@ -115,15 +121,21 @@ def test_a_proxy_is_quoted(front, connect, one_try, status, page, permanent):
 
 
 @pytest.mark.parametrize("status", [403, 404])
-def test_a_page_of_a_proxy_is_not_final_once_etcd_has_answered(front, connect, status):
-    v2 = EtcdRendezvousBackend(clients_of(target_of(front.endpoint, {"read_timeout": 6}, {}).cluster), "run")
+def test_a_waiting_node_outlasts_the_page_of_a_proxy(front, connect, status):
+    v2 = EtcdRendezvousBackend(clients_of(target_of(front.endpoint, {"read_timeout": 6}, {}).cluster), uuid4().hex)
     for backend in (connect(front.endpoint), v2):
-        front.answers = {}
-        assert backend.get_state() is None
+        front.answers, events = {}, []
+        handler = DynamicRendezvousHandler.from_backend("run", None, backend, 2, 2, "127.0.0.1")
+        handler.observe(Observers(events=events.append))
+        joining = in_thread(handler.next_rendezvous)
+        eventually("the node is accepted", lambda handler=handler: handler._session._was_accepted)
         front.answers = dict.fromkeys(["range", "register?quorum=true"], lambda: (status, "no route"))
-        with closing(backend), pytest.raises(RendezvousConnectionError, match="no route") as caught:
-            backend.get_state()
-        assert not caught.value.permanent
+        with pytest.raises(RendezvousConnectionError, match="no route"):
+            handler._ask(partial(Look, 0.0))
+        front.answers = {}
+        eventually("etcd is back", lambda events=events: any(isinstance(event, StoreBack) for event in events))
+        assert not joining.done()
+        handler.leave("the test is over")
 
 
 def hasty(connect, front):

@@ -474,10 +474,9 @@ def test_a_full_disk_ends_a_join_but_not_a_running_job(client, monkeypatch):
     running.keep_alive("n1", 1, LONG)
     monkeypatch.setattr(os, "fsync", no_space)
     assert running.keep_alive("n1", 1, LONG).leads
-    for backend, permanent in ((client(), True), (running, False)):
-        with pytest.raises(RendezvousConnectionError, match="the disk is full") as raised:
-            backend.announce("n2", 1, b"", LONG)
-        assert raised.value.permanent == permanent
+    with pytest.raises(RendezvousConnectionError, match="the disk is full") as raised:
+        client().announce("n2", 1, b"", LONG)
+    assert raised.value.permanent
 
 
 def test_a_leader_keeps_register_and_pages_on_a_full_disk(client, monkeypatch):

@@ -21,9 +21,8 @@ def test_a_token_is_read_again_when_it_is_old_and_when_it_is_refused(namespace, 
         patch.setattr("rdzv_k8s.api._TOKEN_SECONDS", 0)
         backend.get_state()
     (account / "token").write_text("over")
-    with pytest.raises(RendezvousConnectionError, match=r"401.*has expired") as caught:
+    with pytest.raises(RendezvousConnectionError, match=r"401.*has expired"):
         backend.get_state()
-    assert not caught.value.permanent
     (namespace.account() / "token").replace(account / "token")
     assert backend.get_state() is None
 

@@ -120,7 +120,7 @@ def test_a_password_file_may_be_renewed_after_the_server(hosted, admin, connect,
     backend.get_state()
     change_user(admin, "resetpass", ">new")
     admin.client_kill_filter(user="trainer")
-    assert not refusal(backend.get_state).permanent
+    assert "password is wrong" in str(refusal(backend.get_state))
     (tmp_path / "password").write_text("new")
     assert backend.get_state() is None
 

@@ -156,7 +156,8 @@ def test_a_sentinel_that_is_not_configured_ends_no_job(valkey, sentinel_of, conn
     assert "monitors no service" in outage(connect(url(new, old)).count)
     old.start()
     disconnect(node)
-    assert "monitors no service" in outage(node.count)
+    with pytest.raises(RendezvousConnectionError, match="monitors no service"):  # an outage, for a node of a job
+        node.count()
 
 
 def test_a_node_goes_back_to_its_primary_without_a_majority(valkey, sentinel_of, connect):

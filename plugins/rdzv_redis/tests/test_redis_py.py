@@ -105,9 +105,8 @@ def test_a_token_expires(connect, own_server, monkeypatch, by_name):
         assert admin.client_kill_filter(user="ann")
     for give, words in ((Tokens.get_credentials, "is wrong"), (lambda _: 1 / 0, "failed"), (str, "must return")):
         monkeypatch.setattr(Tokens, "get_credentials", give)
-        with pytest.raises(RendezvousConnectionError, match=words) as caught:
+        with pytest.raises(RendezvousConnectionError, match=words):
             backend.count()
-        assert not caught.value.permanent
     monkeypatch.setattr(Tokens, "get_credentials", lambda _: ("ann", "second"))
     assert backend.keep_alive("n1", 1, LONG).leads
 

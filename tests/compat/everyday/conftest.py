@@ -84,6 +84,8 @@ def differences_in(play, selected) -> Iterator[Callable[[Sequence], list[Differe
         seen = {version: played.result() for version, played in begin(sequence).items()}
         today = seen.pop(TODAY)
         assert today["first"]["start"] == "runs"
+        if "suspended" in sequence:
+            assert today["woken"] == ("both work" if "override" in sequence else "the next works")
         return [found for version, theirs in seen.items() for found in compare(sequence, version, theirs, today)]
 
     for test in selected:

@@ -14,12 +14,13 @@ LAST = os.environ.get("COMPARE_LAST", LATEST)
 TODAY = os.environ.get("COMPARE_TODAY", WORKING_TREE)
 
 AXES = {
-    "end": ("success", "failure", "ctrl_c", "sigterm", "sigkill", "rdzv_close"),
+    "end": ("success", "failure", "ctrl_c", "sigterm", "sigkill", "rdzv_close", "suspended"),
     "then": ("same_command", "other_arguments", "other_program", "other_size"),
     "when": ("at_once", "after_ttl"),
     "size": ("one_node", "two_nodes"),
     "way": ("option", "override"),
     "backend": ("folder", "redis", "etcd_v3", "etcd_v2", "c10d", "k8s"),
+    "key": ("no_key", "same_key", "other_key"),
 }
 
 
@@ -27,6 +28,7 @@ class Sequence(NamedTuple):
     """One value of each axis. No two axes share a value, so ``"sigkill" in sequence`` is unambiguous."""
 
     end: str
+    """A job that is ``suspended`` wakes when the next one runs. Under the variable, each has its own master."""
     then: str
     when: str
     size: str
@@ -34,6 +36,7 @@ class Sequence(NamedTuple):
     way: str
     """``--rdzv-backend``, or ``RDZV_OVERRIDE`` in front of a command with ``--master-addr``."""
     backend: str
+    key: str = "no_key"
 
     def __str__(self) -> str:
         return "-".join(self)
@@ -41,11 +44,15 @@ class Sequence(NamedTuple):
     @property
     def is_possible(self) -> bool:
         """Under the variable, one node has a private store, which no command finds."""
+        if self.end == "suspended":  # beyond a TTL, and beside a store that both jobs can use
+            has_private_store = self.way == "override" and {"one_node", "other_size"} & {*self}
+            return self.when == "after_ttl" and self.backend != "c10d" and not has_private_store
         return not {"rdzv_close", "one_node", "override"} <= {*self}
 
     def on_torch(self) -> Sequence | None:
         """What a user of plain torch does instead. Its store ends with the job, so a pause changes nothing."""
-        return None if self.end == "rdzv_close" else self._replace(backend="c10d", when="at_once")
+        is_ours = self.end in ("rdzv_close", "suspended")
+        return None if is_ours else self._replace(backend="c10d", when="at_once", key="no_key")
 
 
 def cover_all_pairs(candidates: list[Sequence], begin_with: list[Sequence]) -> list[Sequence]:
@@ -63,6 +70,10 @@ ALWAYS_IN_CI = [
     Sequence("sigkill", "other_arguments", "at_once", "two_nodes", "override", "redis"),
     Sequence("ctrl_c", "other_arguments", "at_once", "two_nodes", "option", "folder"),
     Sequence("sigterm", "same_command", "after_ttl", "two_nodes", "override", "etcd_v2"),
+    Sequence("suspended", "same_command", "after_ttl", "one_node", "option", "folder", "other_key"),
+    Sequence("suspended", "other_arguments", "after_ttl", "two_nodes", "override", "redis"),
+    Sequence("sigkill", "same_command", "at_once", "two_nodes", "override", "etcd_v3", "other_key"),
+    Sequence("ctrl_c", "same_command", "at_once", "one_node", "option", "redis"),
 ]
 ALL = [each for each in map(Sequence._make, product(*AXES.values())) if each.is_possible]
 REQUEUE = Sequence("sigterm", "same_command", "at_once", "one_node", "option", "redis")

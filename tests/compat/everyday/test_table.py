@@ -13,6 +13,7 @@ from tests.compat.everyday.table import AXES, IN_CI, Sequence
 
 def test_ci_has_each_pair_of_values():
     pairs = {pair for axes in combinations(AXES.values(), 2) for pair in product(*axes)}
+    pairs -= {("suspended", "at_once"), ("suspended", "c10d")}
     assert {pair for sequence in IN_CI for pair in combinations(sequence, 2)} == pairs
 
 

@@ -8,11 +8,14 @@ import re
 import shutil
 import signal
 import time
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from tests.compat.everyday.stores import Store
+from rdzv_launcher.proc.processes import is_alive
+from tests.compat.everyday.stores import Store, reserve_port
 from tests.compat.everyday.table import Sequence
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import Job, Node
@@ -21,6 +24,9 @@ RUN_ID = "my-job"
 TTL = 15
 """The default. With a shorter one, a busy machine would lose nodes."""
 PATIENCE = 120
+
+OLD_KEY, NEW_KEY = "a" * 64, "b" * 64
+KEYS = {"no_key": ("", ""), "same_key": (OLD_KEY, OLD_KEY), "other_key": (OLD_KEY, NEW_KEY)}
 
 COMMANDS = {
     "list": ("list", "--all", "--json"),
@@ -38,28 +44,41 @@ class User:
     store: Store
     port: int
     folder: Path
+    key: str = ""
 
     def play(self) -> dict[str, Any]:
         nodes = 1 if "one_node" in self.sequence else 2
-        first = self.run_job("first", nodes, "train.py --lr=0.1", self.sequence.end)
+        first = "first", nodes, "train.py --lr=0.1"
+        then = {
+            "same_command": ("next", nodes, "train.py --lr=0.1"),
+            "other_arguments": ("next", nodes, "train.py --lr=0.2 --resume"),
+            "other_program": ("next", nodes, "evaluate.py --lr=0.1"),
+            "other_size": ("next", 3 - nodes, "train.py --lr=0.1"),
+        }[self.sequence.then]
+        before, after = (replace(self, key=key) for key in KEYS[self.sequence.key])
+        if "suspended" in self.sequence:
+            with reserve_port() as port:
+                return suspend(before.started(*first, "success"), replace(after, port=port).started(*then, "success"))
+        seen = before.run_job(*first, self.sequence.end)
         if "after_ttl" in self.sequence:
             time.sleep(TTL + 2)  # some stores round up
-        nodes, command = {
-            "same_command": (nodes, "train.py --lr=0.1"),
-            "other_arguments": (nodes, "train.py --lr=0.2 --resume"),
-            "other_program": (nodes, "evaluate.py --lr=0.1"),
-            "other_size": (3 - nodes, "train.py --lr=0.1"),
-        }[self.sequence.then]
-        return {"first": first, "next": self.run_job("next", nodes, command, "success")}
+        return {"first": seen, "next": after.run_job(*then, "success")}
 
-    def run_job(self, name: str, size: int, command: str, end: str) -> dict[str, Any]:
+    @contextmanager
+    def started(self, name: str, size: int, command: str, end: str) -> Iterator[Job]:
+        """A job whose workers have all begun, or of which a launcher has exited."""
         program, *arguments = command.split()
         script = shutil.copy(Path(__file__).with_name("worker.py"), self.folder / program)
-        is_visible = self.rdzv and not (size == 1 and "override" in self.sequence)
         with Job(folder=self.folder / name, backend="", endpoint="", nnodes=str(size), patience=PATIENCE) as job:
             job.fork_server, job.environment = self.forks, self.variables(end)
             nodes = [job.run(f"node{n}", [*self.torchrun(n, size), str(script), *arguments]) for n in range(size)]
             job.wait(lambda: all(node.lives() for node in nodes) or exits(nodes), "the workers")
+            yield job
+
+    def run_job(self, name: str, size: int, command: str, end: str) -> dict[str, Any]:
+        is_visible = self.rdzv and not (size == 1 and "override" in self.sequence)
+        with self.started(name, size, command, end) as job:
+            nodes = [*job.nodes.values()]
             if exits(nodes):  # another node may wait for this one
                 return {"start": f"exits with {exits(nodes)[0]}"}
 
@@ -86,9 +105,13 @@ class User:
         who = [f"--rdzv-id={RUN_ID}", f"--local-addr=127.0.0.{rank + 1}"]
         return ["torchrun", f"--nnodes={size}", f"--max-restarts={restarts}", *who, *where]
 
+    @property
+    def access(self) -> dict[str, str]:
+        return self.store.variables | ({"RDZV_RUN_KEY": self.key} if self.key else {})
+
     def variables(self, end: str) -> dict[str, str]:
         """``closed_ttl`` is over long before the next job, or long after it. Plain torch reads none of these."""
-        variables = {**self.store.variables, "RDZV_CLOSED_TTL": "1h"}
+        variables = {**self.access, "RDZV_CLOSED_TTL": "1s" if self.key == NEW_KEY else "1h"}
         if end == "rdzv_close":
             variables |= {"RDZV_EXIT_TIMEOUT": "0", "RDZV_CLOSED_TTL": "1s" if "after_ttl" in self.sequence else "1h"}
         if "override" in self.sequence:  # one node needs a protection, or it keeps torch's rendezvous
@@ -141,10 +164,29 @@ class User:
         """Run ``rdzv``. It does not try again, so its requests get much time."""
         log = self.folder / f"rdzv-{time.monotonic_ns()}-{words[0]}"
         where = f"--backend={self.store.backend}", f"--endpoint={self.store.endpoint}"
-        variables |= {**os.environ, **self.store.variables, "RDZV_READ_TIMEOUT": "60", "RDZV_CALL_TIMEOUT": "60"}
+        variables |= {**os.environ, **self.access, "RDZV_READ_TIMEOUT": "60", "RDZV_CALL_TIMEOUT": "60"}
         status = self.forks.start([*words, *where], variables, log, script=self.rdzv).wait(PATIENCE)
         printed = re.search(r"^(\{|\[[\s\]{]).*", log.read_text(), re.MULTILINE | re.DOTALL)
         return {"status": status, "json": printed and json.JSONDecoder().raw_decode(printed[0])[0]}
+
+
+def suspend(first: AbstractContextManager[Job], then: AbstractContextManager[Job]) -> dict[str, Any]:
+    """Suspend a job until the next one runs. Note whose first workers are left a TTL after it has woken."""
+
+    def works(job: Job) -> bool:
+        return any(is_alive(line["pid"]) for node in job.nodes.values() for line in node.progress("begun")[:1])
+
+    with first as old:
+        assert works(old)
+        for node in old.nodes.values():
+            node.signal(signal.SIGSTOP)
+        time.sleep(TTL + 2)
+        with then as new:
+            for node in old.nodes.values():
+                node.signal(signal.SIGCONT)
+            time.sleep(TTL)
+            woken = ("none works", "the first works", "the next works", "both work")[works(old) + 2 * works(new)]
+    return {"first": {"start": "runs"}, "woken": woken}
 
 
 def exits(nodes: list[Node]) -> list[int]:

@@ -28,6 +28,9 @@ from rdzv_core.runs import Account, Cost, JobStopped, read_account, read_events
 from rdzv_core.text import show_duration
 from rdzv_engine.history.entries import KINDS, encode_event
 from rdzv_engine.history.stored_totals import add_up
+from rdzv_engine.machine.overview import overview
+from rdzv_engine.machine.standing import View
+from rdzv_engine.runs.past import past_of
 
 _writers = count()
 
@@ -170,6 +173,38 @@ def test_the_summary_is_the_same_if_the_pause_outlasts_the_register():
 
     assert after_pause(1) == after_pause(3, lost(2, "a", "b"))
     assert (after_pause(1).rounds, after_pause(1).lost_seconds) == (4, 1225)
+
+
+def ctrl_c(second: int, host: str, waited: float = 0.0) -> Event:
+    return replace(alive(second, 1, waited), node_id=f"id-{host}", interrupted=True)
+
+
+INTERRUPTIONS = {  # the events of round 1, the state of the run, and the hosts with a fault
+    "on all nodes": ([ctrl_c(60, "a"), lost(1, "a"), ctrl_c(60, "b")], "stopped", []),
+    "in one terminal after the other": ([ctrl_c(50, "a"), lost(1, "a"), ctrl_c(60, "b", 9)], "stopped", []),
+    "in a job without restarts": ([lost(1, "a"), ends(60, "failed"), ctrl_c(60, "a")], "stopped", []),
+    "the next command closes the run": ([ctrl_c(60, "a"), ends(90, "failed")], "stopped", []),
+    "after a real loss": ([lost(1, "a"), ctrl_c(60, "b", 9)], "stopped", ["a"]),
+    "after a crash": ([replace(failed(1, "a"), reason="KeyError"), ctrl_c(60, "b")], "stopped", ["a"]),
+    "on a node that had finished": ([ctrl_c(50, "a"), ends(60)], "succeeded", []),
+    "none, but a kill": ([alive(60, 1)], "lost", []),
+    "none, but a failure": ([alive(50, 1), lost(1, "a"), ends(60, "failed")], "failed", ["a"]),
+}
+
+
+@pytest.mark.parametrize(("events", "label", "hosts"), INTERRUPTIONS.values(), ids=INTERRUPTIONS)
+def test_ctrl_c_stops_a_job_and_hides_no_fault(events: list[Event], label: str, hosts: list[str]):
+    events = [*all_new(0, 1), *events]
+    shown, found = [*read_events(map(encode_event, events), has_nodes=False)], account(*events)
+    seen = overview(View(register=None, records=()), past_of(shown))
+    assert (seen.label, "Last failure" in seen.sentence or label == "failed") == (label, bool(hosts))
+    assert (found.outcome, found.seconds, [*found.hosts]) == (seen.outcome, 60, hosts)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_the_pause_after_ctrl_c_is_no_part_of_the_job(number: int):
+    found = account(begins(1), ctrl_c(60, "a"), *all_new(50_000, number), ends(50_030))
+    assert (found.sentence, found.causes, found.row[1]) == ("Succeeded after 2 rounds in 90 s.", {}, "0")
 
 
 def test_totals_count_nothing_twice_when_a_sign_of_life_is_replaced():

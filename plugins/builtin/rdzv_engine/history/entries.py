@@ -42,6 +42,10 @@ class JobStopped(Event):
     reason: str
     waited: float = 0.0
     """Seconds for which this member had been waiting for the next round."""
+    interrupted: bool = False
+    """This member has left at Ctrl-C, before the job had ended."""
+    origin: str = ""
+    """With ``RDZV_OVERRIDE``: what this member has typed, unless it has left."""
 
 
 KINDS: tuple[type[Event], ...] = (

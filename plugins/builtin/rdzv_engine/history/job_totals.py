@@ -75,6 +75,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     waited: Seconds = 0.0
     lost_before: Count = 0
     """These three are of the last sign of life: its time, its ``waited``, and how many of ``lost`` came before it."""
+    interrupted: set[str] = set()
+    """The ids of members that have left at Ctrl-C. If the job has stopped in this round, its user has stopped it."""
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> Notes:
@@ -91,7 +93,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     def excuse_hosts(self) -> None:
         """All nodes have gone. That is no fault of their hosts, except for those that others have waited for."""
-        self.lost, self.most_lost = dict([*self.lost.items()][: self.lost_before]), 0
+        awaited = [*self.lost.items()][: self.lost_before]
+        self.lost, self.most_lost = {name: host for name, host in awaited if name not in self.interrupted}, 0
         if self.waited < TOGETHER:
             self.lost, self.leavers = {}, {}
 
@@ -134,6 +137,9 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     gaps: Count = 0
     gap_seconds: Seconds = 0.0
     """The restarts after a time without nodes. They are no ``Cause``, because older releases refuse a new one."""
+    pauses: Count = 0
+    pause_seconds: Seconds = 0.0
+    """The times without nodes that followed Ctrl-C. They are neither restarts nor part of the job."""
 
     def add_round(self, number: int, notes: Notes, following: Notes | None) -> None:
         """Add the faults of a round. If there is a ``following`` one, also add the restart between them."""
@@ -147,9 +153,12 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         self.hosts = dict(sorted(self.hosts.items(), key=lambda item: -sum(item[1].values()))[:MOST_HOSTS])
         if following is not None and has_gap:
             self.end_spell()
-            self.gaps += 1
-            self.gap_seconds = round(self.gap_seconds + following.replaced_at - notes.alive_at, 3)
-            _add(self.seconds, "waiting", notes.waited)
+            seconds = following.replaced_at - notes.alive_at
+            if notes.interrupted:
+                self.pauses, self.pause_seconds = self.pauses + 1, round(self.pause_seconds + seconds, 3)
+            else:
+                self.gaps, self.gap_seconds = self.gaps + 1, round(self.gap_seconds + seconds, 3)
+                _add(self.seconds, "waiting", notes.waited)
         elif following is not None:
             cause = faults[0][0] if faults else "other" if notes.is_decided else "unknown"
             self._add_restart(number, cause, notes.standstill, following)
@@ -225,6 +234,11 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """The last sign of life in the last round, in seconds since 1970; 0 without one."""
         return self.notes.get(self.rounds, Notes()).alive_at
 
+    @property
+    def was_interrupted(self) -> bool:
+        """Ctrl-C has ended the job. The run was closed as failed only so that no node goes on."""
+        return self.outcome == "failed" and bool(self.notes.get(self.rounds, Notes()).interrupted)
+
     def total(self, *, has_stopped: bool) -> Sums:
         """Return the sums of all rounds. A job ``has_stopped`` if all its nodes have gone before its end."""
         books = deepcopy(self)
@@ -235,7 +249,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         _add(
             books.sums.restarts,
             "unknown",
-            max(0, self.rounds - 1 - books.sums.gaps - sum(books.sums.restarts.values())),
+            max(0, self.rounds - 1 - books.sums.gaps - books.sums.pauses - sum(books.sums.restarts.values())),
         )
         return books.sums
 
@@ -247,6 +261,8 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
 def _note(notes: Notes, event: Event) -> None:
     at = _seconds(read_time(event.at) or 0.0)
+    if isinstance(event, JobStopped) and event.interrupted:
+        notes.interrupted.add(event.node_id)
     match event:
         case RoundDecided():
             notes.is_decided, notes.idle, notes.short = True, _seconds(event.idle), _seconds(event.short)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 
-from rdzv_core.events import Event, MembersLost, NodeJoining, NoticeGiven, RoundCompleted, RunClosed
+from rdzv_core.events import Event, LeaveKind, MembersLost, NodeJoining, NoticeGiven, RoundCompleted, RunClosed
 from rdzv_engine.history.entries import JobStopped
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 60.0
 """Seconds between two signs. The pause grows by a tenth of the round's age."""
+
+FIRST_RANKS = 8
+"""So many members say that they were interrupted, although they are no witnesses."""
 
 
 class Witness:
@@ -25,17 +28,21 @@ class Witness:
         if isinstance(event, RoundCompleted):
             self._round, self._began, self._waits_since = event, now, math.inf
             self.due = now + SHORTEST_PAUSE if event.rank == 0 else math.inf
-        elif self._round is None or isinstance(event, RunClosed) or getattr(event, "round", 0) > self._round.round:
+        elif self._round is None or getattr(event, "round", 0) > self._round.round:
             self._round, self.due = None, math.inf
+        elif isinstance(event, RunClosed):
+            self.due = math.inf
         elif isinstance(event, MembersLost | NoticeGiven):
             self._began, self.due = now, now + SHORTEST_PAUSE
         elif isinstance(event, NodeJoining):
             self._waits_since = min(self._waits_since, now)
 
-    def testify(self, reason: str, now: float, at: str, *, is_last: bool = False) -> JobStopped | None:
+    def testify(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
         """Return a sign of life with the time of day ``at``, and plan the next. None if this node is no witness."""
-        if (own := self._round) is None or self.due == math.inf:
+        own, interrupted = self._round, leaves == "interrupted"
+        if own is None or (self.due == math.inf and not (interrupted and own.rank < FIRST_RANKS)):
             return None
-        self.due = math.inf if is_last else now + min(SHORTEST_PAUSE + (now - self._began) / 10, LONGEST_PAUSE)
+        self.due = math.inf if leaves else now + min(SHORTEST_PAUSE + (now - self._began) / 10, LONGEST_PAUSE)
         author = {"run_id": own.run_id, "node_id": own.node_id, "backend": own.backend, "at": at}
-        return JobStopped(**author, round=own.round, reason=reason, waited=round(max(0.0, now - self._waits_since), 3))
+        waited = round(max(0.0, now - self._waits_since), 3)
+        return JobStopped(**author, round=own.round, reason=reason, waited=waited, interrupted=interrupted)

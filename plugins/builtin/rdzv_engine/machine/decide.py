@@ -162,7 +162,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     if loss is None:
         timers = replace(timers, hold=None)
     else:
-        held = _hold(loss, view, rules, timers, now, fresh)
+        held = _hold(loss, view, view.seen_job or rules, timers, now, fresh)
         if held is not None:
             return held
 
@@ -246,7 +246,7 @@ def _loss(view: View) -> str | None:
     if register is None:
         if any(r.last_round > 0 or r.claim is not None for r in view.records):
             return "the register is empty, yet nodes have been in rounds"
-        return None
+        return "the register is empty, yet it had a job" if view.seen_job else None
     if register.round_id and view.members is None:
         return f"the members of round {register.round} ({register.round_id}) cannot be read"
     for record in view.records:

@@ -145,11 +145,12 @@ def _share_a_part(one: str, other: str) -> bool:
 
 def job_of(value: Record | Register) -> Job:
     """Return the job of a node, or of the members of a round."""
-    return _read(value.command, value.job, value.origin)
+    return read_job(value.command, value.job, value.origin)
 
 
 @lru_cache(256)
-def _read(command: str, tag: str, origin: str) -> Job:
+def read_job(command: str, tag: str, origin: str) -> Job:
+    """Put a job together from its stored parts."""
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         return structs.replace(msgspec.json.decode(origin or "{}", type=Job), command=command, tag=tag)
     return Job(command=command, tag=tag)

@@ -51,8 +51,9 @@ class Overview:
     """One run."""
 
     state: str
-    """``unknown``, ``waiting``, ``running``, ``restarting``, ``closed``, or ``unreadable``. Without nodes: ``lost``
-    if none has closed the run, ``ended`` if only its history says how, ``unfit`` if all failed their checks."""
+    """``unknown``, ``waiting``, ``running``, ``restarting``, ``closed``, or ``unreadable``. Without nodes:
+    ``stopped`` after Ctrl-C, else ``lost`` if none has closed the run, ``ended`` if only its history says how,
+    ``unfit`` if all failed their checks."""
     sentence: str
     """What it does, or what it waits for."""
     nodes: tuple[NodeOverview, ...]
@@ -97,6 +98,8 @@ class Past:
     """The time of a leader's last keep-alive."""
     stopped_at: str = ""
     """The last sign of life in the history, if no node is left."""
+    was_interrupted: bool = False
+    """The job has stopped at Ctrl-C."""
     command: str = ""
     """The checksum of the job's command."""
 
@@ -104,8 +107,13 @@ class Past:
 def overview(view: View, past: Past | None = None) -> Overview:
     """Say what a run is doing, or how it has ended."""
     past, register = past or Past(), view.register
-    if register is not None and register.closed is not None:
-        seen = _closed(view, register.closed)
+    if past.was_interrupted and past.end is None and not view.records:
+        sentence = f"The job was stopped with Ctrl-C at {past.stopped_at}."
+        seen = Overview(state="stopped", sentence=sentence, nodes=(), since=past.stopped_at)
+    elif register is not None and register.closed is not None:
+        is_stopped = past.was_interrupted and register.closed.outcome == "failed"
+        stop = replace(register.closed, outcome="ended", reason="it was stopped with Ctrl-C")
+        seen = _closed(view, stop if is_stopped else register.closed)
     elif not view.records:
         seen = _without_nodes(view, past)
     else:

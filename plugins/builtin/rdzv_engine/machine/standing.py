@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from rdzv_core.text import some
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.rules import Rules
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +30,8 @@ class View:
     """The leader was in contact with the store for a whole TTL, so silent members count as lost (rule 3)."""
     may_be_next_job: bool = False
     """The leader has another command than the register's job, and has not seen that job live (rule 10)."""
+    seen_job: Rules | None = None
+    """The rules of a job that the leader has seen in the register, and has not seen end (rule 13)."""
 
     @property
     def live_members(self) -> tuple[Record, ...]:
@@ -91,7 +94,7 @@ def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
     ended = view.register.life
     newcomers = tuple(r for r in view.records if r.after == ended)
     leaving = tuple(r for r in view.records if r.after != ended)
-    return replace(view, register=None, records=newcomers, members=None), leaving
+    return replace(view, register=None, records=newcomers, members=None, seen_job=None), leaving
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,7 @@ from rdzv_engine.machine.decide import Decision, Fresh, Timers, decide
 from rdzv_engine.machine.placement import place
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Page, Register, marks_of, page_count
+from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.standing import View
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.leader_events import LeaderEvents
@@ -102,7 +103,8 @@ class Tenure:
         self.wake_at: float | None = None
         """When to decide again even if nothing has changed."""
         self.may_be_next_job = False
-        """See :class:`View`."""
+        self.seen_job: Rules | None = None
+        """For these two, see :class:`View`."""
         self._events = LeaderEvents(settings, reporter)
 
     @property
@@ -287,6 +289,7 @@ class Tenure:
             seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
             fit=fit,
             may_be_next_job=self.may_be_next_job,
+            seen_job=self.seen_job,
         )
 
     # --- deciding and writing ----------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from rdzv_core.events import OtherJobFound
 from rdzv_engine.machine.jobs import Job, Kin, compare, has_other_command, job_of, nodes_of_job
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.standing import View
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.node_lists import read_members, read_roster, readable_records
@@ -43,6 +44,8 @@ class Newcomer:
         """The life in which this node has got a seat. It is no newcomer there."""
         self.may_be_next_job = False
         """This node has another command than the job, and has not seen the job live."""
+        self.seen_job: Rules | None = None
+        """The rules of the last register that this node has seen, if that was open."""
         self.is_stranger = False
         """This node may not join the job, as long as that has nodes."""
         self.has_run: bool | None = None
@@ -50,6 +53,8 @@ class Newcomer:
 
     def see(self, own: Record, register: Register | None) -> bool:
         """Take in the register. Returns True if the job has just proved to live by ending itself."""
+        if register is not None:
+            self.seen_job = register.rules if register.closed is None else None
         if register is not None and register.life == self._life:
             return False
         was_in_doubt, self.may_be_next_job = self.may_be_next_job, False

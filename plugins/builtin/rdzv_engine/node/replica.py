@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from rdzv_core.backend import Audience, CoordinationBackend
+from rdzv_core.errors import RendezvousStateError
 from rdzv_engine.machine.register import Register
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.orders import StateSeen, Steps, ask
@@ -30,6 +31,8 @@ class Replica:
         """``stored`` and ``token`` come from the store; False until the first look, and after :meth:`believe_peers`."""
         self.has_other_key = False
         """The last register could not be read, because it has another run key than this node."""
+        self.is_taken = False
+        """A job with another run key has followed this node's job in the run. That is final."""
         self.read_at: float | None = None
         """When to read it; None if a push will do."""
         self.changes = 0
@@ -61,6 +64,8 @@ class Replica:
 
     def write(self, register: Register, audience: Audience | None = None) -> Steps[bool]:
         """Write the register if the store still holds ``stored``; returns whether it did."""
+        if self.is_taken:
+            raise RendezvousStateError("A job with another run key has taken the run id.")
         state = encode_register(register)
         if audience is None:
             written = yield from ask(CoordinationBackend.set_state, state, self.token)
@@ -72,19 +77,25 @@ class Replica:
 
     def adopt(self, data: bytes | None, token: object) -> None:
         """Take in what the store holds; None if it holds nothing."""
+        theirs = None if data is None else peek_register(data)
+        self.has_other_key = theirs is not None
         if data is None:
-            self.stored, self.token, self.is_read, self.read_at = None, None, True, None
-            self.changes += 1
-            if self.known is not None:
-                self.lost_at = self._clock.monotonic()
-            return
-        if self.is_read and token == self.token:
+            self._lose(None)
+        elif self.is_read and token == self.token:
             return  # nothing new; a read that is due for a newer one stays due
-        self._take(self._decode(data), token)
+        elif theirs is None or self.known is None:
+            self._take(decode_register(data), token)
+        elif (theirs.round_id or theirs.after) and theirs.life != self.known.after:
+            self.is_taken, self.token = True, token
+            self.changes += 1
+        else:  # no job has ended or begun since, or the store has fallen back to the job before
+            self._lose(token)
 
-    def _decode(self, data: bytes) -> Register:
-        self.has_other_key = peek_register(data) is not None
-        return decode_register(data)
+    def _lose(self, token: object) -> None:
+        self.stored, self.token, self.is_read, self.read_at = None, token, True, None
+        self.changes += 1
+        if self.known is not None:
+            self.lost_at = self._clock.monotonic()
 
     def _take(self, register: Register, token: object) -> None:
         if _replaced(self.stored, register) or (self.known is not self.stored and _replaced(self.known, register)):
@@ -108,8 +119,8 @@ class Replica:
         """A watcher saw the register."""
         if self.is_read and seen.token == self.token:
             return
-        register, stored = self._decode(seen.data), self.stored
-        if stored is not None and register.precedes(stored):
+        register = None if peek_register(seen.data) else decode_register(seen.data)
+        if register is None or (self.stored is not None and register.precedes(self.stored)):
             self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
         else:
             self._take(register, seen.token)

@@ -23,6 +23,10 @@ from rdzv_engine.node.replica import Replica
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
 
+TAKEN = Closed(
+    by="another node", outcome="failed", reason="a job with another run key has taken the run id", at="an unknown time"
+)
+
 
 class Restorer:
     """Writes the register and the pages again, unless the history says that their life has ended."""
@@ -39,8 +43,11 @@ class Restorer:
     def look_for_end(self) -> Steps[None]:
         """A missing register is no proof that data was lost: the history outlasts a closed one (rule 10)."""
         replica = self._replica
-        is_new = self.recorded_end is None and self._history_read_for != replica.changes
-        if is_new and replica.known is not None and may_have_missed_end(replica.stored, replica.known):
+        if replica.known is None or self.recorded_end is not None or self._history_read_for == replica.changes:
+            return
+        if replica.is_taken:
+            self.recorded_end = replica.known.closed or (yield from read_end(replica.known.life)) or TAKEN
+        elif may_have_missed_end(replica.stored, replica.known):
             self.recorded_end = yield from read_end(replica.known.life)
             self._history_read_for = replica.changes
 

@@ -156,6 +156,9 @@ class Session:
         )
         self._other_key: OtherKey | None = None
         """Set while this node waits for a job with another run key to end."""
+        self._was_accepted = False
+        """A whole turn has gone well with this node's record in the store. So its settings are right, and a later
+        refusal is an outage: a password is being changed, or a proxy reloads."""
         self._is_over = False
         self._faulty_since: float | None = None
         """Since when no turn has gone well, by a fault of our own."""
@@ -174,6 +177,7 @@ class Session:
                     yield from self._probe()
                     yield from self._noting_answers(self._turn())
                     self._faulty_since = None
+                    self._was_accepted |= self.presence.is_there
             except RendezvousConnectionError as error:
                 self._lost_store(error)
             except RendezvousStateError as error:
@@ -255,6 +259,8 @@ class Session:
         if self.replica.is_due:
             yield from self.replica.read()
         yield from self.follower.react()
+        if self.replica.is_taken and self.lease.is_wanted:
+            self.lease.decline("another job has the run")
         yield from self.requests.answer_all()
         joining, now = self.follower.stage.join, self._clock.monotonic()
         if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
@@ -312,6 +318,8 @@ class Session:
                 case Abandon():
                     self.follower.abandon()
                 case Leave():
+                    if message.kind == "interrupted" and self.follower.news.closed is not None:
+                        message = Leave(message.reason, message.timeout)  # it has not stopped the job
                     self.leaving = self.leaving or message
                     self.leave_by = now + message.timeout
                     self.contact.retry_at_once(now)
@@ -463,6 +471,7 @@ class Session:
             yield from tenure.refresh()  # a push may have been lost
         if tenure is not None:
             tenure.may_be_next_job = self.follower.newcomer.may_be_next_job
+            tenure.seen_job = self.follower.newcomer.seen_job
         seats = yield from self.lease.decide(self.replica, fit=self._is_fit())
         if self.reporter.node_id in seats:
             self.follower.has_rank(seats.index(self.reporter.node_id))
@@ -474,8 +483,8 @@ class Session:
     # --- a register with another run key -------------------------------------------------------------------
 
     def _waits_for_other_key(self) -> bool:
-        """After a failed read: whether the first register that this node finds may be that of a dead job."""
-        if self.follower.stage.join is None or self.replica.is_read or self.replica.known is not None:
+        """After a failed read: whether this node is new, and the register may be that of a dead job."""
+        if self.follower.stage.join is None or self.replica.known is not None:
             return False
         if self._other_key is None and self.replica.has_other_key:
             self._other_key = OtherKey(self._settings, clock=self._clock, chance=self._chance, reporter=self.reporter)
@@ -511,9 +520,10 @@ class Session:
             name, patience = "store_outage_timeout", self._settings.store_outage_timeout
         else:
             name, patience = "connect_timeout", self._settings.connect_timeout
+        is_final = error.permanent and not self._was_accepted
         if is_news:
-            self._tell_outage(error, patience - outage)
-        if error.permanent:
+            self._tell_outage(error, 0.0 if is_final else patience - outage)
+        if is_final:
             self._fail_all(error)
         if outage > patience:
             what = "refused this node" if error.permanent else "not answered"
@@ -524,13 +534,13 @@ class Session:
             )
             self.failure = self.reporter.sign(gone)
             self._fail_all(gone)
-        if self.leaving is not None and (error.permanent or not self.contact.has_succeeded):
+        if self.leaving is not None and (is_final or not self.contact.has_succeeded):
             self._is_over = True  # the store refuses this node, or has never heard of it
 
     def _tell_outage(self, error: RendezvousConnectionError, patience: float) -> None:
         stage, now = self.follower.stage, self._clock.monotonic()
         if stage.join is not None:
-            patience = 0.0 if error.permanent else min(patience, stage.join.due(now) - now)
+            patience = min(patience, stage.join.due(now) - now)
         at_work = stage.member_of is not None
         self.reporter.tell(StoreLost, error=error.message, at_work=at_work, patience=max(0.0, patience))
 

@@ -52,7 +52,7 @@ class Account(GainsFields):
     """That of :class:`~rdzv_core.events.RunClosed`; empty if nobody has closed the run."""
     began: str | None
     seconds: float | None
-    """Until the job ended or stopped, or until now."""
+    """Until the job ended or stopped, or until now. It does not include the ``pauses``."""
     causes: Mapping[str, Cost]
     """By ``loss``, ``failure``, ``hang``, ``notice``, ``other``, ``unknown``, ``waiting`` and ``outage`` (of all
     nodes), if they occurred."""
@@ -71,6 +71,12 @@ class Account(GainsFields):
     """When all nodes went, if they did so before the end of the job and have not come back."""
     nodes: int | None = None
     """The size of the last round."""
+    pauses: int = 0
+    """How often the user has stopped the job with Ctrl-C, and started it again."""
+
+    @property
+    def _restarts(self) -> int:
+        return self.rounds - 1 - self.pauses
 
     @property
     def _is_complete(self) -> bool:
@@ -82,14 +88,14 @@ class Account(GainsFields):
         """The summary in one line."""
         verb = VERBS.get(self.outcome, "Ended after") if self.outcome else "Stopped after" if self.stopped else "So far"
         repeated = self.repeated_steps or 0, self.repeated_seconds or 0.0
-        loss = describe_loss(self.lost_seconds or 0.0, self.rounds - 1, *repeated, is_complete=self._is_complete)
+        loss = describe_loss(self.lost_seconds or 0.0, self._restarts, *repeated, is_complete=self._is_complete)
         return describe_job(verb, self.rounds, self.seconds, loss)
 
     @property
     def row(self) -> tuple[str, str, str]:
         """For a list of runs: the length, the restarts, and the time lost including repeated steps, as text."""
         lost = _show_time((self.lost_seconds or 0.0) + (self.repeated_seconds or 0.0))
-        return _show_time(self.seconds), str(self.rounds - 1), lost if self._is_complete or not lost else f">= {lost}"
+        return _show_time(self.seconds), str(self._restarts), lost if self._is_complete or not lost else f">= {lost}"
 
     @property
     def table(self) -> list[tuple[str, str, str, str]]:
@@ -106,6 +112,8 @@ class Account(GainsFields):
         if self.hosts:
             named = [f"{host} ({_show_faults(faults)})" for host, faults in [*self.hosts.items()][:NAMED_HOSTS]]
             remarks.append(f"Hosts with most faults: {'; '.join(named)}.")
+        if self.pauses:
+            remarks.append(f"Not counted: {counted(self.pauses, 'pause')} after Ctrl-C.")
         if "outage" in self.causes:
             remarks.append("Not measured after a time without nodes: the start of the workers, and repeated steps.")
         elif not self.is_time_complete:
@@ -132,8 +140,11 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
     books = reading.books
     if not books.rounds:
         return None
+    if books.was_interrupted:
+        books.outcome, books.ended, now = "", "", None
     stopped = books.alive_at if now is None and not books.outcome else 0.0
-    sums, restarts = books.total(has_stopped=bool(stopped)), books.rounds - 1
+    sums = books.total(has_stopped=bool(stopped))
+    restarts = books.rounds - 1 - sums.pauses
     causes = {cause: _cost(sums, cause) for cause in get_args(Cause)}
     causes["outage"] = Cost(faults=sums.gaps, restarts=sums.gaps, seconds=sums.gap_seconds or None)
     lost = sum(cost.seconds or 0 for cost in causes.values())
@@ -141,7 +152,7 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         rounds=books.rounds,
         outcome=visible(books.outcome),
         began=visible(books.began) or None,
-        seconds=_length(books, stopped or now),
+        seconds=_length(books, stopped or now, sums.pause_seconds),
         causes={cause: cost for cause, cost in causes.items() if cost != Cost()},
         lost_seconds=round(lost, 3) if lost or not restarts else None,
         is_time_complete=sums.measured == restarts,
@@ -152,6 +163,7 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         repeated_seconds=sums.repeated_seconds or None,
         stopped=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(stopped, 1e10))) if stopped else None,
         nodes=books.nodes or None,
+        pauses=sums.pauses,
     )
 
 
@@ -159,9 +171,9 @@ def _cost(sums: Sums, cause: Cause) -> Cost:
     return Cost(faults=sums.faults.get(cause, 0), restarts=sums.restarts.get(cause, 0), seconds=sums.seconds.get(cause))
 
 
-def _length(books: JobTotals, now: float | None) -> float | None:
+def _length(books: JobTotals, now: float | None, paused: float) -> float | None:
     began, ended = read_time(books.began), read_time(books.ended) if books.ended else now
-    return None if began is None or ended is None else round(max(0.0, ended - began), 3)
+    return None if began is None or ended is None else round(max(0.0, ended - began - paused), 3)
 
 
 def _show_time(seconds: float | None) -> str:

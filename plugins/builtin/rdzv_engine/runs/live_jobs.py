@@ -1,26 +1,65 @@
-"""Reads from outside which jobs have nodes in a run."""
+"""Reads from outside which jobs are in a run, whatever their run keys. It only helps to choose a run."""
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
+from dataclasses import replace
+
 from rdzv_core.backend import CoordinationBackend
-from rdzv_engine.machine.jobs import Job, job_of
+from rdzv_core.errors import RendezvousError, RendezvousStateError
+from rdzv_core.events import RoundDecided, RunClosed
+from rdzv_core.text import read_time
+from rdzv_engine.history.entries import JobStopped, decode_event
+from rdzv_engine.machine.jobs import Job, job_of, read_job
 from rdzv_engine.node.node_lists import readable_records
-from rdzv_engine.wire import decode_register
+from rdzv_engine.runtime.signed import SignedBackend
+from rdzv_engine.wire import decode_register, without_signature
 
 FEW = 64
 """Before a first round, the records of more nodes are not read: each of them would read all."""
 
+LONGEST_SUSPENSION = 7 * 86_400.0
+"""Seconds after its last sign of life for which a job keeps its run. Its namesakes keep renewing the history."""
 
-def read_jobs(backend: CoordinationBackend) -> list[Job]:
-    """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job."""
-    if not (count := backend.count()):
-        return []
-    held = backend.get_state()
-    register = decode_register(held[0]) if held else None
+
+def read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
+    """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job.
+
+    A job counts without records too, because it may be suspended. Not so in the ``own`` scheduler job, which runs.
+    """
+    with suppress(RendezvousStateError):  # a node that joins this run says what is wrong with it
+        return _read_jobs(backend.unsigned if isinstance(backend, SignedBackend) else backend, own)
+    return []
+
+
+def _read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
+    held, jobs = backend.get_state(), []
+    register = decode_register(without_signature(held[0])) if held else None
     if register is not None and register.closed is None and register.round_id and register.lost < register.world:
-        return [job_of(register)]
+        jobs = [job_of(register)]
+    if not (count := backend.count()):
+        silent = jobs if held else _remembered_jobs(backend)
+        return [job for job in silent if not own.scheduler or job.scheduler != own.scheduler]
+    if jobs:
+        return jobs
     if count > FEW or (roster := backend.roster()) is None:
         return [Job()]
+    entries = tuple(replace(entry, record=without_signature(entry.record)) for entry in roster.records)
     ended = register.life if register is not None and register.closed is not None else None
-    staying = (record for record in readable_records(roster) if ended in (None, record.after))
+    staying = (record for record in readable_records(replace(roster, records=entries)) if ended in (None, record.after))
     return [*{job_of(record): None for record in staying}]
+
+
+def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:
+    """The history outlasts the register. Return its last job, if that has neither ended nor left."""
+    with suppress(RendezvousError):  # a job runs without a history too
+        events = (decode_event(without_signature(entry)) for entry in reversed(backend.history()))
+        last = next((event for event in events if isinstance(event, JobStopped | RoundDecided | RunClosed)), None)
+        if (
+            isinstance(last, JobStopped)
+            and last.origin
+            and time.time() < (read_time(last.at) or 0) + LONGEST_SUSPENSION
+        ):
+            return [read_job("", "", last.origin)]
+    return []

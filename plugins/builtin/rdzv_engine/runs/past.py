@@ -87,21 +87,32 @@ def _find_stops(events: Sequence[Event], *, has_nodes: bool) -> Iterator[Event]:
     for own, following in pairwise([*rounds, ()]):
         signs = [event for event in own if isinstance(event, JobStopped)]
         stop = max(signs, key=lambda sign: sign.at) if signs and _has_stopped(own, following, has_nodes) else None
-        are_losses_faults = stop is None or stop.waited >= TOGETHER
-        for event in own:
-            if event is stop:
-                are_losses_faults = False
-            elif isinstance(event, JobStopped) or (isinstance(event, MembersLost) and not are_losses_faults):
-                continue
+        if stop is None:
+            yield from (event for event in own if not isinstance(event, JobStopped))
+        else:
+            yield from _until_stop(own, stop)
+
+
+def _until_stop(events: Sequence[Event], stop: JobStopped) -> Iterator[Event]:
+    """Leave out what only follows from the stop: its losses, and the close that keeps old nodes from going on."""
+    interrupted, are_losses_faults = Notes.of(events).interrupted, stop.waited >= TOGETHER
+    for event in events:
+        if event is stop:
+            are_losses_faults = False
+            yield replace(stop, interrupted=bool(interrupted))
+        elif isinstance(event, MembersLost):
+            if are_losses_faults and not (event.node_ids and interrupted.issuperset(event.node_ids)):
+                yield event
+        elif not isinstance(event, JobStopped | RunClosed):
             yield event
 
 
 def _has_stopped(own: Sequence[Event], following: Sequence[Event], has_nodes: bool) -> bool:
     """Takes the events of two rounds. If a node of the second has closed the run, it had found the job stopped."""
-    successors = {event.node_id for event in following}
-    if any(isinstance(event, RunClosed) and event.node_id not in successors for event in own):
-        return False
-    return Notes.of(own).has_gap_before(Notes.of(following)) if following else not has_nodes
+    notes, successors = Notes.of(own), {event.node_id for event in following}
+    if ends := {event.outcome for event in own if isinstance(event, RunClosed) and event.node_id not in successors}:
+        return ends == {"failed"} and bool(notes.interrupted)
+    return notes.has_gap_before(Notes.of(following)) if following else not has_nodes
 
 
 def hosts_of(events: Iterable[Event]) -> dict[str, str]:
@@ -154,7 +165,7 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)
             return replace(past, failure=f"lost {lost} ({_time(event)})")
         case JobStopped():
-            return replace(past, stopped_at=_time(event))
+            return replace(past, stopped_at=_time(event), was_interrupted=event.interrupted)
         case RoundStalled():
             return replace(past, failure=f"a hang: {visible(event.reason)} ({_time(event)})")
         case NodeFailed():

@@ -59,8 +59,9 @@ def build_runner(
     level2 = _on_level_2(backend, run_id, values)
     if key:
         level2 = SignedBackend(level2, run_id, key)
-    history = History(level2, values["history_ttl"]) if values["history_ttl"] else None
-    session = Session(
+    history_ttl = values["history_ttl"]
+    history = History(level2, history_ttl, lambda: session.presence.identity.origin) if history_ttl else None
+    session: Session = Session(
         Record(
             node_id=node_id,
             seq=0,

@@ -73,7 +73,8 @@ def open_handler(
     about = f"run '{params.run_id}', backend '{backend.name}'{f' at {place}' if place else ''}"
     if params.joins and logger.isEnabledFor(logging.INFO):  # the version is read from a file
         logger.info("%s: %s, %s.", name_release(), about, describe(values))
-    for doubt in (*values.warnings, *doubts(values), *_doubts_on_reach(params, endpoint)):
+    of_joining = (*doubts(values), *_doubts_on_reach(params, endpoint)) if params.joins else ()
+    for doubt in (*values.warnings, *of_joining):
         logger.warning("run '%s': %s", params.run_id, doubt)
     return kind.with_options(
         values.only([option for option in values.options if option not in options]),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from queue import Empty, Queue
 
 from rdzv_core.backend import CoordinationBackend
@@ -13,6 +15,7 @@ from rdzv_core.events import (
     Event,
     JoinGivenUp,
     JoinVetoed,
+    LeaveKind,
     NodeLeft,
     ProgressResumed,
     RoundAwaited,
@@ -22,7 +25,7 @@ from rdzv_core.events import (
     StartedOver,
     TrainingChanged,
 )
-from rdzv_engine.history.entries import KINDS, encode_event
+from rdzv_engine.history.entries import KINDS, JobStopped, encode_event
 from rdzv_engine.history.stored_totals import add_up
 from rdzv_engine.history.witness import Witness
 from rdzv_engine.runtime.clock import Clock
@@ -45,9 +48,11 @@ class History:
     Args:
         backend: Keeps the history.
         ttl: How long, in seconds. A node that has written an entry keeps the history for as long as it is there itself.
+        origin: Returns what this node's launcher has typed.
     """
 
-    def __init__(self, backend: CoordinationBackend, ttl: float) -> None:
+    def __init__(self, backend: CoordinationBackend, ttl: float, origin: Callable[[], str] = str) -> None:
+        self._origin = origin
         self._backend = backend
         self._ttl = ttl
         self._has_led = False
@@ -67,7 +72,7 @@ class History:
         with self._witness_lock:
             self._witness.hear(event, time.monotonic())
         if isinstance(event, NodeLeft):
-            event = self._testify(f"all nodes have left (one said: {event.reason})", is_last=True) or event
+            event = self._testify(f"all nodes have left (one said: {event.reason})", leaves=event.kind) or event
         if type(event) in KINDS and _is_author(event, has_led=self._has_led):
             self._events.put(event)
             if self._first_entry.acquire(blocking=False):  # events come from several threads
@@ -91,15 +96,16 @@ class History:
     def _renew(self) -> None:
         """Keep the history for longer. A witness also replaces its sign of life."""
         if sign := self._testify("this was the last sign of life of its nodes"):
+            sign = replace(sign, origin=self._origin())
             with suppress(Exception):  # a bug in this optional method must not end the thread
                 self._backend.replace_entry(self._last_sign, entry := encode_event(sign), self._ttl)
                 self._last_sign = entry
         if time.monotonic() >= self._kept_at + self._ttl / 4:  # not every backend stores signs
             self._remember(b"")
 
-    def _testify(self, reason: str, *, is_last: bool = False) -> Event | None:
+    def _testify(self, reason: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
         with self._witness_lock:
-            return self._witness.testify(reason, time.monotonic(), Clock().wall(), is_last=is_last)
+            return self._witness.testify(reason, time.monotonic(), Clock().wall(), leaves=leaves)
 
     def _remember(self, entry: bytes) -> None:
         """Try again while the store is away. Readers drop an entry that has come twice."""
@@ -107,8 +113,8 @@ class History:
         for pause in RETRY_PAUSES:
             try:
                 self._backend.remember(entry, self._ttl)
-            except RendezvousConnectionError as error:
-                if not (error.permanent or self._closing.wait(pause)):
+            except RendezvousConnectionError:
+                if not self._closing.wait(pause):
                     continue
             except RendezvousError:
                 pass

@@ -40,6 +40,13 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         """What was passed over, to say so once."""
         self._is_ours: dict[str, bool] = {}
         """By node: whether its record, as last read, was signed with our key."""
+        self._owns_register = False
+        """The same of the register."""
+
+    @property
+    def unsigned(self) -> CoordinationBackend:
+        """The other backend."""
+        return self._backend
 
     @property
     def name(self) -> str:
@@ -88,7 +95,9 @@ class SignedBackend(Unpicklable, CoordinationBackend):
 
     def _read_register(self, held: tuple[bytes, Token]) -> tuple[bytes, Token]:
         """One that is wrongly signed cannot be decoded. But its token is known, so nobody reads it in a loop."""
-        return self._read("the register", held[0]) or mark_wrongly_signed(held[0]), held[1]
+        state = self._read("the register", held[0])
+        self._owns_register = state is not None
+        return state or mark_wrongly_signed(held[0]), held[1]
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""
@@ -130,7 +139,8 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         """Read the records, without those that are wrongly signed.
 
         Raises:
-            RendezvousStateError: That is most of them, so it is this node that has the wrong key, and must not lead.
+            RendezvousStateError: That is most of them, and no register has this node's key. So it is this node that
+                has the wrong key, and must not lead.
         """
         roster = self._backend.roster(seen, timeout)
         if roster is None:
@@ -144,7 +154,7 @@ class SignedBackend(Unpicklable, CoordinationBackend):
                 entries.append(replace(entry, record=record))
         self._is_ours = known
         strangers = len(known) - sum(known.values())
-        if strangers > len(known) / 2:
+        if strangers > len(known) / 2 and not self._owns_register:
             raise RendezvousStateError(
                 f"{strangers} of {len(known)} nodes of run '{self._run_id}' have another run_key than this node, or "
                 f"none. Give all nodes the same RDZV_RUN_KEY."

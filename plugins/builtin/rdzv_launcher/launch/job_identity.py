@@ -11,8 +11,9 @@ import re
 import threading
 import time
 import zlib
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from copy import copy
 from typing import Any
 
 from msgspec import structs
@@ -20,7 +21,9 @@ from msgspec import structs
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import Event, RoundCompleted
-from rdzv_core.runs import note_namesake, open_run
+from rdzv_core.options import OptionError
+from rdzv_core.registry import rendezvous_handler_registry
+from rdzv_core.runs import note_namesake
 from rdzv_engine.for_launcher import (
     DynamicRendezvousHandler,
     Job,
@@ -31,8 +34,8 @@ from rdzv_launcher.launch.master import Master
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
-STORE_PATIENCE, STORE_PAUSE = 300.0, 1.0
-"""Seconds for which a launcher tries to look at a store that is away, and between two tries."""
+STORE_PAUSE = 1.0
+"""Seconds between two tries to look at a store that is away."""
 
 _TIME_STAMP = re.compile(r"(?<![\d.])(20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?|1[7-9]\d{8})(?!\d)")
 """A date with its time of day, or seconds since 1970: a replacement has a later one for the same work."""
@@ -91,17 +94,17 @@ def _is_recent_time(number: int, now: float) -> bool:
     return now - 30 * DAY < number < now + DAY and number % 100_000 != 0
 
 
-def find_run(backend: str, endpoint: str, run_ids: Sequence[str], own: Job) -> str:
-    """Return the run in which this job has nodes, or else the first that no other job has.
+def find_run(parameters: RendezvousParameters, run_ids: Sequence[str], own: Job) -> str:
+    """Return the run that this job has, or else the first that no other job has.
 
     Two jobs that begin together may both find the first one free. The leader then gives it to one of them.
 
     Raises:
-        RendezvousError: The store cannot be read.
+        RendezvousError: The store refuses this node, or has not answered within ``connect_timeout``.
     """
     if len(run_ids) == 1:
         return run_ids[0]
-    jobs = {run_id: _jobs_in(backend, endpoint, run_id) for run_id in run_ids}
+    jobs = {run_id: _jobs_in(parameters, run_id, own) for run_id in run_ids}
     for run_id in reversed(run_ids):
         if not all(map(own.needs_other_run_than, jobs[run_id])):
             return run_id
@@ -112,27 +115,44 @@ def tell_wanted_run(wanted: str, own: RendezvousParameters, keep: float, event: 
     """Take the events of a job that has not got the ``wanted`` id. Rank 0 notes there which run it has instead."""
 
     def note() -> None:
-        with suppress(RendezvousError, ValueError), open_run(own.endpoint, wanted, own.backend) as handler:
+        with suppress(RendezvousError, ValueError), _looking_at(own, wanted) as handler:
             note_namesake(handler.backend, own.run_id, keep)
 
     if isinstance(event, RoundCompleted) and event.rank == 0:
         threading.Thread(target=note, name="rdzv-namesake", daemon=True).start()
 
 
-def _jobs_in(backend: str, endpoint: str, run_id: str) -> list[Job]:
+@contextmanager
+def _looking_at(own: RendezvousParameters, run_id: str) -> Iterator[DynamicRendezvousHandler]:
+    """Open a run with the job's own options, and take no part in it."""
+    parameters = copy(own)
+    parameters.run_id, parameters.joins, parameters.config = run_id, False, {**own.config, "is_host": False}
+    handler = rendezvous_handler_registry.create_handler(parameters)
+    if not isinstance(handler, DynamicRendezvousHandler):
+        raise OptionError([f"The backend '{own.backend}' does not use the protocol of rdzv-core."])
+    with closing(handler.backend):
+        yield handler
+
+
+def _jobs_in(parameters: RendezvousParameters, run_id: str, own: Job) -> list[Job]:
+    """It waits for the store: a replacement that joined the wrong run could train beside its own job."""
     began, warn_at = time.monotonic(), 0.0
-    with open_run(endpoint, run_id, backend) as handler:
+    with _looking_at(parameters, run_id) as handler:
+        patience = handler.options["connect_timeout"]
         while True:
             try:
-                return read_jobs(handler.backend)
+                return read_jobs(handler.backend, own)
             except RendezvousConnectionError as error:
                 waited = time.monotonic() - began
-                if error.permanent or waited > STORE_PATIENCE:
+                if error.permanent:
                     raise
+                if waited > patience:
+                    text = f"The {parameters.backend} backend has not answered within connect_timeout ({patience:g} s)"
+                    raise RendezvousConnectionError(f"{text}; the last cause: {error.message}") from error
                 if waited >= warn_at:
                     warn_at = waited + 60
                     text = "This node cannot reach the %s backend; retrying for %.0f s: %s"
-                    logger.warning(text, backend, STORE_PATIENCE - waited, error.message)
+                    logger.warning(text, parameters.backend, patience - waited, error.message)
             time.sleep(STORE_PAUSE)
 
 

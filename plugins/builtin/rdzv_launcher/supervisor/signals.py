@@ -23,7 +23,7 @@ from rdzv_launcher.private_torch.assumptions import find_signal_handler, is_torc
 _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 """torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
 
-_FROM_A_TERMINAL = ("SIGINT", "SIGHUP", "SIGQUIT")
+_FROM_A_TERMINAL: dict[str, LeaveKind] = {"SIGINT": "interrupted", "SIGQUIT": "interrupted", "SIGHUP": "other"}
 """Any other signal is a scheduler's, which will replace the node."""
 
 ECHO_SECONDS = 1.0
@@ -119,7 +119,7 @@ class LeaveSignals:
         """Leave because of a signal, unless this is a forked child process."""
         if os.getpid() == self._pid:
             name = signal.Signals(number).name
-            self._leave(f"its launcher got {name}", "other" if name in _FROM_A_TERMINAL else "preempted")
+            self._leave(f"its launcher got {name}", _FROM_A_TERMINAL.get(name, "preempted"))
 
     def _leave_before(self, handler: Callable[[int, FrameType | None], Any]) -> Callable[..., Any]:
         def leave_first(number: int, frame: FrameType | None) -> Any:

@@ -128,7 +128,7 @@ class Access:
             raise RendezvousConnectionError(
                 f"Cannot use the folder {self.cells.files.root}: {cause or error.strerror or error}.",
                 maybe_applied=writes,
-                permanent=not self._has_written and (bool(cause) or isinstance(error, UnfitFolderError)),
+                permanent=bool(cause) or isinstance(error, UnfitFolderError),
                 run_id=self._run_id,
                 backend="folder",
             ) from error

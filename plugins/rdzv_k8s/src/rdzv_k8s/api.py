@@ -77,8 +77,6 @@ class Api:
         self._paused_until = 0.0
         self._token: str | None = None
         self._token_due = 0.0
-        self._accepted: set[str] = set()
-        """The verbs that have worked. A server that is starting refuses them too, for a moment."""
 
     def call(self, verb: str, path: str, body: object = None) -> Answer | None:
         """Send a request. Return None if the object is missing, exists already, or fails a condition.
@@ -107,7 +105,6 @@ class Api:
                 break
         if answer.status >= 300 and (refusal := self._refusal(verb, answer)):
             raise refusal
-        self._accepted.add(verb)
         return answer if answer.status < 300 else None
 
     def decode(self, answer: Answer | None, kind: type[T]) -> T:
@@ -154,7 +151,7 @@ class Api:
             refusal,
             ForbiddenError if code == 403 else RendezvousConnectionError,
             maybe_applied=code >= 500 and METHODS[verb] != "GET",
-            permanent=code < 500 and verb not in self._accepted,
+            permanent=code < 500,
         )
 
     def _exchange(self, verb: str, path: str, body: bytes, deadline: float) -> Answer:
@@ -181,7 +178,7 @@ class Api:
     def _failure(self, verb: str, error: Exception, *, is_sent: bool) -> RendezvousConnectionError:
         tls = diagnose(error, ca=self.target.credentials.authority, cert="the credentials")
         if tls and tls.permanent:
-            return self.error(f"cannot be used: {tls.reason}.", permanent=not self._accepted)
+            return self.error(f"cannot be used: {tls.reason}.", permanent=True)
         if is_sent:
             return self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET")
         reason = tls.reason if tls and isinstance(error, OSError) else str(error).rstrip(".")

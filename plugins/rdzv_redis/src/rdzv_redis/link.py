@@ -83,7 +83,6 @@ class Link(Unpicklable):
         self._at = at
         self._listens_apart = listens_apart
         self._caller = Caller()
-        self._has_worked = False
         self.patience = patience = Patience(target.read_timeout)
         self._connections = PerProcess(lambda: _Connections(target.mode, patience))
 
@@ -162,7 +161,7 @@ class Link(Unpicklable):
                 is_retry = failure is not None
                 if failure is None or not isinstance(latest.__cause__ or latest, TimeoutError):
                     failure = latest  # otherwise the last try may have had no time
-                then = self._next_step(failure, is_retry=is_retry, is_login=attempt.stream is None)
+                then = self._next_step(failure, is_retry=is_retry)
             wait = pauses.next()
             may_retry = then in (Then.RETRY, Then.RECONNECT) and (repeatable or not attempt.unsure)
             if not may_retry or monotonic() + wait >= deadline:
@@ -175,7 +174,7 @@ class Link(Unpicklable):
         attempt.stream = None
         stream = attempt.stream = self._connected(deadline, listens)
         try:
-            reply = exchange(stream, deadline) if listens else self._follow_ask(exchange, stream, deadline)
+            return exchange(stream, deadline) if listens else self._follow_ask(exchange, stream, deadline)
         except FAILURES as failure:
             if isinstance(failure, Refusal):
                 attempt.unsure |= may_have_written(failure)
@@ -187,8 +186,6 @@ class Link(Unpicklable):
                 if listens and isinstance(failure, Refusal) and (other := self._connections.get().stream):
                     other.retire()  # it leads to the same server
             raise
-        self._has_worked |= not listens
-        return reply
 
     def _follow_ask(self, exchange: Callable[[Stream, float], T], stream: Stream, deadline: float) -> T:
         """While a cluster moves the slot, a call may have to go to the new server."""
@@ -209,17 +206,12 @@ class Link(Unpicklable):
             other.is_asking = True
             return exchange(other, deadline)
 
-    def _next_step(self, failure: Exception, *, is_retry: bool, is_login: bool) -> Then:
-        """Some failures mean a wrong setting at the start, and a change on the server later."""
-        then, code = next_step(failure), failure.code if isinstance(failure, Refusal) else ""
-        may_change = self.target.mode != "single" or self.target.password_file or self.target.credential_provider
-        if is_login and self._has_worked and (may_change or not code):  # a stranger's server, or an outdated password
-            return Then.REPORT if then is Then.GIVE_UP else then
-        if code == "NOAUTH" and (is_retry or not self._has_worked):
-            return Then.GIVE_UP  # a new login has not helped
-        if code == "MOVED" and self.target.mode != "cluster" and is_retry and not self._has_worked:
+    def _next_step(self, failure: Exception, *, is_retry: bool) -> Then:
+        """Some failures mean a wrong setting if a new connection has not helped."""
+        code = failure.code if isinstance(failure, Refusal) else ""
+        if is_retry and (code == "NOAUTH" or (code == "MOVED" and self.target.mode != "cluster")):
             return Then.GIVE_UP
-        return then
+        return next_step(failure)
 
     # -- connections
 

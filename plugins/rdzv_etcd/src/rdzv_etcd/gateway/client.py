@@ -269,8 +269,7 @@ class Gateway(Unpicklable):
                 " Check that etcd runs there, that no firewall blocks this node, and that both ends use TLS or neither "
                 "does."
             )
-        # If etcd has answered before, the settings are right. A proxy may be reloading its routes or certificates.
-        return EtcdError(said + advice, maybe_applied=unsure, permanent=hopeless and not self._path)
+        return EtcdError(said + advice, maybe_applied=unsure, permanent=hopeless)
 
     def _refused(self, what: str, refusal: Refusal) -> Refusal:
         named = Refusal(refusal.code, refusal.said)

@@ -115,7 +115,6 @@ class Access:
         self.patience = Patience(self._own.cluster.share if self._own else self.timeout)
         self._usable = PerProcess(self._without_connections)
         self._late: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)  # by member
-        self._has_answered = False
 
     def _without_connections(self) -> list[Any]:
         """Drop the idle connections of the clients: in a forked child they are the parent's."""
@@ -159,7 +158,6 @@ class Access:
                 trouble = _trouble_of(error, tls=self._clients[member].protocol == "https")
                 if trouble is None:
                     if _is_refusal(error):
-                        self._has_answered = True
                         raise Refused(unsure=unsure) from error
                     raise
                 unsure = unsure or (writes and trouble.sent)
@@ -173,7 +171,6 @@ class Access:
                     raise self._failed(what, trouble, unsure=unsure) from error
                 sleep(pause)
             else:
-                self._has_answered = True
                 return answer
 
     def _try(self, call: Callable[[Any], _T], client: Any, member: int) -> _T:
@@ -226,8 +223,7 @@ class Access:
         return RendezvousConnectionError(
             f"Could not {what} at etcd {self.where}: {trouble.reason}.{advice}",
             maybe_applied=unsure,
-            # If etcd has answered before, the endpoint is right. A proxy may be reloading its routes or certificates.
-            permanent=trouble.permanent and (trouble.is_from_etcd or not self._has_answered),
+            permanent=trouble.permanent,
             backend="etcd-v2",
         )
 
@@ -291,7 +287,6 @@ def _trouble_of(error: Exception, *, tls: bool) -> Broken | None:
             f"RDZV_ETCD_PASSWORD, and the role's permissions on the option key_prefix. It said: {error}",
             sent=False,
             permanent=True,
-            is_from_etcd=True,
         )
     if isinstance(error, etcd.EtcdConnectionFailed):
         cause = getattr(error, "cause", None)

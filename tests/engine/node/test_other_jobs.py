@@ -1,0 +1,199 @@
+"""One run never trains twice, and no other job ends a healthy one on a guess (rules 10, 13 and 20)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError, RendezvousStateError
+from rdzv_core.events import RunClosed, StoreLost
+from rdzv_engine.history.entries import JobStopped, encode_event
+from rdzv_engine.machine.jobs import Job
+from rdzv_engine.node.orders import StateSeen
+from rdzv_engine.runs.live_jobs import read_jobs
+from rdzv_engine.runtime.clock import Clock
+from rdzv_engine.runtime.signed import SignedBackend
+from tests.engine.node.hall import RUN, Hall, Puppet
+from tests.engine.node.test_next_job import end, rounds, running, start
+
+with_two_keys = pytest.mark.parametrize(("first", "then"), [("one", "two"), ("one", ""), ("", "two")])
+
+
+def cut(nodes: list[Puppet], *, off: bool = True) -> None:
+    for node in nodes:
+        node.cut = off
+
+
+def work(nodes: list[Puppet]) -> set[bool]:
+    return {node.session.follower.stage.member_of is not None and not node.session.follower.waiting for node in nodes}
+
+
+@with_two_keys
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_job_that_wakes_beside_a_successor_with_another_key_stops_and_says_why(first, then, size):
+    hall, old = running("aaa", 3, key=first)
+    cut(old)
+    new = start(hall, "a" * size, size, key=then)
+    hall.advance(70)
+    before = hall.store.peek(RUN)
+    cut(old, off=False)
+    hall.advance(5)
+    assert (work(old), work(new), hall.store.peek(RUN)) == ({False}, {True}, before)
+    for node in old:
+        news = node.session.follower.news
+        assert news.is_left_behind, "its workers would get time to overwrite a checkpoint"
+        assert "another run key" in news.reason
+    for node in new:  # the records of the old nodes may be the majority
+        node.joined = node.join()
+    again = old[0].join()
+    hall.advance(5)
+    assert rounds(new) == {2}
+    assert isinstance(again.exception(0), RendezvousClosedError)
+
+
+@with_two_keys
+def test_a_stray_node_with_another_key_does_not_end_a_job_that_is_cut_off(first, then):
+    hall, old = running(key=first)
+    cut(old)
+    (stray,) = start(hall, "a", key=then)
+    hall.advance(100)
+    cut(old, off=False)
+    hall.advance(40)
+    assert work(old) == {True}
+    assert isinstance(stray.joined.exception(0), RendezvousStateError)
+
+
+@with_two_keys
+@pytest.mark.parametrize("way", ["a failover", "a late push"])
+def test_the_register_of_the_job_before_does_not_stop_a_job(first, then, way):
+    hall, old = running(key=first)
+    end(hall, old, "left")
+    snapshot, new = hall.store.snapshot(), start(hall, "aa", key=then)
+    push = StateSeen(*new[0].backend.get_state())
+    hall.advance(20)
+    hall.store.restore(snapshot) if way == "a failover" else new[0].tell(push)
+    hall.advance(40)
+    assert work(new) == {True}
+
+
+def test_data_that_is_no_register_does_not_stop_a_job():
+    hall, nodes = running(key="one")
+    hall.store.poke(RUN, b"of another program")
+    hall.advance(40)
+    assert work(nodes) == {True}
+
+
+@with_two_keys
+def test_a_count_that_includes_the_dead_keeps_no_job_out(first, then):
+    hall, old = running(key=first)
+    end(hall, old, "killed")
+    new = start(hall, "aa", key=then)
+    for node in new:
+        node.backend.count = lambda: 2
+    hall.advance(62)
+    assert rounds(new) == {1}
+
+
+def test_a_job_with_a_new_key_waits_for_the_slow_nodes_of_one_that_has_ended():
+    hall, old = running(key="one")
+    old[0].close()
+    new = start(hall, "aa", key="two")
+    hall.advance(30)
+    end(hall, old, "left")
+    hall.advance(2)
+    assert rounds(new) == {1}
+
+
+STRANGERS = {
+    "another size": ({}, "a", {"size": 1}),
+    "faster keep-alives": ({}, "aa", {"interval": 0.5}),
+    "another command": ({"typed": True}, "bb", {"typed": True}),
+    "another key": ({"key": "one"}, "aa", {"key": "two"}),
+    "no key": ({"key": "one"}, "aa", {}),
+}
+
+
+@pytest.mark.parametrize(("first", "commands", "then"), STRANGERS.values(), ids=STRANGERS)
+@pytest.mark.parametrize("trouble", ["restarts empty", "is away for long"])
+def test_a_waiting_stranger_that_reaches_the_store_first_does_not_win_the_run(first, commands, then, trouble):
+    hall, old = running(**first)
+    new = start(hall, commands, **then)
+    hall.advance(3)
+    cut(old + new)
+    hall.store.wipe(RUN) if trouble == "restarts empty" else hall.advance(100)
+    cut(new, off=False)
+    hall.advance(6)
+    cut(old, off=False)
+    hall.advance(60)
+    assert work(old) == {True}
+    assert all(isinstance(node.joined.exception(0), RendezvousStateError) for node in new)
+
+
+@pytest.mark.parametrize(("first", "commands", "then"), STRANGERS.values(), ids=STRANGERS)
+def test_it_gets_the_run_if_nobody_writes_the_register_again(first, commands, then):
+    hall, old = running(**first)
+    new = start(hall, commands, **then)
+    hall.advance(3)
+    end(hall, old, "killed")
+    hall.store.wipe(RUN)
+    hall.advance(15)
+    assert rounds(new) == {1}
+
+
+@pytest.mark.parametrize(("theirs", "own"), [("", ""), ("one", "one"), ("one", "two"), ("one", ""), ("", "two")])
+@pytest.mark.parametrize(
+    ("state", "is_there"), [("waits", True), ("runs", True), ("suspended", True), ("left", False), ("success", False)]
+)
+def test_the_first_look_finds_a_job_with_any_key_until_it_has_left(theirs, own, state, is_there):
+    hall, nodes = running("a" if state == "waits" else "aa", typed=True, key=theirs)
+    if state not in ("waits", "runs"):
+        end(hall, nodes, state)
+    hall.advance(30)
+    found = read_jobs(SignedBackend(hall.back_door, RUN, own) if own else hall.back_door, Job())
+    assert [job.port for job in found] == [1] * is_there
+
+
+AUTHOR = {"run_id": RUN, "node_id": "n0", "backend": "memory", "at": Clock().wall(), "reason": ""}
+SIGN = JobStopped(**AUTHOR, round=1, origin=Job(port=1, scheduler="7").origin)
+HISTORIES = {  # the events, the scheduler job of the node that looks, and whether the run is taken
+    "suspended for hours": ([SIGN], "8", True),
+    "and no scheduler": ([SIGN], "", True),
+    "requeued": ([SIGN], "7", False),
+    "cancelled": ([SIGN, replace(SIGN, origin="")], "8", False),
+    "ended": ([SIGN, RunClosed(**AUTHOR, by="n0", outcome="success")], "8", False),
+    "killed long ago": ([replace(SIGN, at="2020-01-01 00:00:00.000 UTC")], "8", False),
+}
+
+
+@pytest.mark.parametrize(("events", "scheduler", "is_taken"), HISTORIES.values(), ids=HISTORIES)
+def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, is_taken):
+    hall = Hall()
+    for event in events:
+        SignedBackend(hall.back_door, RUN, "one").remember(encode_event(event), 100)
+    assert [job.port for job in read_jobs(hall.back_door, Job(scheduler=scheduler))] == [1] * is_taken
+
+
+def test_the_first_look_leaves_damaged_data_to_the_join():
+    hall = Hall()
+    hall.store.poke(RUN, b"of another program")
+    assert read_jobs(hall.back_door, Job()) == []
+
+
+def refuse(_call: object) -> None:
+    raise RendezvousConnectionError("The password is wrong.", permanent=True)
+
+
+@pytest.mark.parametrize(("begins", "lasts", "meets"), [(0, 0, False), (10, 200, True), (10, 310, False)])
+def test_a_refusal_is_final_at_the_start_and_an_outage_later(begins, lasts, meets):
+    hall = Hall()
+    (node,) = start(hall, "a")
+    if begins:
+        hall.advance(begins)
+    accept, node.before = node.before, refuse
+    hall.advance(lasts)
+    node.before = accept
+    start(hall, "a")
+    hall.advance(20)
+    assert any(isinstance(event, StoreLost) for event in node.events)
+    assert rounds([node]) == {1} if meets else "The password is wrong" in str(node.joined.exception(0))
