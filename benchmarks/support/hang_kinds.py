@@ -107,7 +107,7 @@ class Trial:
             self._suspend(since)
         statuses = [node.process.poll() for node in job.nodes.values()]
         log = "".join(node.log() for node in job.nodes.values())
-        grace = GRACE if since is None or not KINDS[self._kind].hangs or "Restarting the workers" in log else 0
+        grace = GRACE if since is None or not KINDS[self._kind].hangs or "has stalled" in log else 0
         limit = (STALL * self._has_both + PAUSE) * self._timeout + grace
         if None in statuses and time.time() < (since or self._began + START) + limit:
             return None

@@ -35,7 +35,7 @@ class RoundDisturbed(Event):
             return f"Round {self.round} cannot continue until enough nodes are here ({self.reason})"
         if self.cause == "stall":
             places = self.reason.removeprefix("no worker progresses: ")
-            return f"Round {self.round} has stalled (a hang): {places}. Restarting the workers"
+            return f"Round {self.round} has stalled (a hang): {places}. Stopping the workers"  # the job may end
         return f"Restarting the workers of round {self.round} ({self.reason})"
 
 

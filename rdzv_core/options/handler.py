@@ -244,7 +244,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
         sentence="End the job after this many rounds that crash, hang or lose a node before they reach a new step. "
-        "Without `worker.progress()`, rounds shorter than a minute count. 0: never. When `drain_bad_nodes` sets "
+        "Without `worker.progress()`, rounds count that work for less than a minute, or that hang at the same place "
+        "after the same number of collectives. 0: never. When `drain_bad_nodes` sets "
         "the limit, the job also retries for at least two minutes. If the option is not set, five hangs in a "
         "row without progress still end the job.",
     ),

@@ -64,7 +64,6 @@ def logs(job):
         ("polls", "wait_for_a_message", "in polls"),
         exhaustive("sleeps", "wait_as_gloo", "in sleeps"),
         exhaustive("stops", "wait_as_nccl", "stopped by a signal"),
-        exhaustive("spins_like_cuda", "wait_as_nccl", "in spins_like_cuda"),
     ],
 )
 def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
@@ -76,12 +75,13 @@ def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
     assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == (deed == "waits_for_its_loader")
 
 
-def test_an_endless_loop_is_reported_with_its_sign_and_ends_at_the_hard_limit(run):
-    job = run("evaluates", conf={**STEADY, "hang_timeout": TIMEOUT, "stall_timeout": 3 * TIMEOUT})
+@pytest.mark.parametrize(("deed", "sign"), [("evaluates", "runs Python code"), ("spins_like_cuda", "computes|runs")])
+def test_an_endless_loop_is_reported_with_its_sign_and_ends_at_the_hard_limit(run, deed, sign):
+    job = run(deed, conf={**STEADY, "hang_timeout": TIMEOUT, "stall_timeout": 3 * TIMEOUT})
     job.expect_to_end_well()
     ((host, reason),) = stalls(job)
-    assert (host, reason.partition(" (")[0]) == ("127.0.0.3", "rank 2 on 127.0.0.3 is in evaluates")
-    assert len(re.findall(r"is delayed: .* rank 2 may be at work: process \d+ .*runs Python code", logs(job))) == 1
+    assert (host, reason.partition(" (")[0]) == ("127.0.0.3", f"rank 2 on 127.0.0.3 is in {deed}")
+    assert len(re.findall(rf"is delayed: .* rank 2 may be at work: process \d+ .*({sign})", logs(job))) == 1
     assert "which is the limit of stall_timeout" in logs(job)
 
 
@@ -109,10 +109,10 @@ def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):
 
         def has_lasted(said=said):
             found = re.search(said, rdzv(job.endpoint, job.backend, "show", job.run_id), re.IGNORECASE)
-            return "Restarting" in logs(job) or (found and int(found[1]) >= 2 * TIMEOUT)
+            return "has stalled" in logs(job) or (found and int(found[1]) >= 2 * TIMEOUT)
 
         job.wait(has_lasted, f"a long delay by {deed}")
-        assert "Restarting" not in logs(job), deed
+        assert "has stalled" not in logs(job), deed
         job.wait(lambda before=before: len(logs(job).split("is delayed")) > before, "the leader's warning")
         (tmp_path / deed).touch()
         job.wait(lambda: not has_lasted(), "the end of the delay")
@@ -126,7 +126,7 @@ def test_a_rank_that_exits_right_after_its_long_work_leaves_no_hang_behind(run, 
     (tmp_path / "evaluates").touch()
     job.expect_to_end_well()
     assert not stalls(job)
-    assert "Restarting" not in logs(job)
+    assert "has stalled" not in logs(job)
 
 
 BEGINS = """
@@ -152,7 +152,8 @@ def test_a_job_that_always_hangs_ends(tmp_path):
     """
     status, log = launch_program(tmp_path, "hang_timeout=2", program, *FORKS)
     assert status == 70, log
-    assert "5 rounds have hung without progress" in log
+    assert re.search("5 rounds have hung without progress.* reported steps would show", log.splitlines()[-1])
+    assert "Restarting" not in log
     assert log.count("raised the timeout of its process group") == 1
     assert len(re.findall("WARNING Round . has stalled", log)) == 5
     assert "worker/watch.py" not in log

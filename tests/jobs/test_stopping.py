@@ -218,16 +218,12 @@ def test_a_daemon_outlives_a_job_that_succeeds(run):
     assert psutil.Process(int(node.log().partition("daemon ")[2].split()[0])).status() != psutil.STATUS_ZOMBIE
 
 
-@pytest.mark.parametrize(
-    "how", ["from rdzv_core import worker", pytest.param("main = record(main)", marks=pytest.mark.exhaustive)]
-)
-def test_a_worker_that_hangs_after_its_exception_has_failed(run, how):
-    program = f"""
-{"from torch.distributed.elastic.multiprocessing.errors import record" * ("record" in how)}
+def test_a_worker_that_hangs_after_its_exception_has_failed(run):
+    program = """
+from rdzv_core import worker
 def main():
     atexit.register(threading.Event().wait)
     raise RuntimeError("uncorrectable ECC error")
-{how}
 ready(); life or main()
 """
     job, node = run(program, "1", 1, {"stall_timeout": 1}, max_restarts=1)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from rdzv_launcher.rules.signs import Signs
 from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
 
-OPTIONS = {"hang_timeout": None, "stall_timeout": None, "leave_notice": 0.0}
+OPTIONS = {"hang_timeout": None, "stall_timeout": None, "leave_notice": 0.0, "exit_timeout": 20.0}
 
 SomeWatcher = TypeVar("SomeWatcher", bound=Watcher)
 

@@ -19,9 +19,8 @@ SITUATIONS = {
     "polls": {"polls": True},
     "task": {"waits_for_task": True},
     "peers": {"waits_for_peers": True},
-    "start": {"may_spin": False},
 }
-ALWAYS, UNLESS_PEERS = "sleeps polls task peers start", "sleeps polls task start"
+ALWAYS, UNLESS_PEERS = "sleeps polls task peers", "sleeps polls task"
 
 
 def steady(number: int, *, age: float = OLD, name: str = "", state: str = "S", session: int = 0, **rates: float):
@@ -48,18 +47,20 @@ USES = {
     "reader of /proc": (steady(CHILD, wakes=1, cpu=0.3, faults=500, read=300 * KB, reads=1000), ""),
     "monitor that starts programs": (lambda t: {CHILD + t: Thread(CHILD + t, wakes=9, cpu=2, read=MB, wrote=9)}, ""),
     "heartbeat with a new timer each time": (lambda t: {PYTHON: Thread(MAIN, age=1, wakes=3)} if t == 50 else {}, ""),
-    "busy reader of small files": (steady(PYTHON, wakes=1, cpu=0.9, read=300 * KB, reads=1000), UNLESS_PEERS),
+    "busy reader of small files": (steady(PYTHON, wakes=1, cpu=0.9, read=300 * KB, reads=1000), ALWAYS),
     "slow save": (steady(PYTHON, wrote=20 * KB), UNLESS_PEERS),
     "slow load": (steady(PYTHON, read=20 * KB, reads=5), UNLESS_PEERS),
     "save": (steady(PYTHON, wrote=10 * MB), ALWAYS),
     "mapped file": (steady(MAIN, faults=1000), UNLESS_PEERS),
-    "child computes": (steady(CHILD, cpu=1), UNLESS_PEERS),
-    "starved": (steady(CHILD, state="R", cpu=0.01), UNLESS_PEERS),
+    "child computes": (steady(CHILD, cpu=1), ALWAYS),
+    "starved": (steady(CHILD, state="R", cpu=0.01), ALWAYS),
     "awake once": (lambda t: {NATIVE: Thread(MAIN, state="R" if t == 50 else "S")}, ""),
-    "main thread spins": (steady(MAIN, state="R", cpu=1), "start"),
-    "autograd spins": (steady(NATIVE, name="pt_autograd_0", state="R", cpu=1), "start"),
-    "main thread writes a little": (steady(MAIN, wrote=1), "sleeps task start"),
-    "main thread reads a little": (steady(MAIN, read=1, reads=1), "sleeps task start"),
+    "main thread computes or spins": (steady(MAIN, state="R", cpu=1), UNLESS_PEERS),
+    "pool of BLAS or proxy of NCCL": (steady(NATIVE, state="R", cpu=1), UNLESS_PEERS),
+    "autograd that has run a hook": (steady(PYTHON, name="pt_autograd_0", state="R", cpu=1), UNLESS_PEERS),
+    "thread compresses": (steady(PYTHON, cpu=1), ALWAYS),
+    "main thread writes a little": (steady(MAIN, wrote=1), "sleeps task"),
+    "main thread reads a little": (steady(MAIN, read=1, reads=1), "sleeps task"),
     "flush": (steady(PYTHON, state="D", wakes=1), ALWAYS),
     "dead disk": (steady(MAIN, state="D"), ""),
     "new child wakes": (steady(CHILD, age=0, wakes=1), "task"),

@@ -25,7 +25,7 @@ from tests.engine.machine.test_causes import members
 from tests.launcher.scenes import begun, unsaid
 
 TIMEOUT, LIMIT, LOOK = 30, 80, 10
-OPTIONS = {"hang_timeout": TIMEOUT, "stall_timeout": LIMIT}
+OPTIONS = {"hang_timeout": TIMEOUT, "stall_timeout": LIMIT, "exit_timeout": 20}
 UNSEEN = ("no sample", "no counters", "exec", "wrapper", "wrapper with torch")
 SEEDS = range(150)
 

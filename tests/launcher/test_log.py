@@ -80,7 +80,7 @@ SCENES = {
         "success",
         [
             *START,
-            f"WARNING Round 1 has stalled (a hang): {HANG}. Restarting the workers.",
+            f"WARNING Round 1 has stalled (a hang): {HANG}. Stopping the workers.",
             SECOND,
             "INFO Succeeded after 2 rounds in 20 min; at least 11 min were lost to 1 restart.",
         ],

@@ -15,7 +15,7 @@ from rdzv_launcher.proc import processes, sources
 from rdzv_launcher.proc.activity import Thread
 from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections
-from rdzv_launcher.rules.exits import BLOCKED_SECONDS, EXIT_SECONDS, FROZEN_SECONDS, hangs_at_exit
+from rdzv_launcher.rules.exits import EXIT_SECONDS
 from rdzv_launcher.rules.signs import AGAINST_HANG, NEVER, Signs
 from rdzv_launcher.sampling import sampler as sampling
 from rdzv_launcher.sampling.sampler import WorkerSampler
@@ -48,7 +48,7 @@ class Watched:
     def has_failed(self, now: float, error_file: str = "") -> bool:
         self.look(now)
         self.sampler.look_for_error(error_file, now, Connections())
-        return hangs_at_exit(self.sampler.signs, now)
+        return self.sampler.hangs_at_exit(now)
 
 
 @pytest.fixture
@@ -175,7 +175,7 @@ def test_a_python_is_a_wrapper_only_if_it_has_no_torch_or_its_child_trains(watch
 def test_the_kernel_tells_that_a_worker_waits_for_its_child(watch):
     watched = watch()
     watched.worker.tell("os.system('cat')")
-    eventually("it waits", lambda: processes.waits_for(watched.worker.pid) == "child")
+    eventually("it waits", lambda: processes.waits_for_child(watched.worker.pid))
     assert watched.sample(50).awaited is Awaited.TASK
 
 
@@ -279,7 +279,7 @@ def thread(name: str, **uses: Any) -> tuple[int, str, dict[str, Any]]:
     return 1, name, uses
 
 
-PENDING, ALONE = {"pending": ["1g"]}, {"stage": Stage.HAS_TORCH, "begun": {}}
+PENDING = {"pending": ["1g"]}
 
 
 @pytest.mark.parametrize(
@@ -290,9 +290,9 @@ PENDING, ALONE = {"pending": ["1g"]}, {"stage": Stage.HAS_TORCH, "begun": {}}
         pytest.param(thread("saver", wrote=40_000), PENDING, None, id="too little for a rank that waits"),
         pytest.param(thread("saver", wrote=5_000_000), PENDING, "wrote", id="enough for it"),
         pytest.param(thread("pool", cpu=1), {}, "computed", id="a thread computes"),
-        pytest.param(thread("pool", cpu=1), PENDING, None, id="while its rank waits"),
-        pytest.param(thread("pt_autograd_0", cpu=1), {}, None, id="autograd spins"),
-        pytest.param(thread("pt_autograd_0", cpu=1), ALONE, "computed", id="it cannot before the first group"),
+        pytest.param(thread("pool", cpu=1), PENDING, "computed", id="also while its rank waits"),
+        pytest.param(main(cpu=1), {}, "computed", id="the main thread computes"),
+        pytest.param(main(cpu=1), PENDING, None, id="it spins while it waits"),
         pytest.param(main(read=1), {}, "read", id="the main thread reads"),
         pytest.param(main(read=1), {"polls": True}, None, id="it polls"),
         pytest.param(thread("python", wakes=10), {"awaited": Awaited.TASK}, "computed", id="the thread of a task"),
@@ -310,14 +310,14 @@ def test_the_sample_decides_which_use_of_the_machine_is_work(watch, monkeypatch,
     assert sign is None or signs.doers[sign].startswith(f"process {pid} (")
 
 
-@pytest.mark.parametrize(("age", "works"), [(1000, False), (5, True)], ids=["the proxy of NCCL", "a new pool"])
-def test_in_a_mute_worker_an_old_thread_may_only_spin(watch, monkeypatch, age, works):
+@pytest.mark.parametrize("offset", [0, 1], ids=["its main thread", "the pool of BLAS"])
+def test_a_mute_worker_with_a_busy_thread_computes(watch, monkeypatch, offset):
     watched = watch()
     pid = watched.worker.pid
-    monkeypatch.setattr(sampling, "read_threads", lambda _: {pid + 1: Thread(pid, age=age, cpu=now)})
+    monkeypatch.setattr(sampling, "read_threads", lambda _: {pid + offset: Thread(pid, age=1000, cpu=now)})
     for now in (50, 55):
-        signs = watched.sample(now, at=1)
-    assert (signs.computed == 55) == works
+        signs = watched.sample(now, at=1, **PENDING)
+    assert signs.computed == 55
 
 
 def test_the_processes_of_a_worker_that_moves_are_not_read(watch, monkeypatch):
@@ -361,16 +361,11 @@ def test_a_poll_does_not_work_because_another_thread_writes_a_heartbeat_to_a_fil
 # --- after an exception --------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def error_file(tmp_path) -> str:
-    (tmp_path / "error.json").write_text("{}")
-    return str(tmp_path / "error.json")
-
-
 @pytest.mark.parametrize("error_file", ["", "/dev/null"])
 def test_a_worker_without_an_error_may_wait_for_ever(watch, error_file):
     watched = watch(hang_timeout=None)
     assert not any(watched.has_failed(now, error_file) for now in (0, 1e6))
+    assert watched.sampler.signs.recorded == NEVER
 
 
 def test_after_an_uncaught_exception_a_worker_has_failed_unless_it_saves(watch):
@@ -393,30 +388,11 @@ def test_the_shell_around_such_a_program_may_go_on(watch):
     assert not watched.has_failed(1000)
 
 
-def test_after_an_error_file_alone_a_worker_has_failed_if_it_stands_still(watch, error_file):
-    watched = watch(*SHELL, hang_timeout=None)
-    assert [watched.has_failed(now, error_file) for now in (0, BLOCKED_SECONDS, FROZEN_SECONDS)] == [False, False, True]
-
-
-def test_sooner_if_it_waits_for_a_lock(watch, error_file):
+def test_a_worker_that_compresses_after_its_exception_has_not_failed_yet(watch):
     watched = watch(hang_timeout=None)
-    watched.worker.tell("import _thread; lock = _thread.allocate_lock(); lock.acquire(); lock.acquire()")
-    eventually("it waits", lambda: processes.waits_for(watched.worker.pid) == "lock")
-    assert [watched.has_failed(now, error_file) for now in (0, BLOCKED_SECONDS)] == [False, True]
-
-
-def test_a_worker_that_has_gone_on_after_its_recorded_error_has_not_failed(watch, error_file):
-    watched = watch(hang_timeout=None)
-    assert not watched.has_failed(0, error_file)
-    watched.worker.do("pass")
-    assert not any(watched.has_failed(now, error_file) for now in (100, 1e6))
-
-
-@pytest.mark.parametrize(
-    "line", ["os.system('cat')", "os.execvp('sh', ['sh', '-c', 'cat; true'])"], ids=["python", "shell"]
-)
-def test_nor_has_one_that_waits_for_its_child(watch, error_file, line):
-    watched = watch(hang_timeout=None)
-    watched.worker.tell(line)
-    eventually("it waits", lambda: processes.waits_for(watched.worker.pid) == "child")
-    assert not any(watched.has_failed(now, error_file) for now in (0, 1000))
+    watched.say(board.PID, watched.worker.pid)
+    watched.say(board.PAUSE, board.RAISED)
+    assert not watched.has_failed(0)
+    watched.worker.do("import time; until = time.process_time() + 0.3")
+    watched.worker.do("while time.process_time() < until: pass")
+    assert [watched.has_failed(now) for now in (1, EXIT_SECONDS, 1 + EXIT_SECONDS)] == [False, False, True]

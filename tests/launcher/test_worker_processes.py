@@ -116,6 +116,13 @@ def test_a_worker_that_hangs_after_its_exception_has_failed(launch, puppet):
     assert node.workers.failure().text == "rank 0 raised an exception (ValueError: no step)"
 
 
+def test_a_worker_that_waits_before_a_retry_of_its_recorded_function_is_only_reported(launch, puppet, caplog):
+    node = launch(worker := puppet())
+    worker.do(f"open({worker.error_file!r}, 'w').close()")
+    assert {node.look() for _ in range(20)} == {Work.RUNNING}
+    assert caplog.text.count("It may have caught the exception") == 1
+
+
 def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, puppet):
     node = launch(worker := puppet(rank=0))
     worker.do(EXITS_WITH_0)
@@ -196,7 +203,7 @@ def test_a_stopped_worker_is_continued_so_that_its_handler_runs(launch, puppet):
     assert worker.process.wait(20) == 0
 
 
-def test_sigkill_reaches_the_workers_that_are_left_and_their_daemons(launch, puppet):
+def test_sigkill_reaches_the_workers_that_are_left_and_spares_a_detached_upload(launch, puppet):
     node = launch(obeys := puppet(), stays := puppet())
     daemon = stays.fork("first=os.setsid")
     stays.do(IGNORES)
@@ -204,8 +211,10 @@ def test_sigkill_reaches_the_workers_that_are_left_and_their_daemons(launch, pup
     await_end(obeys.pid)
     assert node.has_processes()
     assert node.workers.kill() == [1]
-    await_end(stays.pid, daemon)
+    await_end(stays.pid)
     assert not node.has_processes()
+    os.kill(daemon, signal.SIGSTOP)
+    await_state(daemon, "T")
 
 
 def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, puppet):

@@ -9,6 +9,7 @@ import contextlib
 import ctypes
 import itertools
 import json
+import mmap
 import multiprocessing
 import os
 import queue
@@ -19,6 +20,7 @@ import sys
 import threading
 import time
 import urllib.request
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -368,7 +370,7 @@ def poll_reads_a_flag():
 # Hangs in calls that do not return
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def computation_keeps_the_gil():
     yield
     if RANK:
@@ -773,6 +775,62 @@ def one_native_call():
 def all_hold_the_gil():
     yield
     ctypes.PyDLL(None).sleep(PAUSE)
+
+
+def keep_busy(library, *, has_pool):
+    """Use the CPU in one native call, as ``scipy.linalg.sqrtm`` does. Its pool is older than the last collective.
+
+    A thread spins on a lock that a child opens, so the call takes as long on any machine.
+    """
+    libc, shared = ctypes.CDLL(None), mmap.mmap(-1, 4)
+    lock = ctypes.byref(ctypes.c_int.from_buffer(shared))
+    libc.pthread_spin_init(lock, 1)
+    libc.pthread_spin_lock(lock)
+    pool = ctypes.c_ulong()
+    if has_pool and not RANK:
+        libc.pthread_create(ctypes.byref(pool), None, libc.pthread_spin_lock, lock)
+    time.sleep(3)  # it builds its model
+    yield
+    if RANK:
+        return
+    if not os.fork():
+        time.sleep(PAUSE)
+        libc.pthread_spin_unlock(lock)
+        os._exit(0)
+    if has_pool:
+        library.pthread_join(pool, None)
+    else:
+        library.pthread_spin_lock(lock)
+
+
+@healthy()
+def computes_in_one_call():
+    yield from keep_busy(ctypes.CDLL(None), has_pool=False)
+
+
+@healthy()
+def computes_with_the_gil():
+    yield from keep_busy(ctypes.PyDLL(None), has_pool=False)
+
+
+@healthy()
+def pool_computes_with_the_gil():
+    yield from keep_busy(ctypes.PyDLL(None), has_pool=True)
+
+
+@healthy(late=None)
+def compresses_while_all_wait():
+    def save():
+        for _ in turns():
+            zlib.compress(bytes(2**24))
+        store.set("saved", "yes")
+
+    store = dist.FileStore(str(FOLDER / "store"))
+    yield
+    if RANK:
+        store.wait(["saved"])
+    else:
+        threading.Thread(target=save).start()
 
 
 def poll_until_the_end():

@@ -262,7 +262,7 @@ CASES = (
     Case(
         name="wait-with-gil",
         expected=f"{_BOTH}; nobody is blamed; rank 0 on {GOOD} is in wait_with_gil",
-        play=lambda scene: _blame(scene, "--fault=gil", "--plain", hang_timeout=5),
+        play=lambda scene: _blame(scene, "--fault=gil", "--plain", hang_timeout=5, stall_timeout=90),
     ),
     Case(name="blocking-wait", expected=f"{_BOTH}; the launcher has warned; {GOOD} is not blamed", play=_blocking_wait),
     Case(name="cuda-graph", expected="0 restarts; the launcher has warned", play=_graph),

@@ -207,4 +207,5 @@ def futility(ledger: Ledger) -> str:
     rounds = "1 round has" if ledger.futile == 1 else f"{ledger.futile} rounds have"
     causes = "; ".join([*last.values()][:NAMED_CAUSES])
     verb = "hung" if ledger.hangs >= ledger.futile else "failed"
-    return f"{causes}; {rounds} {verb} without progress{beyond} (max_rounds_without_progress)"
+    hint = "; if the job did progress, reported steps would show that" if ledger.hangs and ledger.step is None else ""
+    return f"{causes}; {rounds} {verb} without progress{beyond} (max_rounds_without_progress){hint}"

@@ -68,8 +68,13 @@ class Counts:
 
     @property
     def fingerprint(self) -> str:
-        """What is the same for two rounds that hang in the same places, after the same number of collectives."""
+        """What is the same for two rounds that hang in the same places, after the same number of collectives.
+
+        Empty without collectives: each batch may hang in the same line.
+        """
         positions = [position for _, position in self.positions]
+        if not any(_highest_counts(positions).values()):
+            return ""
         places = {position.where for position in positions if not position.works}
         return f"{zlib.crc32(repr((sorted(places), sorted(_highest_counts(positions).items()))).encode()):08x}"
 

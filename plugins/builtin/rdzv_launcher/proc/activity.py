@@ -57,11 +57,7 @@ class Situation(NamedTuple):
     waits_for_peers: bool = False
     waits_for_task: bool = False
     polls: bool = False
-    may_spin: bool = True
-    """CUDA spins while it waits. Before the first process group, there is nothing to wait for."""
     python_threads: Container[int] = ()
-    is_mute: bool = False
-    """It may wait in a collective, for which a thread of NCCL spins."""
 
     def is_old(self, thread: Thread) -> bool:
         """Whether a thread was there before the last move."""
@@ -124,7 +120,7 @@ class Activity:
         if self._adds_up("bytes", sum(uses[direction].total() for direction in directions), rate, seconds):
             direction = max(directions, key=lambda direction: uses[direction].total())
             work[direction] = _largest(uses[direction], situation)
-        rates: dict[_Use, float] = {} if situation.waits_for_peers else {"cpu": CPU, "faults": FAULTS}
+        rates: dict[_Use, float] = {"cpu": CPU} if situation.waits_for_peers else {"cpu": CPU, "faults": FAULTS}
         for use, least in rates.items():
             if self._adds_up(use, uses[use].total(), least, seconds):
                 work["computed"] = _largest(uses[use], situation)
@@ -170,16 +166,18 @@ def _uses(
 
 
 def _may_spin(number: int, thread: Thread, situation: Situation) -> bool:
-    may_be_of_nccl = situation.is_mute and thread.process == situation.program and situation.is_old(thread)
-    return situation.may_spin and (
-        number == situation.program or thread.name.startswith("pt_autograd") or may_be_of_nccl
-    )
+    """CUDA and NCCL spin while a rank waits for its peers. In any other rank, a busy thread may compute."""
+    is_own = _is_helper(number, thread, situation) and not thread.name.startswith("pt_autograd")
+    return situation.waits_for_peers and not is_own
 
 
 def _may_be_of_task(number: int, thread: Thread, situation: Situation) -> bool:
-    """The native threads of the program are those of torch, gloo and NCCL, which wake up all the time."""
-    is_helper = thread.process != situation.program or number in situation.python_threads
-    return situation.waits_for_task and is_helper and number != situation.program
+    return situation.waits_for_task and _is_helper(number, thread, situation)
+
+
+def _is_helper(number: int, thread: Thread, situation: Situation) -> bool:
+    """The native threads of the program may be those of torch, gloo and NCCL, which wake up all the time."""
+    return number != situation.program and (thread.process != situation.program or number in situation.python_threads)
 
 
 def _largest(by_process: Counter[int], situation: Situation) -> int:

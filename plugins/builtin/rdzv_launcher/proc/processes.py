@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 STOPPED, DEBUGGED, IN_KERNEL = "stopped by a signal", "stopped by a debugger", "stuck in the kernel"
 _ODD_STATES = {"T": STOPPED, "t": DEBUGGED, "D": IN_KERNEL}
@@ -114,10 +114,9 @@ def read_io(pid: int | str, *names: bytes) -> tuple[int, ...]:
     return (0,) * len(names)
 
 
-def waits_for(pid: int) -> Literal["child", "lock"] | None:
-    """Say what the main thread waits for; None for anything else. A shell and ``timeout`` wait for a child."""
-    call = read(f"{pid}/wchan")
-    return "child" if re.search(rb"do_wait|sigtimedwait|sigsuspend", call) else "lock" if b"futex" in call else None
+def waits_for_child(pid: int) -> bool:
+    """Return whether the main thread does, as that of a shell or of ``timeout``."""
+    return re.search(rb"do_wait|sigtimedwait|sigsuspend", read(f"{pid}/wchan")) is not None
 
 
 def open_files(pid: int) -> dict[int, str]:

@@ -1,4 +1,7 @@
-"""When a worker has failed although it lives: after an exception, NCCL's clean-up waits for the peers."""
+"""When a worker has failed although it lives: after an exception, NCCL's clean-up waits for the peers.
+
+An error file alone proves nothing: the program may have caught the exception, or its child may have written the file.
+"""
 
 from __future__ import annotations
 
@@ -6,24 +9,21 @@ from rdzv_launcher.rules.signs import NEVER, SAVE, Signs
 from rdzv_launcher.rules.supervise import LONGEST_SAVE
 
 EXIT_SECONDS = 3.0
-"""A worker that has printed an uncaught exception, and has not ended after so many seconds, has failed."""
-
-BLOCKED_SECONDS, FROZEN_SECONDS = 10.0, 60.0
-"""An error file alone proves less: the program may have caught the exception, or its child may have written the file.
-So the worker has only failed if its main thread comes to a stop soon, and then waits for one lock so long. If it
-stays in another call, it gets the longer time: it may sleep before a retry, or compute."""
+"""A worker that has printed an uncaught exception, and is then idle for so many seconds, has failed."""
 
 
 def may_hang_at_exit(signs: Signs) -> bool:
-    """Whether a worker has had an exception, and has not gone on since."""
-    return signs.raised > NEVER or (signs.recorded > NEVER and signs.woke <= signs.recorded + BLOCKED_SECONDS)
+    """Whether a worker has printed an uncaught exception, and still lives."""
+    return signs.raised > NEVER
 
 
-def hangs_at_exit(signs: Signs, now: float) -> bool:
-    """Whether such a worker has failed. One that saves has not, so far."""
-    if signs.raised > NEVER:
-        return now >= min(max(signs.raised, signs.last(SAVE)), signs.raised + LONGEST_SAVE) + EXIT_SECONDS
-    if not may_hang_at_exit(signs) or signs.blocked_on == "child":
+def hangs_at_exit(signs: Signs, now: float, exit_timeout: float) -> bool:
+    """Whether such a worker has failed. One that saves has not, so far.
+
+    A busy one may compress a checkpoint, or spin in CUDA. So that counts only for ``exit_timeout``.
+    """
+    if not may_hang_at_exit(signs):
         return False
-    idle = now - max(signs.recorded, signs.woke, signs.stepped, signs.quiet_since(SAVE))
-    return idle >= (BLOCKED_SECONDS if signs.blocked_on == "lock" else FROZEN_SECONDS)
+    saved = max(signs.raised, signs.last(SAVE))
+    worked = max(saved, min(signs.computed, saved + exit_timeout))
+    return now >= min(worked, signs.raised + max(LONGEST_SAVE, exit_timeout)) + EXIT_SECONDS

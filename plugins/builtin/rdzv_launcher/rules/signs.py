@@ -69,9 +69,6 @@ class Signs(Struct, frozen=True, kw_only=True):
     """Its program printed an uncaught exception, and still lives."""
     recorded: float = NEVER
     """Its error file was first seen."""
-    woke: float = NEVER
-    """After that: its main thread woke up."""
-    blocked_on: Literal["child", "lock"] | None = None
     got_sigterm: bool = False
     """A handler of the program has taken SIGTERM."""
 

@@ -10,12 +10,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from rdzv_launcher.proc import processes, sources
-from rdzv_launcher.proc.activity import BYTES, Activity, Situation, read_threads
+from rdzv_launcher.proc.activity import BYTES, CPU, Activity, Situation, read_threads
 from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.saves import Saves
 from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections, Traffic, carried_by_host
-from rdzv_launcher.rules.exits import may_hang_at_exit
+from rdzv_launcher.rules.exits import hangs_at_exit, may_hang_at_exit
 from rdzv_launcher.rules.signs import MOVE, NEVER, Signs
 from rdzv_launcher.sampling.memory import SharedMemory, timeouts_of
 from rdzv_launcher.worker.board import RAISED, RECOUNTED, Slot
@@ -44,13 +44,14 @@ class WorkerSampler:
         """The process that trains; 0 if it has not said so. The agent may only know a wrapper around it."""
         self._memory, self._slots = memory, memory.slots(rank)
         self._hang_timeout: float = options["hang_timeout"] or 0.0
+        self._exit_timeout: float = options["exit_timeout"]
         self._has_timeout = bool(options["hang_timeout"] or options["stall_timeout"])
         self._interval = min([LONGEST_INTERVAL, *(max(INTERVAL, seconds / 10) for seconds in timeouts_of(options))])
         self._said: tuple[Any, ...] = ()
         self._sample: Sample | None = None
         self._has_raised = False
         self._looked_at = self._looked_for_error_at = self._looked_for_save_at = NEVER
-        self._waits: int | None = None
+        self._ticks = 0
         self._main_wrote: tuple[int, ...] = ()
         self._host_carried = 0
         self._saves = Saves()
@@ -75,15 +76,16 @@ class WorkerSampler:
         if not may_hang_at_exit(self.signs) or not self._saves.is_due(now):
             return
         self.family.look()
+        before, self._ticks = self._ticks, sum(stat.ticks for stat in self.family.members.values())
+        if self._ticks - before >= CPU * processes.TICKS * (now - self._looked_for_save_at):
+            self._note(computed=now)
         self.look_for_save(now, connections)
         if self.program not in self.family.living:
             self._note(raised=NEVER)  # a shell may go on with another program
-        pythons = [self.program] if self.program in self.family.living else self.family.pythons()
-        waits = processes.count_waits(pythons[0]) if len(pythons) == 1 else None
-        if waits is None or waits != self._waits:
-            self._waits = waits
-            self._note(woke=now)
-        self._note(blocked_on=processes.waits_for(pythons[0]) if pythons else None)
+
+    def hangs_at_exit(self, now: float) -> bool:
+        """Whether the worker has failed although it lives, as of the last :meth:`look_for_error`."""
+        return hangs_at_exit(self.signs, now, self._exit_timeout)
 
     def look_for_save(self, now: float, connections: Connections) -> None:
         """Look whether the processes save that the family has found last."""
@@ -160,7 +162,7 @@ class WorkerSampler:
         awaited = Awaited(sample.awaited) if is_fresh and sample.awaited in list(Awaited) else Awaited.UNKNOWN
         if (is_fresh and sample.pending) or (sample.awaited == Awaited.EXIT and sample.begun):
             awaited = Awaited.PEERS
-        elif awaited is Awaited.UNKNOWN and processes.waits_for(sample.pid) == "child":
+        elif awaited is Awaited.UNKNOWN and processes.waits_for_child(sample.pid):
             awaited = Awaited.TASK
         is_late = not is_fresh and sample.is_readable and sample.awaited != Awaited.EXIT
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
@@ -207,9 +209,7 @@ class WorkerSampler:
             waits_for_peers=sample is not None and self.signs.awaited is Awaited.PEERS,
             waits_for_task=sample is None or self.signs.awaited is Awaited.TASK,
             polls=sample is not None and sample.polls and now - sample.at < MUTE_SECONDS,
-            may_spin=self.signs.has_joined,
             python_threads=sample.threads if sample else (),
-            is_mute=self.signs.is_mute,
         )
         if self._may_work_unseen():
             self._note(unmeasured=now)

@@ -36,7 +36,7 @@ def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event)
     """
     has_waited: deque[bool] = deque(maxlen=LOOKS)
     while os.getppid() == parent:
-        has_waited.append(processes.waits_for(parent) == "child")
+        has_waited.append(processes.waits_for_child(parent))
         if stop.wait(PAUSE):
             return
     if 2 * sum(has_waited) >= len(has_waited) > 0:

@@ -25,7 +25,7 @@ from rdzv_launcher.proc import processes, saves
 from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.orphans import Orphans, may_have_zombie
 from rdzv_launcher.proc.traffic import Connections
-from rdzv_launcher.rules.exits import hangs_at_exit, may_hang_at_exit
+from rdzv_launcher.rules.exits import may_hang_at_exit
 from rdzv_launcher.rules.signs import NEVER, SAVE
 from rdzv_launcher.rules.supervise import Work
 from rdzv_launcher.sampling.sampler import ERROR_INTERVAL, WorkerSampler
@@ -41,6 +41,9 @@ logger = logging.getLogger("rdzv_core.torchrun")
 
 LEFTOVER_SECONDS = 2.0
 """After a signal to the launcher: the time for processes that outlive their program, unless they save."""
+
+RECORDED_SECONDS = 10.0
+"""A worker that runs so long after its error file was written gets a warning."""
 
 _STUCK = WorkerFailure(text="a worker is stuck in the kernel", evidence=Evidence.OWN_ERROR, symptom="stuck")
 _BY_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
@@ -59,6 +62,8 @@ class _Worker:
     wrapper_status: int = 0
     status: int | None = None
     failure: WorkerFailure | None = None
+    is_reported: bool = False
+    """The log has said that it runs on after its error file."""
 
     @property
     def family(self) -> Family:
@@ -194,9 +199,10 @@ class WorkerProcesses:
                 continue
             if worker.status is None:
                 worker.sampler.look_for_error(worker.error_file, now, connections)
+                _report_recorded_error(worker, now)
             # The others may wait for it for ever. If all have ended, the supervisor judges them together.
             is_missed = worker.status == 0 and worker.sampler.signs.got_sigterm and not has_notice and self.has_workers
-            if worker.status or is_missed or (worker.status is None and hangs_at_exit(worker.sampler.signs, now)):
+            if worker.status or is_missed or (worker.status is None and worker.sampler.hangs_at_exit(now)):
                 self._fail(worker)
 
     def _note_end(self, worker: _Worker, status: int, now: float, *, has_notice: bool) -> None:
@@ -252,7 +258,7 @@ class WorkerProcesses:
         self._looked_at, connections = now, Connections()
         for worker in self._find_processes():
             if self._is_killing:  # one may have forked just before SIGKILL
-                worker.family.kill()
+                worker.family.send(worker.family.attached, signal.SIGKILL)
             else:
                 worker.sampler.look_for_save(now, connections)
                 worker.sampler.look(now, connections, closely=not self._is_stopping)
@@ -286,10 +292,10 @@ class WorkerProcesses:
             worker.family.send(worker.family.attached, signal.SIGTERM, signal.SIGCONT)  # a stopped one would not act
 
     def kill(self) -> list[int]:
-        """Send SIGKILL to the workers that have processes left, and to their daemons. Return their ranks."""
+        """Send SIGKILL to the workers that have processes left, but not to their daemons. Return their ranks."""
         self._is_killing, left = True, self._find_processes()
         for worker in left:
-            worker.family.kill()
+            worker.family.send(worker.family.attached, signal.SIGKILL)
         return [worker.sampler.rank for worker in left]
 
     def abandon(self) -> list[int]:
@@ -345,6 +351,16 @@ def failures_in(result: Any) -> list[WorkerFailure]:
         return [_STUCK] if result.state == WorkerState.UNHEALTHY else []
     own = {rank: one for rank, one in result.failures.items() if one.exitcode != -signal.SIGTERM} or result.failures
     return [describe_failure(rank, one.exitcode, one.error_file) for rank, one in own.items()]
+
+
+def _report_recorded_error(worker: _Worker, now: float) -> None:
+    signs = worker.sampler.signs
+    if worker.is_reported or not NEVER < signs.recorded <= now - RECORDED_SECONDS:
+        return
+    worker.is_reported = True
+    why = "It may be saving" if may_hang_at_exit(signs) else "It may have caught the exception"
+    text = "The worker of local rank %d has recorded an exception in %s, and still runs. %s, so it is not stopped."
+    logger.warning(text, worker.local_rank, worker.error_file, why)
 
 
 def _find_heir(worker: _Worker, status: int, *, has_notice: bool) -> int | None:

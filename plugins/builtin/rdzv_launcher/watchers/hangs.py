@@ -24,6 +24,9 @@ REPORT_SECONDS = 60.0
 START_SECONDS = 15.0
 """Workers get at least so long to start, before a warning says that a timeout has no effect on them."""
 
+UNCOUNTED_SECONDS = 10.0
+"""If a single worker has run so long after its last collective, its counts do not show how far it has got."""
+
 FIRST_GROUP = "-"
 """A count of the set-up of the first process group, so that a rank that has not come to it is behind."""
 
@@ -121,17 +124,19 @@ class Hangs(Watcher):
         positions = tuple(self._position(rank, signs, scene) for rank, signs in scene.workers.items())
         still = {rank: _quiet_seconds(signs, MOVE, scene) for rank, signs in scene.workers.items()}
         waiting = [position.rank for position in positions if position.waits] or scene.at_work or still
-        return Standstill(
-            seconds=max(still[rank] for rank in waiting),
-            positions=positions,
-            moves=min(still.values()) < self._timeout,
-            overdue=self._is_overdue(scene),
-        )
+        seconds, moves = max(still[rank] for rank in waiting), min(still.values()) < self._timeout
+        overdue = self._is_overdue(scene)
+        if self._timeout and not overdue and not any(position.waits or position.works for position in positions):
+            # The work after the last collective was no standstill, and may be all that the job does.
+            seconds = min(_quiet_seconds(signs, AGAINST_HANG, scene) for signs in scene.workers.values())
+        return Standstill(seconds=seconds, positions=positions, moves=moves, overdue=overdue)
 
     def _position(self, rank: int, signs: Signs, scene: Scene) -> Position:
         works = _quiet_seconds(signs, AGAINST_HANG, scene) < self._timeout
         sign = _name_sign(signs, scene.now - self._timeout) if works else ""
         begun = {} if signs.blindness else dict(signs.begun) if signs.has_joined else {FIRST_GROUP: 0}
+        if scene.round.world == 1 and signs.ran > signs.counted + UNCOUNTED_SECONDS:
+            begun = {}
         if not signs.is_at_work:
             return Position(rank=rank, works=works, sign=sign, begun=begun, exited=True)
         if signs.is_mute:

@@ -57,7 +57,10 @@ class Stalls(Watcher):
         return self._reported.stall is not None or (self._reported.silent and scene.restart is Restart.STALL)
 
     def explain(self, scene: Scene, places: Mapping[int, Place], /) -> Iterator[Action]:
-        yield WorkersStalled(replace(_hindmost(scene), places=tuple(places.values())))
+        stall = replace(_hindmost(scene), places=tuple(places.values()))
+        if self._reported.stall is None and not any(signs.reports_steps for signs in scene.workers.values()):
+            stall = replace(stall, seconds=0.0)  # it may have trained for days since it announced a pause
+        yield WorkersStalled(stall)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
         self._first_steps_timeout = max(self._first_steps_timeout, self._times.first_steps_timeout)

@@ -1,6 +1,6 @@
 """Reads from the frames of a thread what it waits for. Frames are listed from the innermost outwards.
 
-Only the bytecode is read. The source may lie on a file server that hangs. These are guesses: decision 0059 names the
+Only the bytecode is read. The source may lie on a file server that hangs. These are guesses: decision 0047 names the
 job that needs each one.
 """
 

@@ -1,0 +1,70 @@
+"""Which hangs end a job when they repeat? Real watchers report to a real leader, on a fake clock."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_engine.for_launcher import Place
+from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.watchers.hangs import Hangs
+from rdzv_launcher.watchers.interface import Round
+from rdzv_launcher.watchers.stalls import Stalls
+from rdzv_launcher.worker.samples import Awaited
+from tests.engine.node.test_drains import Run
+from tests.launcher.scenes import begun, scene, unsaid
+
+TIMEOUT = 100
+
+
+def loads(at: float, collectives: int = 0, **more: float) -> Signs:
+    """A worker that has worked until that time, and has waited for its DataLoader since."""
+    counts = {"has_joined": True, "begun": {"0g": collectives}} if collectives else {}
+    return Signs(ran=at, awaited=Awaited.LOADER, **counts, **more)
+
+
+def hang(run: Run, workers: list[Signs]) -> float:
+    """Play one round. Return the seconds that count as lost."""
+    node, now = run.nodes["a"], max(signs.ran for signs in workers) + TIMEOUT
+    seen = scene(now, *workers, round=Round(world=len(workers)))
+    stalls, hangs = (begun(kind, hang_timeout=TIMEOUT) for kind in (Stalls, Hangs))
+    places = {rank: Place(rank=rank, where="load") for rank in seen.workers}
+    run.do(f"wait {now}")
+    for news in unsaid([*hangs.look(seen), *stalls.explain(seen, places), *hangs.explain(seen, places)]):
+        node.tell(news)
+        run.do("wait 0")
+    lost = node.session.follower.stage.own_report.still_seconds
+    run.do("a: join")
+    return lost
+
+
+@pytest.mark.parametrize(
+    "workers",
+    [
+        pytest.param(lambda _: [loads(65)], id="one worker"),
+        pytest.param(lambda _: [loads(65, 1, counted=5)], id="one worker with a barrier at its start"),
+        pytest.param(lambda _: [loads(20), loads(65)], id="batch inference"),
+        pytest.param(lambda n: [loads(65, 90 + n, counted=65)] * 2, id="training"),
+        pytest.param(lambda n: [loads(65, 90 + n, counted=65, stepped=1, paused_until=9)] * 2, id="an early pause"),
+    ],
+)
+def test_a_job_that_works_for_a_minute_before_each_hang_goes_on_and_loses_only_the_standstill(workers):
+    run = Run("a", "max_hung_rounds=5")
+    for number in range(7):
+        assert hang(run, workers(number)) == TIMEOUT
+        assert run.hall.register.closed is None
+
+
+@pytest.mark.parametrize(
+    ("workers", "rounds"),
+    [
+        pytest.param([loads(55)], 5, id="in the first minute"),
+        pytest.param([loads(65, 90, counted=65)] * 2, 6, id="at one place after as many collectives"),
+        pytest.param([loads(65, 90, counted=64)], 6, id="also with one worker"),
+    ],
+)
+def test_five_hangs_without_progress_end_a_job(workers, rounds):
+    run = Run("a", "max_hung_rounds=5")
+    for _ in range(rounds):
+        assert run.hall.register.closed is None
+        hang(run, workers)
+    assert run.hall.register.closed.reason.endswith("reported steps would show that")
