@@ -8,7 +8,6 @@ import json
 import threading
 from collections import Counter
 from contextlib import closing, suppress
-from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -19,11 +18,7 @@ from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.access import clients_of
 from rdzv_testing.conformance import Waiting, eventually
 
-from rdzv_core import DynamicRendezvousHandler, Observers
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.events import StoreBack
-from rdzv_core.kit.patience import in_thread
-from rdzv_engine.node.orders import Look
 
 from .test_gateway import Member, served
 
@@ -121,21 +116,27 @@ def test_a_proxy_is_quoted(front, connect, one_try, status, page, permanent):
 
 
 @pytest.mark.parametrize("status", [403, 404])
-def test_a_waiting_node_outlasts_the_page_of_a_proxy(front, connect, status):
-    v2 = EtcdRendezvousBackend(clients_of(target_of(front.endpoint, {"read_timeout": 6}, {}).cluster), uuid4().hex)
+def test_a_client_works_again_after_the_page_of_a_proxy(front, connect, status):
+    v2 = EtcdRendezvousBackend(clients_of(target_of(front.endpoint, {"read_timeout": 6}, {}).cluster), "run")
     for backend in (connect(front.endpoint), v2):
-        front.answers, events = {}, []
-        handler = DynamicRendezvousHandler.from_backend("run", None, backend, 2, 2, "127.0.0.1")
-        handler.observe(Observers(events=events.append))
-        joining = in_thread(handler.next_rendezvous)
-        eventually("the node is accepted", lambda handler=handler: handler._session._was_accepted)
-        front.answers = dict.fromkeys(["range", "register?quorum=true"], lambda: (status, "no route"))
-        with pytest.raises(RendezvousConnectionError, match="no route"):
-            handler._ask(partial(Look, 0.0))
-        front.answers = {}
-        eventually("etcd is back", lambda events=events: any(isinstance(event, StoreBack) for event in events))
-        assert not joining.done()
-        handler.leave("the test is over")
+        with closing(backend):
+            assert backend.get_state() is None
+            front.answers = dict.fromkeys(["range", "register?quorum=true"], lambda: (status, "no route"))
+            with pytest.raises(RendezvousConnectionError, match="no route"):
+                backend.get_state()
+            front.answers = {}
+            assert backend.get_state() is None
+
+
+@pytest.mark.needs_torch
+def test_a_store_outlasts_that_page_once_etcd_has_answered(front):
+    from rdzv_etcd import EtcdStore
+
+    store = EtcdStore(front.endpoint, uuid4().hex)
+    store.set("key", "value")
+    pages = [(404, "no route")]
+    front.answers = dict.fromkeys(["range", "txn"], lambda: pages and pages.pop())
+    assert (store.check(["key"]), pages) == (True, [])
 
 
 def hasty(connect, front):

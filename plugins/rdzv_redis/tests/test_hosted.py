@@ -7,9 +7,14 @@ import redis
 import trustme
 from rdzv_redis import RedisServer, lua
 from rdzv_testing.conformance import Waiting, eventually
+from rdzv_testing.suite import eventually
 
+from rdzv_core import DynamicRendezvousHandler
+from rdzv_core.api import Observers
 from rdzv_core.backend import Audience
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.events import StoreBack
+from rdzv_core.kit.patience import in_thread
 
 from .deployments import VERSIONS, Sentinel, Single
 
@@ -123,6 +128,22 @@ def test_a_password_file_may_be_renewed_after_the_server(hosted, admin, connect,
     assert "password is wrong" in str(refusal(backend.get_state))
     (tmp_path / "password").write_text("new")
     assert backend.get_state() is None
+
+
+def test_a_waiting_node_outlasts_that(hosted, admin, connect, tmp_path):
+    (tmp_path / "password").write_text("PASSWORD")
+    backend, events = connect(hosted.url("trainer"), password_file=str(tmp_path / "password")), []
+    handler = DynamicRendezvousHandler.from_backend("run", None, backend, 2, 2, "127.0.0.1", None, 0.5, 100)
+    handler.observe(Observers(events=events.append))
+    joining = in_thread(handler.next_rendezvous)
+    eventually("the node is accepted", lambda: handler._session._was_accepted)
+    change_user(admin, "resetpass", ">new")
+    admin.client_kill_filter(user="trainer")
+    eventually("it is refused", lambda: "password is wrong" in handler._session.contact.cause)
+    (tmp_path / "password").write_text("new")
+    eventually("Redis takes it again", lambda: any(isinstance(event, StoreBack) for event in events))
+    assert not joining.done()
+    assert handler.leave("the test is over", 60)
 
 
 def test_the_functions_of_the_last_release_serve_until_new_ones_are_installed(connect):
