@@ -97,7 +97,7 @@ class TrainingChanged(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoticeReceived(Event):
-    """A node leaves soon, so the workers of this one should save their work."""
+    """The round restarts soon, so the workers of this node should save their work."""
 
     level = logging.WARNING
     template = "Round {round} restarts when all workers have saved, or in {patience:.0f} s: {reason}"

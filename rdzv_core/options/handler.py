@@ -269,8 +269,8 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     _seconds(
         "leave_notice",
         0.0,
-        "How long the workers of all nodes get to save a checkpoint when this node receives SIGTERM. 0: the node "
-        "leaves immediately.",
+        "How long the workers of all nodes get to save a checkpoint when this node receives SIGTERM, and before "
+        "a planned restart. 0: they are stopped immediately.",
         or_zero=True,
         needs_launcher=True,
     ),

@@ -78,6 +78,8 @@ ROWS = [
     Row("--yes", "drained", {"host-0", "host-9"}, given="drain RUN NODE"),
     Row("RUN NODE", "drained", {"host-0", "host-9"}, given="drain --yes"),
     Row("--reason=loud", lambda result: "(loud)" in result.register.reason, True, given="drain --yes RUN NODE"),
+    Row("--notice=2m", "notice", 120, given="restart --yes RUN"),
+    Row("--notice=2m", prints("to save"), True, given="restart --yes RUN"),
     Row("--notice=2m", "notice", 120, given="drain --yes RUN NODE"),
     Row("--notice=2m", prints("to save"), True, given="drain --yes RUN NODE"),
     Row("--undo", "drained", set(), given="drain RUN host-9"),

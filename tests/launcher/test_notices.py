@@ -46,3 +46,12 @@ def test_the_log_says_what_sigterm_does_only_with_leave_notice():
     assert "25 s" in said(notices.begin(Round()))
     assert not said(notices.begin(Round(number=2))), "once is enough"
     assert not said(Notices({"leave_notice": 0.0}).begin(Round()))
+
+
+@pytest.mark.parametrize(("seconds", "asks"), [(25.0, True), (25.0, False), (0.0, True)])
+def test_the_leader_hears_once_in_each_round_that_the_workers_would_save(seconds: float, asks: bool):
+    notices, workers = Notices({"leave_notice": seconds}), (Signs(), Signs(asks_for_notices=asks))
+    for _ in range(2):
+        list(notices.begin(Round()))
+        assert look(notices, 100, *workers) == ([WorkersSaved(would_within=25.0)] if seconds and asks else [])
+        assert look(notices, 101, *workers) == []

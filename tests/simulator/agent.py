@@ -165,6 +165,8 @@ class Agent:
     def _spawn(self, crew: Crew) -> None:
         if self.state == "running" and self.crew is crew:
             crew.start(self)
+            if seconds := self.world.plan.leave_notice:
+                self.node.post(WorkersSaved(would_within=seconds))
             self.look()
 
     # --- running -----------------------------------------------------------------------------------------

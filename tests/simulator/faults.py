@@ -217,6 +217,11 @@ def _spoil(world: World, fault: Fault) -> None:
                 register = replace(
                     register, restart=True, drained={world.address(fault.drain): Exclusion(reason="it is faulty")}
                 )
+            seconds, before = world.plan.leave_notice, world.register
+            if seconds and register.restart and before.bootstrap and not (before.disturbed or before.closed):
+                notice = before.notice or Notice(seconds=seconds, reason="it is wanted")
+                register = replace(register, restart=False, notice=notice)
+                world.laws.disturb(world.agenda.now + seconds)
             world.poke(register)
 
 

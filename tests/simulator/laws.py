@@ -263,11 +263,25 @@ class Laws:
             self._decided(node, after, before, asked)
         if before is not None and before.round_id == after.round_id and not before.disturbed and after.waiting:
             self._for_good_reason(node, after)
+        if before is not None and before.round_id == after.round_id and not before.disturbed:
+            self._lets_save(node, after, before)
         if before is not None and before.round_id == after.round_id and not before.lost and after.lost:
             self._told_of_lost(node, after)
         known = self.rounds.get(after.round_id)
         if known is not None and (after.disturbed or after.closed) and known.told_at is None:
             known.told_at = self.world.agenda.now
+
+    def _lets_save(self, node: Node, after: Register, before: Register) -> None:
+        """Fair: workers that have long asked for notices get one before a new node restarts them (rule 19)."""
+        now = self.world.agenda.now
+        if self.plan.leave_notice and after.notice and not before.notice:
+            self.disturb(now + after.notice.seconds)
+        if not (self.plan.leave_notice and after.planned and after.waiting) or after.restart:
+            return
+        members = [self.world.by_id[name] for name in self._seats[after.round_id]]
+        have_asked = all(m.stage.own_report.time_to_save and m.agent.since < now - SLACK for m in members)
+        if have_asked and self.world.data_lost_at is None and all(map(self._had_time, (node, *members))):
+            raise Broken("fair", f"{node} restarts round {after.round} for a new node, and gives no notice")
 
     def _replaces_other_key(self, node: Node, after: Register, before: Register) -> None:
         """I10: no node takes the run from a job whose members reach the store, unless that job had lost it before."""

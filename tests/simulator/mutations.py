@@ -126,6 +126,13 @@ def _never_rejoins() -> tuple[Edit, ...]:
 LOSSES = ("Wipe", "Rollback", "LoseRegister", "LosePages", "loss and death")
 
 MUTATIONS = {
+    "a join gives no notice": Mutation(
+        rule="19",
+        says="each restart that no fault forces begins with a notice",
+        changes=lambda: (constant(deciding, "planned_notice", lambda *_: None),),
+        kinds=("Leave",),
+        laws=frozenset({"fair"}),
+    ),
     "a member ignores a register of another key": Mutation(
         rule="10",
         says="a suspended job stops when it wakes beside a successor with another run key",

@@ -431,6 +431,8 @@ class Plan:
     scale_up_delay: float = 15.0
     store_outage_timeout: float = 60.0
     closed_ttl: float = 20.0
+    leave_notice: float = 0.0
+    """The workers ask for notices, and get so long before a planned restart."""
     close_timeout: float = 10.0
     finish_timeout: float | None = None
     exit_timeout: float = 20.0

@@ -18,13 +18,14 @@ NOTICE = Option(
     name="notice",
     kind="duration",
     minimum=0,
-    sentence="first give all workers this long to save a checkpoint, such as 60s",
+    sentence="the time for all workers to save first, such as 60s; 0 for none (default: the job's leave_notice)",
 )
 
 
 def restart_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv restart``."""
     _add_arguments(parser)
+    parser.add_argument("--notice", metavar="TIME", type=_notice, help=NOTICE.sentence)
     return _restart
 
 
@@ -34,8 +35,9 @@ def _restart(given: Namespace) -> None:
         if seen.state != "running":
             raise ValueError(seen.sentence)
         _confirm(given, f"Restart the workers of run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
-        restart(handler.backend, seen, f"{_who()} ran `rdzv restart`")
-    _say(f"The workers of run '{given.run}' restart in a new round.")
+        seconds = restart(handler.backend, f"{_who()} ran `rdzv restart`", given.notice)
+    first = f"get {show_duration(seconds)} to save, and then " if seconds else ""
+    _say(f"The workers of run '{given.run}' {first}restart in a new round.")
 
 
 def drain_command(parser: ArgumentParser) -> Action:
@@ -78,11 +80,11 @@ def _drain(given: Namespace) -> None:
         what = f"Take '{given.node}' out of run '{given.run}', with {len(theirs)} of its {len(seen.nodes)} nodes?"
         _confirm(given, f"{what} {seen.sentence}")
         reason = f"{_who()} ran `rdzv drain`" + (f" ({given.reason[:200]})" if given.reason else "")
-        drain(handler.backend, given.run, given.node, reason, given.notice)
+        seconds = drain(handler.backend, given.run, given.node, reason, given.notice)
     if all(node.state != "running" for node in theirs):
         effect = "It runs no workers, so none restart."
-    elif given.notice and seen.state == "running":
-        effect = f"All workers get {show_duration(given.notice)} to save, and then restart without it."
+    elif seconds:
+        effect = f"All workers get {show_duration(seconds)} to save, and then restart without it."
     else:
         effect = "The workers restart without it."
     _say(f"'{given.node}' leaves run '{given.run}', and is kept out until `rdzv drain --undo`. {effect}")

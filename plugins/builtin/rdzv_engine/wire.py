@@ -280,6 +280,7 @@ class _Report(_Form):
     just_ended: bool = False
     allowed: _Count = 0
     unfit: _Line = ""
+    time_to_save: _Elapsed = 0.0
 
 
 _STORED_DEFAULTS = msgspec.structs.asdict(_Report())

@@ -129,10 +129,10 @@ def test_a_client_works_again_after_the_page_of_a_proxy(front, connect, status):
 
 
 @pytest.mark.needs_torch
-def test_a_store_outlasts_that_page_once_etcd_has_answered(front):
+def test_a_store_outlasts_that_page_once_etcd_has_answered(front, gateway):
     from rdzv_etcd import EtcdStore
 
-    store = EtcdStore(front.endpoint, uuid4().hex)
+    store = EtcdStore(gateway, uuid4().hex)
     store.set("key", "value")
     pages = [(404, "no route")]
     front.answers = dict.fromkeys(["range", "txn"], lambda: pages and pages.pop())

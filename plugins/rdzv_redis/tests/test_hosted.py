@@ -7,7 +7,6 @@ import redis
 import trustme
 from rdzv_redis import RedisServer, lua
 from rdzv_testing.conformance import Waiting, eventually
-from rdzv_testing.suite import eventually
 
 from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.api import Observers

@@ -63,7 +63,7 @@ def view(*records: Record, **more: object) -> View:
             ),
             "running",
             "Round 4 runs on 3 nodes. Not heard of any more: c. Waiting for a place: gpu-b. Its workers have 25 s to "
-            "save: gpu-c leaves.",
+            "save: gpu-c leaves. Not saved yet: gpu-a.",
         ),
         (
             view(record("a"), record("b", last_round=4), lost=1, reason="lost: gpu-c (rank 2)"),

@@ -45,6 +45,7 @@ from rdzv_engine.machine.verdicts import (
     intervention,
     judge_unfit,
     pause_before,
+    planned_notice,
     reprieve,
     settle_round,
 )
@@ -465,6 +466,8 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
     if same:
         return None
     reason, trouble = (register.reason, register.trouble) if register.restart else _why(view, standing, waiting, lost)
+    if waiting and not (register.disturbed or standing.broken) and (notice := planned_notice(view, reason)):
+        return rewritten(register, fresh.write_id, notice=notice, reason=reason)
     return rewritten(
         register,
         fresh.write_id,

@@ -158,6 +158,8 @@ def _with_nodes(view: View) -> Overview:
             sentence += f" Waiting for a place: {_hosts(waiting)}."
         if register.notice is not None:
             sentence += f" Its workers have {register.notice.seconds:.0f} s to save: {register.notice.reason}."
+            if unsaved := [r for r in standing.inside if not (r.done or r.report_on(register.round).saved)]:
+                sentence += f" Not saved yet: {_hosts(unsaved)}."
         return Overview(state="running", sentence=sentence, nodes=nodes)
     reason = f" ({register.reason})" if register.reason else ""
     if register.outlook is Outlook.FAILING:

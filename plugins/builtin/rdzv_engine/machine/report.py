@@ -117,7 +117,7 @@ class Standstill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
-    """A node leaves soon, so all workers should save their work."""
+    """The round restarts soon, so all workers should save their work."""
 
     seconds: float
     """The time that they have. Each node counts it from when it reads this."""
@@ -167,6 +167,8 @@ class Report:
     """With a failure: the ``--max-restarts`` of its launcher."""
     unfit: str = ""
     """Why a hook keeps it from joining the next round."""
+    time_to_save: float = 0.0
+    """Its workers ask for notices, and get so many seconds before a planned restart."""
 
     @property
     def still_seconds(self) -> float:

@@ -69,6 +69,12 @@ def has_time_to_save(view: View, standing: Standing) -> bool:
     return register.notice is not None or any(r.report_on(register.round).notice for r in standing.inside if not r.done)
 
 
+def planned_notice(view: View, reason: str) -> Notice | None:
+    """The notice that begins a restart which no fault forces. None if no worker would save: it then begins at once."""
+    seconds = max((record.report.time_to_save for record in view.reporting if not record.done), default=0.0)
+    return Notice(seconds=seconds, reason=reason) if seconds and common_minor(view.records) >= 1 else None
+
+
 def intervention(view: View, standing: Standing, policy: Policy) -> Intervention | None:
     """What to do about a round whose members were not told to restart; None if it may go on."""
     register, members = view.register, standing.inside
@@ -128,7 +134,9 @@ def _drain_slowest(register: Register, view: View, standing: Standing, policy: P
     ledger = replace(ledger, slow_ranks=(*ledger.slow_ranks, rank_of(node, view))[-MOST_NAMES:])
     exclusion = Exclusion(reason=reason, kind=DrainKind.SLOWNESS)
     drained = replace(register, drained={**kept, name_of(node, view): exclusion}, ledger=ledger)
-    return Intervention(register=_restarted(drained, standing.inside, reason), delay=SLOW_PATIENCE, about=node.node_id)
+    notice = planned_notice(view, reason)
+    told = replace(drained, notice=notice, reason=reason) if notice else _restarted(drained, standing.inside, reason)
+    return Intervention(register=told, delay=SLOW_PATIENCE, about=node.node_id)
 
 
 def judge_unfit(view: View, standing: Standing) -> Intervention | None:

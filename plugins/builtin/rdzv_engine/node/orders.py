@@ -196,7 +196,10 @@ class WorkersPaced(Struct, frozen=True):
 
 
 class WorkersSaved(Struct, frozen=True):
-    """The workers have saved their work after a notice."""
+    """The workers have saved their work after a notice. With ``would_within``, they only ask for notices so far."""
+
+    would_within: float = 0.0
+    """The seconds that they get before a planned restart."""
 
 
 class CheckFailed(Struct, frozen=True):

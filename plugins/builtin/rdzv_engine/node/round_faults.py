@@ -57,7 +57,8 @@ class RoundFaults:
         if register.lost and not before.lost:
             self._tell_lost(register, view, view.gone, unnamed=register.lost if view.members is None else 0)
         is_for_newcomers = register.planned and register.restart_kind is Restart.ADMISSION
-        if is_for_newcomers and not before.disturbed:
+        gives_notice = register.notice is not None and before.notice is None and not self._leavers
+        if (is_for_newcomers or gives_notice) and not before.disturbed:
             self._tell(NodesWaiting, round=self.number, waiting=len(view.records) - len(view.live_members))
 
     def end(self, before: Register, view: View, policy: Policy, *, is_closed: bool) -> None:

@@ -132,8 +132,8 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
             return replace(report, standstill=standstill and _storable_standstill(standstill))
         case WorkersPaced(seconds):
             return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
-        case WorkersSaved():
-            return replace(report, saved=True)
+        case WorkersSaved(seconds):
+            return replace(report, time_to_save=min(seconds, 1e9)) if seconds else replace(report, saved=True)
         case CheckFailed(reason):
             return replace(report, unfit=report.unfit or storable(reason) or "?", stopped=True)
 

@@ -7,21 +7,32 @@ from dataclasses import replace
 from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_engine.machine.overview import NodeOverview, Overview, overview
+from rdzv_engine.machine.overview import NodeOverview, overview
 from rdzv_engine.machine.record import common_minor
 from rdzv_engine.machine.register import MOST_NAMES, Exclusion, Register
 from rdzv_engine.machine.report import Notice
-from rdzv_engine.machine.verdicts import room_to_drain
+from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.verdicts import planned_notice, room_to_drain
 from rdzv_engine.runs.present import read_view, rewrite
 
 
-def restart(backend: CoordinationBackend, seen: Overview, reason: str) -> None:
-    """Tell the members to restart, unless they do so already, or the run has ended."""
-    rewrite(backend, lambda now: None if now.disturbed or now.closed else _restarting(now, seen, reason))
+def restart(backend: CoordinationBackend, reason: str, notice: float | None = None) -> float:
+    """Tell the members to restart, unless they do so already, or the run has ended.
+
+    All workers first get ``notice`` seconds to save; with None, the time that their job gives them. Returns that time.
+
+    Raises:
+        ValueError: A node is too old for a notice.
+    """
+
+    def change(register: Register) -> dict[str, Any] | None:
+        return _restarting(register, read_view(backend), reason, notice) or None
+
+    return _time_to_save(rewrite(backend, lambda now: None if now.disturbed or now.closed else change(now)))
 
 
-def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice: float | None) -> None:
-    """Keep a host or a node out. With a ``notice``, all workers first get so many seconds to save.
+def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice: float | None) -> float:
+    """Keep a host or a node out. If it is a member, :func:`restart` the others.
 
     Raises:
         ValueError: The list of such names is full, or a node is too old for a notice.
@@ -33,22 +44,12 @@ def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice
         if others is None:
             raise ValueError(f"Run '{run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
         changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason)}}
-        seen = overview(view)
-        member = next((node for node in nodes_named(name, seen.nodes) if node.state == "running"), None)
+        member = next((node for node in nodes_named(name, overview(view).nodes) if node.state == "running"), None)
         if member is None:
             return changes
-        why = f"{member.host} leaves: {reason}"
-        if not notice or register.disturbed:
-            return changes | _restarting(register, seen, why)
-        if common_minor(view.records) < 1:
-            raise ValueError(
-                f"Run '{run}' has nodes of an older version, which cannot pass a notice on. Omit --notice."
-            )
-        if register.notice is not None:  # the workers are saving already
-            return changes
-        return changes | {"notice": Notice(seconds=notice, reason=why), "reason": why}
+        return changes | _restarting(register, view, f"{member.host} leaves: {reason}", notice)
 
-    rewrite(backend, lambda now: None if now.closed else change(now))
+    return _time_to_save(rewrite(backend, lambda now: None if now.closed else change(now)))
 
 
 def undo_drain(backend: CoordinationBackend, *names: str) -> None:
@@ -61,8 +62,19 @@ def nodes_named(name: str, nodes: Iterable[NodeOverview]) -> list[NodeOverview]:
     return [node for node in nodes if name and name in (node.host, node.node_id)]
 
 
-def _restarting(register: Register, seen: Overview, reason: str) -> dict[str, Any]:
-    all_at_work = all(node.state == "running" for node in seen.nodes if node.rank is not None)
+def _time_to_save(register: Register | None) -> float:
+    return register.notice.seconds if register is not None and register.notice and not register.disturbed else 0.0
+
+
+def _restarting(register: Register, view: View, reason: str, seconds: float | None) -> dict[str, Any]:
+    if seconds != 0 and not register.disturbed:
+        if register.notice is not None:  # the workers are saving already
+            return {}
+        if seconds and common_minor(view.records) < 1:
+            raise ValueError("The run has nodes of an older version, which cannot pass a notice on. Omit --notice.")
+        if notice := Notice(seconds=seconds, reason=reason) if seconds else planned_notice(view, reason):
+            return {"notice": notice, "reason": reason}
+    all_at_work = all(node.state == "running" for node in overview(view).nodes if node.rank is not None)
     planned = register.planned or (all_at_work and not register.disturbed)
     return {"restart": True, "planned": planned, "reason": reason}
 

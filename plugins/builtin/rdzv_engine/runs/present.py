@@ -117,15 +117,17 @@ def _await_expiry(backend: CoordinationBackend, ttl: float) -> None:
             return
 
 
-def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str, Any] | None]) -> None:
-    """Change the register of a run. ``change`` returns the new values of some fields, or None to leave it."""
+def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str, Any] | None]) -> Register | None:
+    """Change the register, and return it. ``change`` returns the new values of some fields, or None to leave it."""
     held = backend.get_state()
     while held is not None:
         register = decode_register(held[0])
         changes = change(register)
         if changes is None:
-            return
-        answer = backend.set_state(encode_register(rewritten(register, token_hex(6), **changes)), held[1])
-        if answer is None or answer[2]:
-            return
-        held = answer[:2]
+            return register
+        changed = rewritten(register, token_hex(6), **changes)
+        answer = backend.set_state(encode_register(changed), held[1])
+        if answer is not None and answer[2]:
+            return changed
+        held = answer and answer[:2]
+    return None

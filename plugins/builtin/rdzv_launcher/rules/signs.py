@@ -82,6 +82,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     """Seconds of its own work in the last step; 0 if it does not say."""
     saved: float = NEVER
     """It said that it has saved its work."""
+    asks_for_notices: bool = False
     has_callback: bool = False
 
     has_joined: bool = False

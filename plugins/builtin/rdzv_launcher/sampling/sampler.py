@@ -126,6 +126,7 @@ class WorkerSampler:
             work=slot.work,
             saved=slot.saved or NEVER,
             got_sigterm=bool(note.got_sigterm),
+            asks_for_notices=bool(note.asks),
             has_callback=bool(note.has_callback),
         )
 

@@ -1,4 +1,4 @@
-"""Passes a notice on to the workers, and tells the leader when they have saved."""
+"""Passes a notice on to the workers, and tells the leader that they would save, and when they have."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ EARLY_SAVE_SECONDS = 1.0
 class Notices(Watcher):
     """Have the workers saved?"""
 
-    _has_begun = _has_saved = False
+    _has_begun = _has_saved = _would_save = False
     _saves_count_from = 0.0
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
-        self._has_saved, self._saves_count_from = False, 0.0
+        self._has_saved, self._would_save, self._saves_count_from = False, False, 0.0
         if (seconds := self.options["leave_notice"]) and not self._has_begun:
             self._has_begun = True
             yield Say(INFO, f"From now on, SIGTERM gives the workers {seconds:g} s to save their work.")
@@ -28,6 +28,10 @@ class Notices(Watcher):
     def look(self, scene: Scene, /) -> Iterator[Action]:
         if scene.notice is None:
             self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
+        seconds = self.options["leave_notice"]
+        if seconds and not self._would_save and any(signs.asks_for_notices for signs in scene.workers.values()):
+            self._would_save = True
+            yield WorkersSaved(would_within=seconds)
         if scene.notice is None or self._has_saved:
             return
         yield scene.notice

@@ -74,12 +74,13 @@ def _expect_steps() -> None:
 
 
 def notice() -> Notice | None:
-    """Return the preemption notice, with its reason and deadline; None if there is none.
+    """Return the notice of a preemption or a planned restart, with its reason and deadline; None if there is none.
 
     The workers of a job may first see a notice in different steps. With ``leave_notice``, the first call starts a
     thread, which lets this worker survive a SIGTERM that is sent to all processes.
     """
-    _slot()  # a worker that only asks for notices offers its stacks too
+    if _slot() is not None:  # a worker that only asks for notices offers its stacks too
+        _note()[notes.ASKS] = 1.0
     board = _board()
     if board is None:
         return None

@@ -55,7 +55,7 @@ class Slot(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """The workers of all nodes are stopped soon, because a node leaves."""
+    """The workers of all nodes are stopped soon, because a node leaves or a restart is planned."""
 
     reason: str
     deadline: float

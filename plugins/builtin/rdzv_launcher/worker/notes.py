@@ -15,7 +15,7 @@ from rdzv_launcher.worker.board import find_memory, share_memory
 
 VARIABLE = "RDZV_WORKER_REMARK"
 
-IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK = range(4)
+IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK, ASKS = range(5)
 """The places in a slot; see :class:`Note`."""
 
 _WARNING, _SLOT = 2048, 64
@@ -33,6 +33,8 @@ class Note(NamedTuple):
     """A handler of the program has taken SIGTERM."""
     has_callback: float = 0.0
     """One of our callbacks will report the steps."""
+    asks: float = 0.0
+    """The program has asked whether there is a notice."""
 
 
 class ResumeWarning(NamedTuple):

@@ -1,0 +1,114 @@
+"""Each restart that no fault forces begins with a notice, if the workers ask for one (rule 19)."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.events import NodesWaiting
+from rdzv_engine.node.orders import WorkersSaved
+from rdzv_engine.runs import changes
+from rdzv_engine.runs.present import look
+from tests.engine.node.test_stories import Play
+
+
+class Run(Play):
+    """Three members, with room for more. Those that are ``asking`` have a ``leave_notice`` of a minute."""
+
+    def __init__(self, asking: str = "abc") -> None:
+        super().__init__()
+        self.do("run 1:5 drain_stragglers=1 leave_timeout=5", "a b c: join", "wait 20")
+        for name in asking:
+            self.nodes[name].tell(WorkersSaved(would_within=60.0))
+        self.hall.settle()
+
+    def do(self, *lines: str) -> None:
+        for line in lines:
+            list(self.line(line))
+
+    def rdzv_restart(self, notice: float | None = None) -> None:
+        self.announced = changes.restart(self.hall.back_door, "it is wanted", notice)
+
+    def rdzv_drain(self, notice: float | None = None) -> None:
+        self.announced = changes.drain(self.hall.back_door, "run", "host-c", "it is loud", notice)
+
+    @property
+    def told(self) -> tuple[bool, bool]:
+        """Whether member b has had a notice, and whether it must stop its workers."""
+        follower = self.nodes["b"].session.follower
+        return follower.workers.notice is not None, follower.waiting > 0
+
+
+SAVES, HAS_SAVED, AT_ONCE = (True, False), (True, True), (False, True)
+PLANNED = {
+    "a node joins": ("new: join", "wait 16"),
+    "rdzv restart": ("rdzv_restart",),
+    "rdzv drain": ("rdzv_drain",),
+    "a straggler": ("a b: pace 1", "c: pace 3", "wait 181"),
+}
+MEANWHILE = {
+    "nothing": ("a: save",),
+    "the newcomer leaves": ("a: save", "new: leave"),
+    "another node comes": ("a: save", "next: join"),
+    "the leader dies": ("a: die",),
+    "a worker crashes": ("a: lose_all_workers KeyError",),
+    "a second request": ("a: save", "rdzv_restart", "rdzv_drain"),
+}
+each_restart = pytest.mark.parametrize("restart", PLANNED.values(), ids=PLANNED)
+
+
+@each_restart
+@pytest.mark.parametrize("meanwhile", MEANWHILE.values(), ids=MEANWHILE)
+def test_the_restart_begins_with_the_last_save(restart, meanwhile):
+    run = Run()
+    run.do(*restart, *meanwhile, "c: save", "wait 45")
+    assert run.told == SAVES
+    run.do("b: save")
+    assert run.told == HAS_SAVED
+
+
+@each_restart
+@pytest.mark.parametrize(("asking", "told"), [("", AT_ONCE), ("a", SAVES)])
+def test_only_a_job_that_asks_for_notices_waits(restart, asking, told):
+    run = Run(asking)
+    run.do(*restart)
+    assert run.told == told
+    assert sum(isinstance(event, NodesWaiting) for event in run.nodes["a"].events) == ("new" in run.nodes)
+
+
+@pytest.mark.parametrize(
+    "fault", [("c: fail KeyError",), ("c: leave",), ("c: die", "a: see_dead c"), ("a b c: stall step=3 seconds=60",)]
+)
+def test_a_fault_gives_no_notice_although_a_node_waits(fault):
+    run = Run()
+    run.do("new: join", "wait 5", *fault, "wait 1")
+    assert run.told == AT_ONCE
+
+
+@pytest.mark.parametrize(("meanwhile", "seconds"), [("wait 0", 50), ("c: give_notice 20", 20)])
+def test_the_notice_ends_with_its_time_or_with_that_of_a_preemption(meanwhile, seconds):
+    run = Run()
+    run.do("rdzv_restart", "wait 10", meanwhile, f"wait {seconds - 1}")
+    assert run.told == SAVES
+    run.do("wait 1.1")
+    assert run.told == HAS_SAVED
+
+
+@pytest.mark.parametrize("command", ["rdzv_restart", "rdzv_drain"])
+@pytest.mark.parametrize(("notice", "seconds"), [("", 60), ("0", 0), ("90", 90)])
+def test_a_command_may_set_the_time(command, notice, seconds):
+    run = Run()
+    run.do(f"{command} {notice}")
+    assert (run.announced, run.told) == (seconds, SAVES if seconds else AT_ONCE)
+
+
+@pytest.mark.parametrize(("minor", "told"), [(0, AT_ONCE), (7, SAVES)])
+def test_a_node_of_an_earlier_release_joins(minor, told):
+    run = Run()
+    run.do(f"new: join minor={minor}", "wait 16")
+    assert run.told == told
+
+
+def test_the_overview_says_what_the_job_waits_for():
+    run = Run()
+    run.do("new: join", "wait 16", "a c: save")
+    assert "60 s to save: waiting to join: host-new. Not saved yet: host-b." in look(run.hall.back_door).sentence
