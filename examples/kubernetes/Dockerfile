@@ -4,7 +4,7 @@ RUN pip install --no-cache-dir torch numpy
 COPY pyproject.toml README.md LICENSE rdzv_core_torchrun.py /src/
 COPY rdzv_core /src/rdzv_core
 COPY plugins /src/plugins
-RUN pip install --no-cache-dir /src /src/plugins/rdzv_k8s /src/plugins/rdzv_redis
+RUN pip install --no-cache-dir "/src[k8s,redis]"
 WORKDIR /app
 COPY examples/kubernetes/train.py .
 USER 1000

@@ -57,16 +57,17 @@ class Installation:
         """Return the command that installs the plugin of ``extra`` from where the core came."""
         install = "uv pip install" if self.installer == "uv" else "pip install"
         plugin = self.plugins.get(extra, f"rdzv-{extra}")
-        folder = f"plugins/{plugin.replace('-', '_')}"
+        name, folder = plugin.removeprefix("rdzv-"), f"plugins/{plugin.replace('-', '_')}"
         url = self.origin.get("url")
         if url is None:
-            return f'{install} "{CORE}[{plugin.removeprefix("rdzv-")}]"'
+            return f'{install} "{CORE}[{name}]"'
         if vcs := self.origin.get("vcs_info"):
             return f'{install} "{vcs["vcs"]}+{url}@{vcs["commit_id"]}#subdirectory={folder}"'
         place = unquote(urlsplit(url).path).rstrip("/") if url.startswith("file:") else url
         if "dir_info" in self.origin:
-            editable = " --editable" if self.origin["dir_info"].get("editable") else ""
-            return f"{install}{editable} {shlex.quote(f'{place}/{folder}')}"
+            if self.origin["dir_info"].get("editable"):
+                return f"{install} --editable {shlex.quote(f'{place}/{folder}')}"
+            return f"{install} {shlex.quote(f'{place}[{name}]')}"
         beside, _, file = place.rpartition("/")
         if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist
             return f"{install} --find-links {shlex.quote(beside)} {plugin}"

@@ -77,7 +77,7 @@ def test_a_missing_command_says_what_to_install(command: str, plugin: str, capsy
 @pytest.mark.parametrize(
     ("origin", "arguments"),
     [
-        ({"url": "file:///a%20b", "dir_info": {}}, "'/a b/plugins/rdzv_etcd'"),
+        ({"url": "file:///a%20b", "dir_info": {}}, "'/a b[etcd]'"),
         ({"url": "file:///a", "dir_info": {"editable": True}}, "--editable /a/plugins/rdzv_etcd"),
         (
             {"url": "file:///a", "vcs_info": {"vcs": "git", "commit_id": "c0"}},

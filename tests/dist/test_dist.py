@@ -128,6 +128,13 @@ def test_only_relative_links_are_rewritten(text, with_repository, without):
     assert rewrite_links(text, "plugins/p", "", "C") == without
 
 
+def test_no_distribution_requires_a_path(dist, wheels):
+    with tarfile.open(next(dist.glob("rdzv_core-*.tar.gz"))) as archive:
+        texts = [archive.extractfile(one).read() for one in archive if one.name.endswith(("PKG-INFO", "requires.txt"))]
+    for text in (*map(bytes.decode, texts), *wheels["rdzv_core"].metadata.get_all("Requires-Dist")):
+        assert "@ file:" not in text
+
+
 def test_the_core_promises_its_extras_and_needs_no_torch(wheels):
     metadata = wheels["rdzv_core"].metadata
     assert set(metadata.get_all("Provides-Extra")) >= {"torch", "redis", "all", "testing"}

@@ -97,10 +97,6 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, over, tmp
         assert on_two_nodes(shell, f"torchrun {options} --no-python printenv RANK") == ["0\n", "1\n"]
 
 
-def test_the_readme_has_the_one_line_for_uv():
-    assert f"$ {ONE_LINE}" in (ROOT / "README.md").read_text()
-
-
 @pytest.mark.slow
 @pytest.mark.needs_history
 @pytest.mark.needs_torch

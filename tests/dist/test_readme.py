@@ -15,9 +15,9 @@ from tests.docs.guides.reader import Reader, blocks
 
 
 def test_the_commands_that_are_not_typed_here_have_their_own_tests():
-    """``tests/docs/demo`` runs the demo, and ``test_install.py`` the line for uv."""
+    """``tests/docs/demo`` runs the demo."""
     others = "".join(block.text for block in blocks("README.md") if block.language == "console" and not block.title)
-    assert others == '$ make demo TORCH=yes\n$ make test\n$ uv pip install "rdzv-core[etcd] @ git+URL"\n'
+    assert others == "$ make demo TORCH=yes\n$ make test\n"
 
 
 @pytest.mark.slow
@@ -25,7 +25,7 @@ def test_the_commands_that_are_not_typed_here_have_their_own_tests():
 @pytest.mark.needs_torch
 @pytest.mark.timeout(900)
 def test_each_command_runs_as_printed(tmp_path, torch_alone, monkeypatch):
-    """Only the two addresses are replaced."""
+    """Only the server's address is replaced."""
     for name, value in proxies_for_installs().items():
         monkeypatch.setenv(name, value)
     python = tmp_path / "venv" / "bin" / "python"
@@ -38,7 +38,7 @@ def test_each_command_runs_as_printed(tmp_path, torch_alone, monkeypatch):
         shutil.rmtree(reader.folder)
         run("git", "clone", ROOT, reader.folder)
         text = "".join(block.text for block in blocks("README.md") if block.title)
-        text = text.replace("URL", f"file://localhost{reader.folder}").replace("redis.example:6379", server.endpoint)
+        text = text.replace("redis.example:6379", server.endpoint)
         for node in ("first", "second"):
             reader.play(node, f"$ . {python.parent}/activate; export CUDA_VISIBLE_DEVICES= TMPDIR={tmp_path}")
         for command in text.split("$ ")[1:]:

@@ -10,6 +10,7 @@ import sysconfig
 import pytest
 
 from tests.dist.outside import ROOT, run
+from tests.dist.test_extras import with_libraries_only
 
 LOAD = """
 import sys
@@ -34,10 +35,22 @@ def test_every_entry_point_loads_from_what_the_dockerfile_copies(tmp_path):
                 shutil.copytree(source, folder, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
             else:
                 shutil.copy(source, folder)
-    (projects,) = re.findall(r"^RUN pip install .*? (/src.*)", text, flags=re.MULTILINE)
-    install = "install", "--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--target=site"
-    run(sys.executable, "-m", "pip", *install, *(f".{project}" for project in projects.split()), cwd=tmp_path)
+    (project,) = re.findall(r'^RUN pip install .*? "(/src.*)"', text, flags=re.MULTILINE)
+    python = with_libraries_only(tmp_path)
+    run(
+        python,
+        "-m",
+        "pip",
+        "install",
+        "--no-index",
+        "--no-build-isolation",
+        "--no-compile",
+        "--prefix=image",
+        f".{project}",
+        cwd=tmp_path,
+    )
+    (site,) = tmp_path.glob("image/lib/*/site-packages")
 
     # With -S, Python reads no .pth file. So it finds our libraries, but not the editable install of this tree.
-    loaded = run(sys.executable, "-I", "-S", "-c", LOAD, tmp_path / "site", sysconfig.get_path("purelib"))
+    loaded = run(sys.executable, "-I", "-S", "-c", LOAD, site, sysconfig.get_path("purelib"))
     assert {"rdzv", "rdzv-override", "k8s", "redis"} <= set(loaded.split())

@@ -146,7 +146,7 @@ def _core_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_known_name_that_is_not_installed_says_what_to_install(name: str):
     text = unknown(RendezvousHandlerRegistry(installed(file=creator("x"))), name)
     assert text == (
-        f"There is no backend named '{name}'. Installed: file. To get it: pip install /src/plugins/rdzv_{EXTRAS[name]}"
+        f"There is no backend named '{name}'. Installed: file. To get it: pip install '/src[{EXTRAS[name]}]'"
     )
 
 
@@ -154,7 +154,7 @@ def test_a_known_name_that_is_not_installed_says_what_to_install(name: str):
 def test_a_misspelt_name_is_answered_with_the_nearest():
     registry = RendezvousHandlerRegistry(installed(file=creator("x")))
     assert unknown(registry, "flie").endswith("Did you mean 'file'?")
-    assert unknown(registry, "rdeis").endswith("Did you mean 'redis'? To get it: pip install /src/plugins/rdzv_redis")
+    assert unknown(registry, "rdeis").endswith("Did you mean 'redis'? To get it: pip install '/src[redis]'")
     empty = RendezvousHandlerRegistry(installed())
     assert unknown(empty, "quux") == "There is no backend named 'quux'. Installed: none."
 
