@@ -106,12 +106,14 @@ _ELSEWHERE = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    places = (_ELSEWHERE[name],) if name in _ELSEWHERE else _CONTRACT
-    homes = (import_module(place, __name__) for place in places)
-    return globals().setdefault(name, next(getattr(home, name) for home in homes if name in home.__all__))
+if not TYPE_CHECKING:  # or type checkers would accept any name
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        places = (_ELSEWHERE[name],) if name in _ELSEWHERE else _CONTRACT
+        homes = (import_module(place, __name__) for place in places)
+        return globals().setdefault(name, next(getattr(home, name) for home in homes if name in home.__all__))
 
 
 def __dir__() -> list[str]:

@@ -13,27 +13,63 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
-from rdzv_core.errors import RendezvousStateError, RendezvousTimeoutError
+from rdzv_core.errors import (
+    RendezvousClosedError,
+    RendezvousConnectionError,
+    RendezvousError,
+    RendezvousGracefulExitError,
+    RendezvousStateError,
+    RendezvousTimeoutError,
+)
 from rdzv_core.text import clean, mask_secrets, show, unexpanded
 
 if TYPE_CHECKING:
     from rdzv_core.events import EventSink
+    from rdzv_core.registry import RendezvousHandlerRegistry, rendezvous_handler_registry
+
+    # For type checkers, two of our classes derive from torch's, so that a WorkerSpec takes our handlers.
+    # This project's own check skips torch, and an unknown base class would hide mistakes from it.
+    _SKIPS_TORCH = False
+    if not _SKIPS_TORCH:
+        from torch.distributed.elastic.rendezvous.api import RendezvousHandler as _HandlerBase
+        from torch.distributed.elastic.rendezvous.api import RendezvousInfo as _InfoBase
+    elif False:  # mypy reads these names, and pyright does not
+        from abc import ABC as _HandlerBase  # type: ignore[unreachable]
+        from builtins import object as _InfoBase
+else:
+    _HandlerBase, _InfoBase = ABC, object
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module("rdzv_core.registry"), name)  # late, because it imports this module
+
+
 __all__ = [
     "Candidate",
     "JoinedRound",
     "Observers",
     "Placed",
     "PlacementHook",
+    "RendezvousClosedError",
+    "RendezvousConnectionError",
+    "RendezvousError",
+    "RendezvousGracefulExitError",
     "RendezvousHandler",
     "RendezvousHandlerCreator",
+    "RendezvousHandlerRegistry",
     "RendezvousInfo",
     "RendezvousParameters",
     "RendezvousSettings",
+    "RendezvousStateError",
     "RendezvousStoreInfo",
     "RendezvousTimeout",
+    "RendezvousTimeoutError",
     "Store",
+    "rendezvous_handler_registry",
 ]
 
 logger = logging.getLogger(__name__)
@@ -48,19 +84,22 @@ _ABSENT = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECASE)
 class Store(Protocol):
     """The part of ``torch.distributed.Store`` that a rendezvous uses."""
 
-    def set(self, key: str, value: bytes, /) -> Any:
-        """Write ``value`` under ``key``."""
+    def set(self, key: str, value: Any, /) -> Any:
+        """Write the bytes ``value`` under ``key``."""
 
     def get(self, key: str, /) -> bytes:
         """Read ``key``. If it is missing, wait up to the store's timeout, or raise at once."""
 
 
-def read_run_id(text: str) -> str:
-    """Return the run id that a user gave, without the whitespace and quotes around it.
+def read_run_id(given: object) -> str:
+    """Return the run id that a user gave, without the whitespace and quotes around it. A number or UUID becomes text.
 
     Raises:
-        ValueError: It is not text, or too long.
+        ValueError: It has another type, or is too long.
     """
+    if not isinstance(given, str | int) and type(given).__name__ != "UUID":  # importing uuid is slow
+        raise ValueError(f"The run id is {given!r}; expected a string that is the same on all nodes.")
+    text = given if isinstance(given, str) else str(given)
     if len(text) > _LONGEST_RUN_ID:
         raise ValueError(f"The run id has {len(text)} characters; at most {_LONGEST_RUN_ID} are allowed.")
     if re.search("[\ud800-\udfff]", text):  # how Python shows bytes of the command line that are not UTF-8
@@ -104,7 +143,7 @@ class RendezvousParameters:
         **kwargs: Options of the handler and the backend; kept in ``config``.
 
     Raises:
-        ValueError: The backend's name is empty, the run id is too long, or the numbers of nodes are impossible.
+        ValueError: The backend's name is empty, the run id is invalid, or the numbers of nodes are impossible.
     """
 
     joins: bool = True
@@ -261,9 +300,9 @@ def _free_port() -> int:
         return int(server.getsockname()[1])
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class RendezvousInfo:
-    """This node's place in a completed round."""
+@dataclass(frozen=True, init=False, eq=False)
+class RendezvousInfo(_InfoBase):
+    """This node's place in a completed round. A subclass may add attributes, and override these with properties."""
 
     store: Any = field(repr=False)
     """The round's own store; torch's agents communicate through it."""
@@ -272,12 +311,26 @@ class RendezvousInfo:
     """The number of nodes in the round."""
     bootstrap_store_info: RendezvousStoreInfo | None
 
+    def __init__(
+        self, store: Any, rank: int, world_size: int, bootstrap_store_info: RendezvousStoreInfo | None
+    ) -> None:
+        vars(self).update(_store=store, _rank=rank, _world_size=world_size, _bootstrap_store_info=bootstrap_store_info)
+
     def __iter__(self) -> Iterator[Any]:
         """Allow ``store, rank, world_size = handler.next_rendezvous()``, as torch's documentation writes it."""
         return iter((self.store, self.rank, self.world_size))
 
 
-class RendezvousHandler(ABC):
+def _stored_as(name: str) -> property:
+    """Only a subclass that is a dataclass reaches the setter, in its constructor."""
+    return property(lambda self: getattr(self, name), lambda self, value: vars(self).update({name: value}))
+
+
+for _field in fields(RendezvousInfo):  # properties, as in torch
+    setattr(RendezvousInfo, _field.name, _stored_as(f"_{_field.name}"))
+
+
+class RendezvousHandler(_HandlerBase):
     """The rendezvous of a run, for one node. Launchers call it from one thread."""
 
     @abstractmethod
@@ -321,7 +374,7 @@ class RendezvousHandler(ABC):
     def shutdown(self) -> bool:
         """Leave the run, and close it if its job has ended. Return whether that succeeded."""
 
-    def observe(self, observers: Observers) -> None:  # noqa: B027 - a handler may ignore them
+    def observe(self, observers: Observers) -> None:
         """Add observers, before the first :meth:`next_rendezvous`. By default they are ignored."""
 
 
@@ -399,7 +452,7 @@ class Observers:
     """Like ``before_join``, when the round is complete."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # with slots, a subclass could not set an attribute
 class RendezvousTimeout:
     """How long the steps of a rendezvous may take. As in torch, None stands for the default.
 
@@ -416,6 +469,16 @@ class RendezvousTimeout:
     heartbeat: timedelta = timedelta(seconds=5)
     """For :meth:`RendezvousHandler.is_closed`."""
 
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            join: timedelta | None = None,
+            last_call: timedelta | None = None,
+            close: timedelta | None = None,
+            heartbeat: timedelta | None = None,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
         for option in fields(self):
             given = getattr(self, option.name)
@@ -425,7 +488,7 @@ class RendezvousTimeout:
                 raise ValueError(f"The {option.name} timeout is {given.total_seconds():g} s; it must be positive.")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RendezvousSettings:
     """The settings of a handler."""
 

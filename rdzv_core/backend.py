@@ -22,7 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, ClassVar, Literal, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn, TypeAlias
 
 from rdzv_core._old.names import PulseAlias, renamed_field
 from rdzv_core.errors import RendezvousStateError
@@ -61,10 +61,14 @@ class RendezvousBackend(ABC):
     options: ClassVar[Sequence[Option]] = ()
     """The backend's own options. Its creator reads them."""
 
-    @property
-    @abstractmethod
-    def name(self) -> str:
-        """The name that users give as ``--rdzv-backend``."""
+    if TYPE_CHECKING:
+        name: Any = ""  # with any other type, pyright refuses either a property or a plain string in a subclass
+    else:
+
+        @property
+        @abstractmethod
+        def name(self) -> str:
+            """The name that users give as ``--rdzv-backend``."""
 
     @abstractmethod
     def get_state(self) -> tuple[bytes, Token] | None:

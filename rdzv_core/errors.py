@@ -34,8 +34,8 @@ class RendezvousError(Exception):
     It is also raised for a bug in rdzv-core or a plugin. The log then has the traceback and the node's last thousand
     messages: please report both.
 
-    Under torchrun, the handler raises torch's class of the same name, so existing ``except`` clauses still work.
-    torch's classes have the message, but not the attributes. An error that ends torchrun is printed without its
+    Under torchrun and ``elastic_launch``, the error is also an instance of torch's class of the same name. So an
+    ``except`` clause may name either class. An error that ends torchrun is printed without its
     traceback, and some errors have their own exit code. Set ``LOGLEVEL=DEBUG`` to see the traceback and ``story``.
 
     Each argument is also an attribute. ``run_id``, ``node_id`` and ``backend`` are None if unknown.
@@ -57,7 +57,7 @@ class RendezvousError(Exception):
         backend: str | None = None,
         story: tuple[str, ...] = (),
     ) -> None:
-        message = visible(" ".join(message.split()))  # it may quote a server, or a library with many lines
+        message = visible(" ".join(str(message).split()))  # it may quote a server, or a library with many lines
         super().__init__(message)
         self.message = message
         self.run_id = run_id

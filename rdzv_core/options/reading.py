@@ -12,7 +12,7 @@ from rdzv_core.text import clean, clean_secret, decode_percent, show
 
 OF_TORCHS_BACKENDS = frozenset(
     {"ca_cert", "cacert", "cert", "etcd_prefix", "is_host", "key", "protocol", "rank", "read_timeout", "ssl_cert"}
-    | {"ssl_cert_key", "store_type", "cas_backoff_max_seconds"}
+    | {"ssl_cert_key", "store_type", "cas_backoff_max_seconds", "heartbeat", "use_libuv"}
 )
 """Options of torch's backends. Scripts that choose the backend by a variable give them to every backend."""
 

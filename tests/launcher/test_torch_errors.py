@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import pickle
 
 import pytest
 
@@ -31,16 +32,32 @@ KINDS = [
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_error_of_ours_is_torchs_of_the_same_name_and_text(kind: str):
     ours = getattr(errors, kind)("What happened.", story=("  12:00  joined",))
-    theirs = as_torch_error(ours)
-    assert type(theirs) is getattr(torch_api, kind)
-    assert str(theirs) == str(ours) == "What happened."
+    for both in (as_torch_error(ours), pickle.loads(pickle.dumps(as_torch_error(ours)))):
+        assert type(both).__bases__ == (type(ours), getattr(torch_api, kind))
+        assert (repr(both), both.story) == (repr(ours), ours.story)
+
+
+@pytest.mark.parametrize("kind", [errors.RendezvousGracefulExitError, errors.RendezvousDrainedError])
+def test_torchs_agent_cannot_take_a_failure_for_a_graceful_exit(kind: type):
+    both = as_torch_error(kind("?"), is_failure=True)
+    assert isinstance(both, torch_api.RendezvousClosedError)
+    assert isinstance(both, errors.RendezvousClosedError)
+    assert not isinstance(both, torch_api.RendezvousGracefulExitError)
+    assert isinstance(both, kind) == (kind is errors.RendezvousDrainedError)
+
+
+def test_an_error_is_converted_once():
+    both = as_torch_error(errors.RendezvousClosedError("?"))
+    with pytest.raises(errors.RendezvousError) as seen, torch_errors():
+        raise both
+    assert seen.value is both
 
 
 def test_an_error_that_torch_does_not_know_is_its_base():
     class Strange(errors.RendezvousError):
         pass
 
-    assert type(as_torch_error(Strange("?"))) is torch_api.RendezvousError
+    assert type(as_torch_error(Strange("?"))).__bases__ == (Strange, torch_api.RendezvousError)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -80,7 +80,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
     @property
     def name(self) -> str:
         """The name of the level-1 backend."""
-        return self._register.name
+        return str(self._register.name)
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""

@@ -45,6 +45,9 @@ def open_handler(
 ) -> Handler:
     """Make the handler of a backend from the parameters that a launcher collected. Every plugin's creator calls it.
 
+    It reads the options in :data:`rdzv_core.options.HANDLER_OPTIONS`. :func:`rdzv_core.options.option_table` lists them
+    with their defaults.
+
     Args:
         params: Run, numbers of nodes, local address, and options.
         connect: Gets the values of the backend's options. Returns the backend, and the endpoint of its store, by which
@@ -99,6 +102,9 @@ def create_handler(
     kind: type[DynamicRendezvousHandler] = DynamicRendezvousHandler,
 ) -> DynamicRendezvousHandler:
     """Make a handler over an existing backend, as torch's function of this name does.
+
+    It reads the options in :data:`rdzv_core.options.HANDLER_OPTIONS`. :func:`rdzv_core.options.option_table` lists them
+    with their defaults.
 
     ``backend_options`` replaces the ``options`` of the backend's class; see :func:`open_handler`.
     """

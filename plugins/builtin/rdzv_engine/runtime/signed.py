@@ -51,7 +51,7 @@ class SignedBackend(Unpicklable, CoordinationBackend):
     @property
     def name(self) -> str:
         """The name of the other backend."""
-        return self._backend.name
+        return str(self._backend.name)
 
     @property
     def doubt(self) -> str:

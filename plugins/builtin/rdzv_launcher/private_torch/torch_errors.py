@@ -1,4 +1,4 @@
-"""Converts our errors to torch's, which the agent catches."""
+"""Gives our errors torch's classes too, which the agent catches."""
 
 from __future__ import annotations
 
@@ -6,11 +6,18 @@ import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from types import TracebackType
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
-from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousGracefulExitError, see
+from rdzv_core.errors import (
+    RendezvousClosedError,
+    RendezvousError,
+    RendezvousGracefulExitError,
+    RendezvousVetoError,
+    see,
+)
 from rdzv_core.options import OptionError
 from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.log import log_of
@@ -23,11 +30,29 @@ _LAST_LINE = "rdzv_last_line"
 """The attribute of an exception that ends a failed job."""
 
 
-def as_torch_error(error: RendezvousError) -> Exception:
-    """Return the error in torch's class of the same name, or in that of its nearest base."""
-    name = next(kind.__name__ for kind in type(error).__mro__ if hasattr(torch_api, kind.__name__))
-    counterpart: type[Exception] = getattr(torch_api, name)
-    return counterpart(str(error))
+def as_torch_error(error: RendezvousError, *, is_failure: bool = False) -> Exception:
+    """Return a copy of the error that also has torch's class of the same name, or that of its nearest base.
+
+    With ``is_failure``, it is never a graceful exit for torch, whose agent would swallow that.
+    """
+    kinds: tuple[type[RendezvousError], ...] = (type(error),)
+    if is_failure and isinstance(error, RendezvousGracefulExitError):
+        kinds = (RendezvousClosedError, *kinds) if isinstance(error, RendezvousVetoError) else (RendezvousClosedError,)
+    both = _create(kinds, error.args)
+    vars(both).update(vars(error))
+    return both
+
+
+def _create(kinds: tuple[type[RendezvousError], ...], args: tuple[object, ...]) -> Exception:
+    return Exception.__new__(_with_torchs(kinds), *args)  # a plugin's subclass may have another constructor
+
+
+@cache
+def _with_torchs(kinds: tuple[type[RendezvousError], ...]) -> type[Exception]:
+    """Return a subclass of these classes and of torch's. Python prints it as torch's."""
+    name = next(kind.__name__ for kind in kinds[0].__mro__ if hasattr(torch_api, kind.__name__))
+    members = {"__module__": torch_api.__name__, "__reduce__": lambda self: (_create, (kinds, self.args), vars(self))}
+    return type(name, (*kinds, getattr(torch_api, name)), members)
 
 
 @contextmanager
@@ -36,6 +61,8 @@ def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[No
     try:
         yield
     except RendezvousError as error:
+        if isinstance(error, torch_api.RendezvousError):
+            raise  # already converted
         if error.story:
             logger.debug("The last decisions before an error were:\n%s", "\n".join(error.story))
         outcome, is_replaced = (handler.outcome, handler.options["fail_when_drained"]) if handler else (None, False)
@@ -61,9 +88,7 @@ def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseExce
 
     A library that runs torch's agent always gets torch's error, so that its own process goes on.
     """
-    if status and isinstance(error, RendezvousGracefulExitError):  # torch's agent would swallow it
-        error = RendezvousClosedError(error.message)
-    ending: BaseException = as_torch_error(error)
+    ending: BaseException = as_torch_error(error, is_failure=bool(status))
     if status != 1 and under_the_launcher():
         ending = SystemExit(status)
         if not line:

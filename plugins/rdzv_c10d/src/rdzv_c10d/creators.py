@@ -32,6 +32,9 @@ logger = logging.getLogger("rdzv_core.c10d")
 def create_backend(params: RendezvousParameters) -> tuple[RendezvousBackend, Any]:
     """Create a backend from a launcher's parameters; connects to the store, or hosts it.
 
+    It reads the options in :data:`rdzv_c10d.C10D_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
+
     Returns:
         The backend, and its ``torch.distributed.Store``: a TCPStore or a FileStore.
 
@@ -49,6 +52,9 @@ def create_backend(params: RendezvousParameters) -> tuple[RendezvousBackend, Any
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Create the handler of the backend ``c10d``. It connects at its first rendezvous.
+
+    It reads the options in :data:`rdzv_c10d.C10D_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
 
     Raises:
         ValueError: The endpoint or an option is wrong.

@@ -136,6 +136,9 @@ class StaticTCPRendezvous(RendezvousHandler):
 def create_static_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
     """Create a static handler from a launcher's parameters.
 
+    It reads the options in :data:`rdzv_c10d.options.STATIC_OPTIONS`. :func:`rdzv_core.options.option_table` lists them
+    with their defaults.
+
     Raises:
         ValueError: The endpoint, its port or the rank is missing, or an option is wrong.
     """

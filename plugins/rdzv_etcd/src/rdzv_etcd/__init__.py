@@ -51,10 +51,12 @@ _HOMES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    from rdzv_core.kit.lazy import load
+if not TYPE_CHECKING:  # or type checkers would accept any name
 
-    return load(globals(), name, _HOMES)
+    def __getattr__(name: str) -> Any:
+        from rdzv_core.kit.lazy import load
+
+        return load(globals(), name, _HOMES)
 
 
 def __dir__() -> list[str]:

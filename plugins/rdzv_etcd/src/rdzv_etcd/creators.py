@@ -27,6 +27,9 @@ STORE_PREFIX = "/torch/elastic/store"
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Make the rendezvous handler of ``--rdzv-backend=etcd-v3``; what the registry calls.
 
+    It reads the options in :data:`rdzv_etcd.ETCD_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
+
     Raises:
         ValueError: Endpoint or options are invalid. The message shows no password.
     """
@@ -41,6 +44,9 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
 def create_v2_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Make the rendezvous handler of the backend ``etcd-v2``; under torchrun it is called ``rdzv-etcd-v2``.
 
+    It reads the options in :data:`rdzv_etcd.V2_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
+
     Raises:
         ValueError: Endpoint or options are invalid. The message shows no password.
         RendezvousConnectionError: python-etcd is not installed or does not work.
@@ -50,6 +56,9 @@ def create_v2_handler(params: RendezvousParameters) -> RendezvousHandler:
 
 def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend, EtcdStore]:
     """Make the v2 backend and a store beside it, as torch's function of this name does; opens no connection yet.
+
+    It reads the options in :data:`rdzv_etcd.V2_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
 
     Raises:
         ValueError: Endpoint or options are invalid. The message shows no password.

@@ -79,6 +79,9 @@ class _LegacyBackend(EtcdRendezvousBackend):
 def create_rdzv_handler(params: RendezvousParameters) -> EtcdRendezvousHandler:
     """Create the handler of the backend ``etcd``.
 
+    It reads the options in :data:`rdzv_etcd.LEGACY_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
+
     It accepts torch's options ``timeout``, ``last_call_timeout``, ``etcd_prefix``, ``protocol``, ``cacert``, ``cert``
     and ``key``, and all options of ``etcd-v2``.
 

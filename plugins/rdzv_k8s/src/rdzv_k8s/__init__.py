@@ -18,6 +18,9 @@ __version__ = "0.1.15"
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Create the handler of ``--rdzv-backend=k8s``. Opens no connection yet.
 
+    It reads the options in :data:`rdzv_k8s.options.K8S_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
+
     Raises:
         ValueError: The endpoint, an option or a file of the service account is wrong.
     """

@@ -41,10 +41,12 @@ _HOMES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    from rdzv_core.kit.lazy import load
+if not TYPE_CHECKING:  # or type checkers would accept any name
 
-    return load(globals(), name, _HOMES)
+    def __getattr__(name: str) -> Any:
+        from rdzv_core.kit.lazy import load
+
+        return load(globals(), name, _HOMES)
 
 
 def __dir__() -> list[str]:
@@ -53,6 +55,9 @@ def __dir__() -> list[str]:
 
 def create_backend(params: RendezvousParameters) -> tuple[RedisRendezvousBackend, None]:
     """Make the backend that the parameters of a rendezvous ask for; opens no connection yet.
+
+    It reads the options in :data:`rdzv_redis.REDIS_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
 
     Returns:
         The backend, and None for the store: each round gets a fresh TCPStore of its rank 0.
@@ -70,6 +75,9 @@ def create_backend(params: RendezvousParameters) -> tuple[RedisRendezvousBackend
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Make the rendezvous handler of ``--rdzv-backend=redis``; what the registry calls.
+
+    It reads the options in :data:`rdzv_redis.REDIS_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    :func:`rdzv_core.options.option_table` lists them with their defaults.
 
     Raises:
         ValueError: As :func:`create_backend`.
