@@ -1,33 +1,89 @@
-"""The entry point through which ``RDZV_OVERRIDE`` reaches torch's launchers.
+"""The entry point that puts rdzv-core in front of torch's registry.
 
-torch loads it in every launcher, during its own import. So it stands outside the package, and imports nothing.
+torch loads it in every launcher, during its own import. So it stands outside the package. A job on torch's own backend
+that uses nothing of ours imports nothing more, and no fault of ours may end it.
 """
 
 import os
 import sys
-from functools import partial
+from contextlib import suppress
+from functools import partial, wraps
 from typing import Any, NoReturn
+
+_RENDEZVOUS = "torch.distributed.elastic.rendezvous"
+
+_OPTIONS_OF_TORCH = frozenset(
+    {"timeout", "join_timeout", "last_call_timeout", "close_timeout", "heartbeat_timeout", "heartbeat", "rank"}
+    | {"keep_alive_interval", "keep_alive_max_attempt", "cas_backoff_max_seconds", "is_host", "read_timeout"}
+    | {"store_type", "use_libuv", "etcd_prefix", "protocol", "ca_cert", "cacert", "cert", "key", "ssl_cert"}
+    | {"ssl_cert_key"}
+)
 
 
 def get_handler() -> Any:
-    """Put rdzv-core in front of torch's registry if it may have work. torch also expects a creator of handlers."""
-    api = sys.modules.get("torch.distributed.elastic.rendezvous.api")
-    if api and any(name.startswith("RDZV_") for name in os.environ):  # without the variable, others may need a warning
-        registry = api.rendezvous_handler_registry
-        registry.create_handler = partial(_create_handler, registry, registry.create_handler)
+    """Wrap torch's registry and its parser of endpoints, once. torch also expects a creator of handlers."""
+    with suppress(KeyError, AttributeError):  # torch is not the caller, or has changed
+        registry = sys.modules[f"{_RENDEZVOUS}.api"].rendezvous_handler_registry
+        if getattr(registry.create_handler, "func", None) is not _create_handler:
+            # Another package may have wrapped the method on the object, or may later replace it in the class.
+            theirs = vars(registry).get(
+                "create_handler", lambda params: type(registry).create_handler(registry, params)
+            )
+            registry.create_handler = partial(_create_handler, registry, theirs)
+            utils: Any = sys.modules[f"{_RENDEZVOUS}.utils"]
+            utils.parse_rendezvous_endpoint = _with_advice(utils.parse_rendezvous_endpoint)
     return _refuse
 
 
 def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
-    if params.backend not in ("c10d", "static") and not os.environ.get("RDZV_OVERRIDE"):
+    creators = getattr(registry, "_registry", None)
+    is_torchs = _is_torchs(creators, params.backend)
+    if os.environ.get("RDZV_OVERRIDE"):
+        is_own = params.backend in ("c10d", "static") and not is_torchs
+        if handler := _entry().create_handler_with_override(params, is_torchs=not is_own):
+            return handler
+    with suppress(Exception):
+        keys = params.config.keys() - _OPTIONS_OF_TORCH
+        if is_torchs and (keys or any(name.startswith("RDZV_") for name in os.environ)):
+            _entry().warn_of_ignored(params.backend, keys)
+    try:
         return create_theirs(params)
-    import rdzv_core  # noqa: F401 - in an older editable install, it finds the launcher
-    from rdzv_launcher.entry import create_handler_with_override
+    except Exception as error:
+        if is_torchs and params.backend.startswith("etcd"):
+            with suppress(Exception):
+                _entry().advise_on_failure(error, params.backend)
+        if creators is None or params.backend in creators or not isinstance(error, ValueError):
+            raise
+    return _entry().create_handler_by_name(params, known=creators)
 
-    creator = getattr(registry, "_registry", {}).get(params.backend)
+
+def _is_torchs(creators: Any, backend: str) -> bool:
+    """A launcher may have registered its own creator under one of torch's names."""
+    creator = (creators or {}).get(backend)
     module = getattr(getattr(creator, "func", creator), "__module__", None) or "torch."
-    is_torchs = module.startswith("torch.") or params.backend not in ("c10d", "static")
-    return create_handler_with_override(params, is_torchs=is_torchs) or create_theirs(params)
+    return backend in ("c10d", "static", "etcd", "etcd-v2") and module.startswith("torch.")
+
+
+def _with_advice(parse: Any) -> Any:
+    """Without ``--rdzv-backend``, torchrun refuses a URL before it asks any registry."""
+
+    @wraps(parse)
+    def parse_rendezvous_endpoint(endpoint: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return parse(endpoint, *args, **kwargs)
+        except ValueError as error:
+            with suppress(Exception):
+                _entry().advise_on_endpoint(error, endpoint)
+            raise
+
+    return parse_rendezvous_endpoint
+
+
+def _entry() -> Any:
+    import rdzv_core  # noqa: F401 - in an older editable install, it finds the launcher
+    from rdzv_launcher import entry
+
+    return entry
 
 
 def _refuse(params: Any) -> NoReturn:

@@ -16,6 +16,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
+from rdzv_core._old.names import restore_fields
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -311,6 +312,8 @@ class RendezvousInfo(_InfoBase):
     """The number of nodes in the round."""
     bootstrap_store_info: RendezvousStoreInfo | None
 
+    __setstate__ = restore_fields
+
     def __init__(
         self, store: Any, rank: int, world_size: int, bootstrap_store_info: RendezvousStoreInfo | None
     ) -> None:
@@ -322,7 +325,7 @@ class RendezvousInfo(_InfoBase):
 
 
 def _stored_as(name: str) -> property:
-    """Only a subclass that is a dataclass reaches the setter, in its constructor."""
+    """The class is frozen, so only pickle and the constructor of a derived dataclass reach the setter."""
     return property(lambda self: getattr(self, name), lambda self, value: vars(self).update({name: value}))
 
 
@@ -469,6 +472,8 @@ class RendezvousTimeout:
     heartbeat: timedelta = timedelta(seconds=5)
     """For :meth:`RendezvousHandler.is_closed`."""
 
+    __setstate__ = restore_fields
+
     if TYPE_CHECKING:
 
         def __init__(
@@ -500,3 +505,5 @@ class RendezvousSettings:
     """How often a node sends a keep-alive."""
     keep_alive_max_attempt: int
     """How many keep-alives in a row a node must miss to count as dead."""
+
+    __setstate__ = restore_fields

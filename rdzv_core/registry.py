@@ -6,12 +6,14 @@ A registered backend replaces an installed one of the same name, so that a test 
 from __future__ import annotations
 
 import difflib
+from collections.abc import Collection
 from contextlib import suppress
 
 from rdzv_core.api import RendezvousHandler, RendezvousHandlerCreator, RendezvousParameters
 from rdzv_core.discovery import BACKENDS, SCHEMES, TORCHRUN, Discovery, PluginError
 from rdzv_core.discovery.compat import EXTRAS
 from rdzv_core.discovery.extras import Installation
+from rdzv_core.discovery.offers import CORE_ENTRY
 from rdzv_core.hooks.manager import Hooks, declared_options
 from rdzv_core.options.plugins import declare
 from rdzv_core.text import show
@@ -22,9 +24,6 @@ __all__ = [
     "get_rendezvous_handler",
     "rendezvous_handler_registry",
 ]
-
-_NO_BACKEND = "rdzv-override"
-"""The core's own entry point for torchrun."""
 
 
 class RendezvousHandlerRegistry:
@@ -47,6 +46,8 @@ class RendezvousHandlerRegistry:
 
     def register(self, backend: str, creator: RendezvousHandlerCreator) -> None:
         """Register the creator of a backend's handlers. Registering it again is not an error.
+
+        torch's launchers ask ``rendezvous_handler_registry`` for each name that torch's own registry lacks.
 
         Raises:
             ValueError: The name is empty, or has another creator.
@@ -104,16 +105,16 @@ class RendezvousHandlerRegistry:
         ours = self._discovery.offers(BACKENDS)
         known = {offer.distribution for offer in ours}
         others = (offer for offer in self._discovery.offers(TORCHRUN) if offer.distribution not in known)
-        return {offer.name for offer in (*ours, *others)} - {_NO_BACKEND}
+        return {offer.name for offer in (*ours, *others)} - {CORE_ENTRY}
 
-    def _creator(self, backend: str) -> RendezvousHandlerCreator:
+    def _creator(self, backend: str, others: Collection[str] = ()) -> RendezvousHandlerCreator:
         creator = self._creators.get(backend)
         if creator is not None:
             return creator
         if backend not in self._installed():
             self._discovery.refresh()
         if backend not in self._installed():
-            raise PluginError(self._unknown(backend))
+            raise PluginError(self._unknown(backend, others))
         group = BACKENDS if self._discovery.offers(BACKENDS, backend) else TORCHRUN
         found = self._discovery.load(group, backend)
         if not callable(found):
@@ -128,19 +129,24 @@ class RendezvousHandlerRegistry:
                 self._creator(name)
         return tuple(str(error) for group in (BACKENDS, TORCHRUN) for error in self._discovery.failures(group))
 
-    def _unknown(self, backend: str) -> str:
-        names, core = self.names(), Installation.read()
+    def _unknown(self, backend: str, others: Collection[str]) -> str:
+        names, core = sorted({*self.names(), *others} - {CORE_ENTRY}), Installation.read()
         said = [f"There is no backend named {show(backend)}. Installed: {', '.join(names) or 'none'}."]
         hint = core.hint(backend)
         if not hint and (near := difflib.get_close_matches(backend.lower(), {*names, *core.plugins} - {backend}, n=1)):
             said.append(f"Did you mean '{near[0]}'?")
-            hint = core.hint(near[0])
+            hint = "" if near[0] in others else core.hint(near[0])
         said += [f"Broken plugin: {sentence}" for sentence in self._broken()]
         return " ".join([*said, hint]).strip()
 
 
 rendezvous_handler_registry = RendezvousHandlerRegistry(hooks=Hooks())
 """The registry of this process."""
+
+
+def require_backend(backend: str, others: Collection[str]) -> None:
+    """Raise ``PluginError`` unless this process can load the backend. Its text also offers the names in ``others``."""
+    rendezvous_handler_registry._creator(backend, others)
 
 
 def get_rendezvous_handler(params: RendezvousParameters) -> RendezvousHandler:

@@ -3,7 +3,8 @@
     python -m benchmarks.overhead.imports [--runs 10] [--json]
 
 torch loads every plugin of the group ``torchrun.handlers`` when its rendezvous package is imported. "Without" is the
-same environment with our entry points hidden from that one import.
+same environment with our entry points hidden from that one import. Both then create torchrun's default handler, which
+opens no socket yet.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ TORCHS = """
 import time, torch.distributed, torch.distributed.elastic.utils
 {before}
 began = time.perf_counter()
-import torch.distributed.elastic.rendezvous
+from torch.distributed.elastic.rendezvous import RendezvousParameters, registry
+registry.get_rendezvous_handler(RendezvousParameters("static", "localhost:29500", "job", 1, 1, rank=0, timeout=900))
 print(time.perf_counter() - began)
 """
 OURS = """

@@ -51,6 +51,8 @@ def name_for_torchrun(backend: str, plugins: Discovery) -> str:
     for name in (backend, f"rdzv-{backend}", *versions):
         if name in installed:
             return name
+    if backend in plugins.names("rdzv_core.backends") and backend != "static":  # that one would be torch's
+        return backend
     raise DemoError(f"no plugin offers '{backend}' to torchrun. Installed: {', '.join(installed) or 'nothing'}.")
 
 

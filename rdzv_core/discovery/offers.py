@@ -19,6 +19,11 @@ HOOKS = "rdzv_core.hooks"
 TORCHRUN = "torchrun.handlers"
 """torch's entry points of backends: functions that return a function that creates a handler."""
 
+CORE_ENTRY = "rdzv-override"
+"""The core's own entry point for torchrun. It is no backend."""
+IN_PLACE_OF = {"c10d": "rdzv-c10d", "etcd": "etcd-v3", "etcd-v2": "rdzv-etcd-v2"}  # names of torch
+"""torchrun keeps these names for torch's own backends. Each has the ``--rdzv-backend`` that selects ours instead."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:

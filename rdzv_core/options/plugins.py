@@ -6,12 +6,13 @@ so the registry declares their options around the call.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 
 from rdzv_core._old.options import BEFORE_BACKENDS
+from rdzv_core.discovery.extras import Installation
 from rdzv_core.options.option import Option
 
 WARM_WORKERS = Option(
@@ -22,6 +23,10 @@ WARM_WORKERS = Option(
     sentence="An option of the plugin `warm`. Without that plugin, a launcher refuses it.",
 )
 """Earlier releases had it in the core. It stands in if its plugin is missing, or is too old to declare it."""
+
+_HEALTH = "command memory shm disk disk_path folders gpus nvlinks pairs pair_factor timeout retry_timeout"
+PLUGIN_OF = {WARM_WORKERS.name: "warm"} | {f"health_{name}": "health" for name in _HEALTH.split()}
+"""The options of this project's hook plugins, each with its extra. A missing plugin cannot declare them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +53,15 @@ def declare(options: Sequence[Option], *, unneeded: Sequence[Option] = ()) -> It
         yield declared.left_out
     finally:
         _declared.reset(token)
+
+
+def describe_missing_plugins(names: Iterable[str]) -> list[str]:
+    """Return a sentence for each of these options or variables whose plugin is not installed."""
+    return [
+        f"{name} needs the plugin '{plugin}', which is not installed. {hint}"
+        for name in names
+        if (plugin := PLUGIN_OF.get(name.removeprefix("RDZV_").lower())) and (hint := Installation.read().hint(plugin))
+    ]
 
 
 def is_needed(option: Option) -> bool:

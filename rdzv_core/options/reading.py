@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rdzv_core.options.option import Derived, Option, environment_name
-from rdzv_core.options.plugins import add_to, hide, is_needed, is_of_core
+from rdzv_core.options.plugins import PLUGIN_OF, add_to, describe_missing_plugins, hide, is_needed, is_of_core
 from rdzv_core.text import clean, clean_secret, decode_percent, show
 
 OF_TORCHS_BACKENDS = frozenset(
@@ -143,6 +143,9 @@ def read_options(
     unknown = [key for key in given if key not in names]
     problems = [_unknown(key, names) for key in unknown if key not in OF_TORCHS_BACKENDS]
     warnings = _misspelt(environment, names)
+    if "join_timeout" in names:  # the options of hook plugins come with the handler's
+        undeclared = (environment_name(name) for name in PLUGIN_OF if name not in names)
+        warnings += describe_missing_plugins(name for name in undeclared if name in environment)
     ignored = [key for key in unknown if key in OF_TORCHS_BACKENDS and given[key] is not False]
     warnings += [f"This backend ignores the option '{key}'." for key in ignored]
     values: dict[str, Any] = {}
@@ -222,6 +225,8 @@ def _names(options: Sequence[Option]) -> dict[str, Option]:
 
 
 def _unknown(key: str, names: Mapping[str, Option]) -> str:
+    if missing := describe_missing_plugins([key]):
+        return missing[0]
     near = difflib.get_close_matches(key.lower(), names, n=1)
     guess = f" Did you mean '{near[0]}'?" if near else ""
     return f"There is no option {show(key)}.{guess} The options are: {', '.join(sorted(names))}."

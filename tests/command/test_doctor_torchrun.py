@@ -35,7 +35,7 @@ def put_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return put
 
 
-@pytest.mark.parametrize(("backend", "name"), [("folder", "folder"), ("c10d", "rdzv-c10d")])
+@pytest.mark.parametrize(("backend", "name"), [("folder", "folder"), ("c10d", "rdzv-c10d"), ("one-entry", "one-entry")])
 def test_the_torchrun_of_this_python_is_not_started(put_on_path, backend, name):
     put_on_path(f"#!{sys.executable}\nfrom torch.distributed.run import main\n")
     (found,) = torchrun.check_torchrun(backend)
@@ -48,6 +48,12 @@ def test_a_wrapper_is_asked_whatever_the_variables_of_the_job_say(put_on_path, m
     put_on_path(f'#!/bin/sh\nexec {WORKS} "$@"\n')
     monkeypatch.setenv("PET_STANDALONE", "1")
     assert [found.level for found in torchrun.check_torchrun("folder")] == ["ok"]
+    assert [found.level for found in torchrun.check_torchrun("missing-there")] == ["failure"]
+
+
+def test_a_name_that_torch_keeps_is_no_success():
+    (found,) = torchrun.check_torchrun("etcd")
+    assert (found.level, found.advice) == ("warning", "Use --rdzv-backend=etcd-v3.")
 
 
 @pytest.mark.slow

@@ -69,6 +69,12 @@ def test_a_missing_part_is_named_and_no_worker_starts(alone, tmp_path, words, va
     assert not (tmp_path / "started").exists()
 
 
+@pytest.mark.needs_torch
+def test_a_job_on_torchs_own_backend_does_not_need_them(alone, tmp_path):
+    run(alone[1], *TORCHRUN.format("--standalone --rdzv-conf=theirs=1").split(), cwd=tmp_path, RDZV_ID="theirs")
+    assert (tmp_path / "started").exists()
+
+
 @pytest.mark.needs_history
 @pytest.mark.needs_torch
 def test_an_editable_install_of_one_package_works_after_git_pull(tmp_path):

@@ -67,8 +67,6 @@ def test_the_variable_takes_the_endpoints_of_the_command(value, backend, endpoin
         (typed(), {**NAMED, "TORCHELASTIC_RUN_ID": "mine", "LOCAL_RANK": "0"}, ""),
         *((typed(), {**NAMED, "RDZV_OVERRIDE": off}, "") for off in ("0", "false", "OFF")),
         (typed(), {"RDZV_ID": "theirs", "RDZV_BACKEND": "c10d", "RDZV_ENDPOINT": "theirs:1"}, ""),
-        (typed(), {"RDZV_HANG_TIMEOUT": "5m", "RDZV_RUN_ID": "x"}, "RDZV_HANG_TIMEOUT, RDZV_RUN_ID: no effect without"),
-        (typed(), {"RDZV_OVERIDE": "c10d"}, "RDZV_OVERIDE is not read; did you mean RDZV_OVERRIDE?"),
         (typed(nodes=(1, 1)), {**NAMED, "RDZV_NNODES": "1:4"}, "this job has one node"),
         (typed("etcd-v2"), NAMED, "asks for the backend 'etcd-v2'"),
     ],
@@ -200,6 +198,18 @@ def test_one_node_with_an_option_gets_a_store_of_its_own(variable):
     first, second = (read_override(typed(nodes=(1, 1)), {**NAMED, variable: "1"}) for _ in range(2))
     assert (first.parameters.backend, first.parameters.endpoint, first.run_id) == ("c10d", "localhost:0", "none")
     assert first.parameters.run_id != second.parameters.run_id
+
+
+def test_one_node_may_have_its_option_in_the_command():
+    override = read_override(typed(nodes=(1, 1), hang_timeout="5m"), NAMED)
+    assert override.parameters.config == {"hang_timeout": "5m"}
+    assert override.summary.endswith("for hang_timeout.")
+    assert read_override(typed(nodes=(1, 1), join_timeout="60", timeout=900), NAMED) is None
+
+
+def test_a_misspelled_companion_is_named(caplog):
+    read_override(typed(), {**NAMED, "RDZV_MAX_RESTART": "3"})
+    assert "did you mean RDZV_MAX_RESTARTS?" in caplog.text
 
 
 def test_a_launcher_keeps_a_c10d_of_its_own(caplog):

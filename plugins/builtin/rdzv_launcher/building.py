@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from collections.abc import Collection
 from copy import copy
 from functools import partial
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 from rdzv_core.api import Observers, RendezvousHandler, RendezvousParameters
 from rdzv_core.discovery.extras import name_release
 from rdzv_core.options import OptionError
-from rdzv_core.registry import rendezvous_handler_registry
+from rdzv_core.registry import rendezvous_handler_registry, require_backend
 from rdzv_core.text import clean
 from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.launch import arguments
@@ -48,6 +49,18 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
         logger.debug("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
     warn_of_unused_variables(os.environ)
     return handler
+
+
+def build_by_name(params: Any, known: Collection[str]) -> Any:
+    """See :func:`rdzv_launcher.entry.create_handler_by_name`."""
+    from rdzv_launcher.custom_handler import CustomHandler
+    from rdzv_launcher.private_torch.torch_errors import print_errors_without_trace
+
+    _make_log_visible()
+    print_errors_without_trace()
+    require_backend(params.backend, known)  # before the other arguments are checked: rdzv doctor relies on that
+    handler = build_handler(params, params.backend, params.backend)
+    return CustomHandler(handler) if isinstance(handler, RendezvousHandler) else handler
 
 
 def build_replacement(params: Any, *, is_torchs: bool) -> Any:
@@ -145,6 +158,12 @@ def _log_override(override: Override, handler: DynamicRendezvousHandler) -> None
     if sentences:
         logger.info("%s", " ".join(sentences))
     log_of(handler).shows_joining = not override.is_single_node
+
+
+def warn(text: str) -> None:
+    """Log a warning in a launcher that has no handler of ours."""
+    _make_log_visible()
+    logger.warning("%s", text)
 
 
 def _make_log_visible() -> None:

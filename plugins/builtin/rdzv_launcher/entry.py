@@ -1,9 +1,10 @@
-"""Creates the handler for a ``torchrun.handlers`` entry point."""
+"""What the entry points in ``torchrun.handlers`` call. Each function imports only what it needs."""
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+import os
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -11,7 +12,7 @@ __all__ = ["create_handler_for_torchrun"]
 
 
 def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None = None) -> Any:
-    """Create the handler for torchrun.
+    """Create the handler for an entry point in ``torchrun.handlers``. A backend needs one only for a second name.
 
     Args:
         params: torch's ``RendezvousParameters``.
@@ -34,6 +35,38 @@ def create_handler_with_override(params: Any, *, is_torchs: bool = True) -> Any:
         from rdzv_launcher.building import build_replacement
 
         return build_replacement(params, is_torchs=is_torchs)
+
+
+def create_handler_by_name(params: Any, known: Collection[str]) -> Any:
+    """Create the handler for a name that is not among those ``known`` to torch's registry."""
+    with _without_garbage_collection():
+        from rdzv_launcher.building import build_by_name
+
+        return build_by_name(params, known)
+
+
+def warn_of_ignored(backend: str, keys: Collection[str]) -> None:
+    """Warn if torch's ``backend`` gets options or variables that are meant for rdzv-core."""
+    from rdzv_launcher.launch.ignored import describe_ignored
+
+    for warning in describe_ignored(backend, keys, os.environ):
+        from rdzv_launcher.building import warn
+
+        warn(warning)
+
+
+def advise_on_failure(error: Exception, backend: str) -> None:
+    """Add our remedy, if there is one, to an error of torch's ``backend``."""
+    from rdzv_launcher.launch import advice
+
+    advice.on_failure(error, backend)
+
+
+def advise_on_endpoint(error: ValueError, endpoint: str) -> None:
+    """Add the name of the endpoint's backend, if it has one, to an error of torch's parser."""
+    from rdzv_launcher.launch import advice
+
+    advice.on_endpoint(error, endpoint)
 
 
 @contextmanager

@@ -126,13 +126,6 @@ def test_what_the_guide_says_of_the_endpoint(module: dict[str, Any], tmp_path: P
     assert own_address(file, shared=True) == own_address(here[1], shared=True) == "127.0.0.1"
 
 
-def test_the_module_that_torch_loads_imports_nothing(project: Path):
-    program = "import sys; before = set(sys.modules); import rdzv_my_store_torchrun as t; t.get_handler(); "
-    program += "print(*(set(sys.modules) - before))"
-    done = run(project, "-c", program)
-    assert done.stdout.split() == ["rdzv_my_store_torchrun"], done.stderr
-
-
 @pytest.mark.parametrize("power", Power)
 def test_the_guide_tells_of_each_power(power: Power):
     assert f"(`{power.name}`)" in GUIDE

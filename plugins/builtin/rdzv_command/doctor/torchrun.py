@@ -17,6 +17,7 @@ from typing import Any
 
 from rdzv_core.backend import Finding
 from rdzv_core.discovery import TORCHRUN, Discovery
+from rdzv_core.discovery.offers import CORE_ENTRY, IN_PLACE_OF
 from rdzv_core.errors import see
 
 CHECK = "torchrun"
@@ -43,12 +44,12 @@ class Answer:
 def check_torchrun(backend: str) -> Iterator[Finding]:
     """Fail if torchrun would refuse the backend, and warn if that is unknown."""
     offered = Discovery().names(TORCHRUN)
-    name = next((name for name in (f"rdzv-{backend}", backend) if name in offered), None)
-    if name is None:
-        text = f"The backend '{backend}' has no entry point in {TORCHRUN}, so torchrun cannot load it."
-        yield Finding(level="warning", check=CHECK, text=text, advice="Use it from Python, or choose another backend.")
+    name = next((name for name in (f"rdzv-{backend}", backend) if name in offered), backend)
+    if name in IN_PLACE_OF:
+        text = f"With --rdzv-backend={name}, torchrun uses torch's own backend and not this one."
+        yield Finding(level="warning", check=CHECK, text=text, advice=f"Use --rdzv-backend={IN_PLACE_OF[name]}.")
         return
-    here, path = _is_registered_here(name), shutil.which("torchrun")
+    here, path = _is_registered_here(name if name in offered else CORE_ENTRY), shutil.which("torchrun")
     is_foreign = path is not None and (here is None or not _runs_in_this_python(path))
     answer = _ask(path, name) if path and is_foreign else Answer(knows=here if path else None)
     if here is False:
@@ -145,7 +146,7 @@ def _ask(path: str, name: str) -> Answer:
 def _read_answer(output: str, name: str, status: int) -> Answer:
     if f"{OVERLONG_ID} characters" in output:
         return Answer(knows=True)
-    if f"backend '{name}' is not registered" in output:
+    if f"backend '{name}' is not registered" in output or f"no backend named '{name}'" in output:
         return Answer(knows=False)
     last_line = output.strip().rpartition("\n")[2][:200]
     return Answer(knows=None, trouble=f"it exited with {status}" + (f", and said: {last_line}" if last_line else "."))

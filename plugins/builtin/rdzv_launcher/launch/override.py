@@ -16,6 +16,7 @@ from typing import Any
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.endpoint import mask_endpoint
 from rdzv_core.options import HANDLER_OPTIONS, OptionError, environment_name
+from rdzv_core.options.plugins import describe_missing_plugins
 from rdzv_core.options.reading import OF_TORCHS_BACKENDS
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean, is_on, read_duration, show, unexpanded
@@ -25,22 +26,21 @@ from rdzv_launcher.launch.job_identity import typed_job
 from rdzv_launcher.launch.master import Master, means_this_machine
 from rdzv_launcher.launch.schedulers import qualified, read_job_id
 from rdzv_launcher.launch.variables import (
+    DYNAMIC,
     MAX_RESTARTS,
     NNODES,
     OFF,
     OVERRIDE,
     RUN_ID,
+    STATIC,
     all_options,
+    describe_misspelt,
     protections,
     read_variables,
-    warn_of_misspelt,
-    warn_without_override,
 )
 from rdzv_launcher.private_torch import agent, assumptions
 
 logger = logging.getLogger("rdzv_core.torchrun")
-
-DYNAMIC, STATIC = "c10d", "static"  # names of torch
 
 _OF_TORCHS_STORE = frozenset({"is_host", "read_timeout", "store_type", "use_libuv"})
 """These options describe the store at the typed endpoint, so they go when that is replaced."""
@@ -128,18 +128,17 @@ def read_override(params: Any, environ: Mapping[str, str], *, is_torchs: bool = 
         OptionError: A variable cannot work.
     """
     variables, is_replaceable = read_variables(environ), params.backend in (DYNAMIC, STATIC)
-    warn_of_misspelt(variables)
-    if OVERRIDE not in variables and is_replaceable:
-        warn_without_override(variables)
     if variables.get(OVERRIDE, OFF[0]).lower() in OFF:
         return None
+    for warning in describe_misspelt(variables):
+        logger.warning("%s", warning)
     if not (is_replaceable and is_torchs):
         which = "the backend" if is_torchs else "its own backend"
         logger.info("%s is not used: the launcher asks for %s '%s'.", OVERRIDE, which, params.backend)
         return None
     if params.max_nodes > 1 and not (params.min_nodes == 1 and agent.is_standalone()):
         return _for_several_nodes(params, variables)
-    if protections(variables):
+    if protections(variables, params.config):
         return _for_one_node(params, variables)
     logger.info("%s is not used: this job has one node, and no option such as RDZV_HANG_TIMEOUT.", OVERRIDE)
     return None
@@ -191,7 +190,7 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
         watches_master=not clean(params.endpoint).endswith(":0") and _may_be_master(params, master),
         job=Job(),
         may_share_id=False,
-        summary=f"{_replaces(params)} {backend} {where}, for {', '.join(protections(variables))}.",
+        summary=f"{_replaces(params)} {backend} {where}, for {', '.join(protections(variables, params.config))}.",
     )
 
 
@@ -288,6 +287,8 @@ def _choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: 
     known |= _OF_TORCHS_STORE if has_own_store else set()
     if unknown := sorted(params.config.keys() - known - _OF_TORCHS_STORE - OF_TORCHS_BACKENDS):
         logger.warning("These options of --rdzv-conf are ignored, as they are by torch: %s.", ", ".join(unknown))
+    for warning in describe_missing_plugins(unknown):
+        logger.warning("%s", warning)
     config = {name: value for name, value in params.config.items() if name in known}
 
     placement = variables.get("RDZV_PLACEMENT") or config.get("placement") or "hint"

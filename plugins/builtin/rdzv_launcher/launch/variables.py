@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import difflib
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from rdzv_core.hooks.manager import declared_options
 from rdzv_core.options import HANDLER_OPTIONS, Option, environment_name
+from rdzv_core.options.plugins import PLUGIN_OF
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean
 
@@ -16,6 +17,9 @@ logger = logging.getLogger("rdzv_core.torchrun")
 OVERRIDE, RUN_ID, NNODES, MAX_RESTARTS = "RDZV_OVERRIDE", "RDZV_RUN_ID", "RDZV_NNODES", "RDZV_MAX_RESTARTS"
 COMPANIONS = {RUN_ID: "--rdzv-id", NNODES: "--nnodes", MAX_RESTARTS: "--max-restarts"}
 """Each with the option of torchrun that it replaces."""
+
+DYNAMIC, STATIC = "c10d", "static"  # names of torch
+"""The backends that ``RDZV_OVERRIDE`` replaces."""
 
 OFF = ("0", "false", "off", "no")
 
@@ -32,31 +36,28 @@ def all_options() -> tuple[Option, ...]:
     return (*HANDLER_OPTIONS, *declared_options(registry.hooks))
 
 
-def protections(variables: Mapping[str, str]) -> list[str]:
-    """Return the variables that ask for something that torch does not do for a job of one node."""
-    plugins = declared_options(registry.hooks)
+def protecting_options(of_plugins: Iterable[Option]) -> set[str]:
+    """Return the names of the options that ask for something that torch does not do for a job of one node."""
     options = [option for option in HANDLER_OPTIONS if option.needs_launcher or option.name in _OF_LEADERS]
-    names = {environment_name(name) for option in (*options, *plugins) for name in (option.name, *option.aliases)}
-    return sorted(variables.keys() & {MAX_RESTARTS, *names})
+    return {*PLUGIN_OF, *(name for option in (*options, *of_plugins) for name in (option.name, *option.aliases))}
+
+
+def protections(variables: Mapping[str, str], config: Mapping[str, object]) -> list[str]:
+    """Return the variables and the keys of ``--rdzv-conf`` that ask for such a thing."""
+    names = protecting_options(declared_options(registry.hooks))
+    return sorted((variables.keys() & {MAX_RESTARTS, *map(environment_name, names)}) | (config.keys() & names))
 
 
 _OF_LEADERS = ("drain_bad_nodes", "max_rounds_without_progress")
 
 
-def warn_of_misspelt(variables: Mapping[str, str]) -> None:
-    """The handler does this for its options."""
+def describe_misspelt(variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each. The handler does this for its options."""
     known = [OVERRIDE, *COMPANIONS]
     for name in variables:
         near = difflib.get_close_matches(name, known, n=1, cutoff=0.87) if name.startswith("RDZV_") else []
         if near and name not in known:
-            logger.warning("The environment variable %s is not read; did you mean %s?", name, near[0])
-
-
-def warn_without_override(variables: Mapping[str, str]) -> None:
-    """For a launcher that keeps torch's rendezvous."""
-    if unused := sorted({*protections(variables), *(variables.keys() & COMPANIONS)}):
-        text = "%s: no effect without %s. This job runs on torch's own rendezvous. See docs/launchers.md."
-        logger.warning(text, ", ".join(unused), OVERRIDE)
+            yield f"The environment variable {name} is not read; did you mean {near[0]}?"
 
 
 def warn_of_unused_variables(environ: Mapping[str, str]) -> None:

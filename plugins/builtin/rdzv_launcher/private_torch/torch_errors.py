@@ -11,6 +11,7 @@ from types import TracebackType
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
+from rdzv_core.discovery import PluginError
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousError,
@@ -119,6 +120,7 @@ def print_errors_without_trace() -> None:
 def _print_error(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     line = getattr(error, _LAST_LINE, "")
     is_ours = isinstance(error, torch_api.RendezvousError | OptionError)
+    is_ours |= isinstance(error, PluginError) and error.__cause__ is None  # a failed import keeps its trace
     if is_ours:
         error, trace = error.with_traceback(None), None
         error.__cause__ = error.__context__ = None
