@@ -148,7 +148,7 @@ def test_the_surface_is_as_recorded():
 def typed() -> dict[str, str]:
     """The module of each name, as type checkers see it."""
     tree = ast.parse((ROOT / "rdzv_core" / "__init__.py").read_text())
-    (guarded,) = [node for node in tree.body if isinstance(node, ast.If)]
+    guarded = next(node for node in tree.body if isinstance(node, ast.If))
     return {
         alias.name: node.module for node in guarded.body if isinstance(node, ast.ImportFrom) for alias in node.names
     }
