@@ -8,11 +8,10 @@ import shlex
 import subprocess
 import sys
 import zipfile
-from pathlib import Path
 
 import pytest
 
-from tests.compat.releases import SITE, make_environment
+from tests.compat.releases import make_plain_environment
 from tests.dist.outside import ROOT, run
 from tests.dist.test_built_in import copy_tree
 from tests.repo.test_texts import PLUGINS, project
@@ -28,11 +27,6 @@ sys.path.append({str(ROOT / "plugins")!r})
 import pip_extras
 pip_extras.prepare_metadata_for_build_wheel(".")
 """
-
-
-def with_libraries_only(folder: Path) -> Path:
-    """Return a Python that has the libraries of the tests, and nothing of this project."""
-    return make_environment(folder, [path for path in SITE.iterdir() if "rdzv" not in path.name])
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -72,7 +66,7 @@ def test_a_plugin_gets_its_folder_unless_the_user_gives_another_source(tmp_path,
 def pip(request, tmp_path):
     """Runs pip in a download whose path has a blank."""
     copy_tree(tree := tmp_path / "a download")
-    python, program = with_libraries_only(tmp_path), ["-m", "pip"]
+    python, program = make_plain_environment(tmp_path), ["-m", "pip"]
     if request.param.startswith("pip"):
         run(sys.executable, "-m", "pip", "install", "--target", tmp_path / "other", request.param)
         program = [tmp_path / "other/pip/__pip-runner__.py"]

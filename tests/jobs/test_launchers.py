@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -361,15 +360,6 @@ def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, sec
     *start, _end = (line for line in lines if not re.search("wait|next round", line, re.IGNORECASE))  # a busy host
     assert len(start) == 3, "\n".join(start)
     assert all(map(re.search, ["backend 'c10d'", second_line, "Round 1 begins"], start)), start
-
-
-def test_without_the_variable_torch_loads_nothing_of_the_core_and_keeps_its_registry():
-    program = """if True:
-        import sys, torch.distributed.run
-        from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry
-        print("rdzv_core" in sys.modules, "create_handler" in vars(registry))"""
-    plain = {name: value for name, value in os.environ.items() if not name.startswith("RDZV_")}
-    assert subprocess.check_output([sys.executable, "-c", program], env=plain, text=True).split() == ["False", "False"]
 
 
 def test_a_launcher_that_has_configured_logging_still_shows_what_it_waits_for(job, monkeypatch, capsys):

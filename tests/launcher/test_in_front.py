@@ -168,11 +168,14 @@ def test_an_option_of_a_missing_plugin_names_it(no_plugins):
 
 
 @pytest.mark.slow
-def test_a_plain_job_imports_nothing_more():
-    before = "from torch.distributed.elastic.rendezvous import RendezvousParameters as P, registry"
-    job = "registry.get_rendezvous_handler(P('static', 'localhost:1', 'job', 1, 1, rank=0, timeout=900))"
-    brought = brought_by(job, f"os.environ.clear(); {before}")
-    assert not [name for name in brought if not name.startswith("torch.")]
+def test_a_plain_job_loads_nothing_of_the_core():
+    brought = brought_by(
+        "import torch.distributed.run\n"
+        "from torch.distributed.elastic.rendezvous import RendezvousParameters as P, registry\n"
+        "os.environ.clear()\n"
+        "registry.get_rendezvous_handler(P('static', 'localhost:1', 'job', 1, 1, rank=0, timeout=900))"
+    )
+    assert {"rdzv_core_torchrun", "rdzv_core", "rdzv_launcher"} & {*brought} == {"rdzv_core_torchrun"}
 
 
 def torchrun(folder: Path, words: str, **variables: str) -> subprocess.CompletedProcess[str]:

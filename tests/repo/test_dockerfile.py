@@ -9,8 +9,8 @@ import sysconfig
 
 import pytest
 
+from tests.compat.releases import make_plain_environment
 from tests.dist.outside import ROOT, run
-from tests.dist.test_extras import with_libraries_only
 
 LOAD = """
 import sys
@@ -36,7 +36,7 @@ def test_every_entry_point_loads_from_what_the_dockerfile_copies(tmp_path):
             else:
                 shutil.copy(source, folder)
     (project,) = re.findall(r'^RUN pip install .*? "(/src.*)"', text, flags=re.MULTILINE)
-    python = with_libraries_only(tmp_path)
+    python = make_plain_environment(tmp_path)
     run(
         python,
         "-m",
