@@ -89,8 +89,25 @@ def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, pack
 
     steps = [line["step"] for line in staying.progress("step")]
     assert steps == list(range(1, len(steps) + 1))
+    resumed = [line for line in staying.progress() if line["at"] > staying.progress("begun")[-1]["at"]]
+    assert resumed[0]["event"] == ("step" if steps_in(leaving, 0) % 5 else "evaluation")
     assert leaving.progress("saved")[-1]["step"] == steps_in(leaving, 0)
     assert job.statuses("b") == {"b": 143}
+
+
+@pytest.mark.parametrize(
+    "release", ["today", pytest.param("0.1.14", marks=[pytest.mark.exhaustive, pytest.mark.needs_history])]
+)
+@pytest.mark.parametrize("package", ["lightning", "transformers"])
+def test_the_workers_make_up_for_an_evaluation_only_if_all_of_them_can(train, package, release):
+    job = train(package, ["endless evaluation"], ["endless evaluation", release], ["endless evaluation"])
+    job.wait(lambda: job.nodes["c"].progress("evaluation")[3:], "the evaluation after the sanity check")
+    job.nodes["c"].signal(signal.SIGTERM)
+    wait_for_world(job, 2, "a", "b")
+    for node in (job.nodes["a"], job.nodes["b"]):
+        job.wait(lambda node=node: steps_in(node, 1) > 1, "a whole step")
+        first = next(line for line in node.progress() if line["at"] > node.progress("begun")[1]["at"])
+        assert (first["event"], first["step"]) == ("evaluation" if release == "today" else "step", 6)
 
 
 @pytest.mark.parametrize("traits", [([], ["more to evaluate"]), (["no file"], ["no callback"])], ids=str)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -118,6 +119,16 @@ def with_transformers() -> None:
     trainer.train(resume_from_checkpoint=any(FOLDER.glob("checkpoint-*")))
 
 
+def use_callback_of(commit: str) -> None:
+    """Replace the callback's modules with those of an earlier release."""
+    for name in ("training", "huggingface" if PACKAGE == "transformers" else "lightning"):
+        command = ["git", "show", f"{commit}:plugins/builtin/rdzv_launcher/worker/{name}.py"]
+        source = subprocess.check_output(command, cwd=Path(__file__).parent)
+        exec(source, vars(importlib.import_module(f"rdzv_launcher.worker.{name}")))
+
+
 if __name__ == "__main__":
+    if "0.1.14" in TRAITS:
+        use_callback_of("c75d88c")
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the launcher has handlers of its own
     with_transformers() if PACKAGE == "transformers" else with_lightning()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import sys
-from time import monotonic
+from time import monotonic, sleep
 from types import ModuleType
 from typing import Any
 
@@ -84,7 +84,20 @@ class Training:
             time_loaders(torch.utils.data)
         if store := _store():
             self._key = f"rdzv/callbacks/{next(_trainings)}"
+            store.add(f"{self._key}/finish", 1)
             store.add(self._key, 1)
+
+    def all_finish_steps(self, *, wait: bool = False) -> bool:
+        """Whether all workers finish an interrupted step after a resume. Before 0.1.15, a callback did not.
+
+        Pass ``wait`` if no collective has followed :meth:`prepare` yet.
+        """
+        if not (store := _store()):
+            return not _has_peers()
+        deadline = monotonic() + self._pause
+        while wait and store.add(self._key, 0) < dist.get_world_size() and monotonic() < deadline:
+            sleep(0.05)
+        return bool(store.add(f"{self._key}/finish", 0) >= dist.get_world_size())
 
     def begin_forward(self, step: int, device: Any) -> None:
         """Start the forward pass together with all workers, and time it.
