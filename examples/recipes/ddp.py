@@ -53,6 +53,11 @@ if CHECKPOINT.exists():
     step = state["step"]
     for name, part in parts.items():
         part.load_state_dict(state[name])
+found = torch.zeros(world, dtype=torch.int64, device=device)
+found[rank] = step
+dist.all_reduce(found)
+if len(steps := found.unique().tolist()) > 1:
+    sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
 if rank == 0:
     print(f"world size {world}, steps done: {step}", flush=True)
 

@@ -58,13 +58,18 @@ def save(step):
                 shutil.rmtree(older)
 
 
-step = 0
-if whole := sorted(CHECKPOINTS.glob("step-*/.metadata")):
+whole = sorted(CHECKPOINTS.glob("step-*/.metadata"))
+step = int(whole[-1].parent.name.removeprefix("step-")) if whole else 0
+found = torch.zeros(world, dtype=torch.int64, device=device)
+found[rank] = step
+dist.all_reduce(found)
+if len(steps := found.unique().tolist()) > 1:
+    sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
+if whole:
     state = state_after(0)
     dcp.load(state, checkpoint_id=whole[-1].parent)  # cuts the shards anew for this world
     set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
     schedule.load_state_dict(state["schedule"])
-    step = state["step"]
 
 while step < STEPS:
     mine = samples_of(step)

@@ -66,6 +66,15 @@ class Model(lightning.LightningModule):
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.GELU(), torch.nn.Linear(32, 1))
 
+    def setup(self, **_stage):
+        """Lightning calls this when the workers have met, and before it loads the checkpoint."""
+        step = torch.load(newest, map_location="cpu", mmap=True)["global_step"] if newest else 0
+        found = trainer.strategy.all_gather(torch.tensor(step, device=trainer.strategy.root_device))
+        if len(steps := found.unique().tolist()) > 1:
+            sys.exit(
+                f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder."
+            )
+
     def training_step(self, batch):
         return torch.nn.functional.mse_loss(self.layers(batch[0]), batch[1])
 

@@ -49,7 +49,7 @@ arguments = transformers.TrainingArguments(
     num_train_epochs=EPOCHS,
     learning_rate=0.02,
     save_steps=SAVE_EVERY,
-    save_total_limit=2,
+    save_total_limit=3,
     use_cpu=not torch.cuda.is_available(),
     ddp_find_unused_parameters=False,
     report_to=[],
@@ -58,6 +58,10 @@ trainer = transformers.Trainer(Model(), arguments, train_dataset=data, callbacks
 
 folders = sorted(CHECKPOINTS.glob("checkpoint-*"), key=lambda folder: int(folder.name.partition("-")[2]))
 whole = [folder for folder in folders if (folder / "whole").exists()]
+step = int(whole[-1].name.partition("-")[2]) if whole else 0
+found = trainer.accelerator.gather(torch.tensor([step], device=arguments.device))
+if len(steps := found.unique().tolist()) > 1:
+    sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
 if rank == 0 and whole:
     for folder in folders[folders.index(whole[-1]) + 1 :]:  # half written: save_total_limit would count it
         shutil.rmtree(folder)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,37 @@ def test_the_cells_can_be_run_again(tmp_path):
     trained = {rank: f"rank {rank} of 2 trained 3 epochs" for rank in (0, 1)}
     assert done.stdout.splitlines() == [str(trained), "rank 0 of 1, MASTER_ADDR=127.0.0.1"] * 2
 
+
+@pytest.mark.exhaustive
+@pytest.mark.needs_torch
+@pytest.mark.timeout(400)
+def test_the_training_loop_admits_a_node_that_only_one_rank_has_seen(tmp_path):
+    _, loop, _ = re.findall(r"^```python\n(.*?)^```", PAGES[1].read_text(), flags=re.MULTILINE | re.DOTALL)
+    program = BEFORE_THE_LOOP + loop.replace("step += 1", "step += train()")
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(subprocess.Popen([sys.executable, "-c", program, n], cwd=tmp_path)) for n in "abc"]
+        for node in nodes:
+            stack.callback(node.kill)
+        assert [node.wait(300) for node in nodes] == [0, 0, 0]
+
+
+BEFORE_THE_LOOP = """
+import os, pathlib, sys, time, torch
+from rdzv_core import RendezvousParameters, get_rendezvous_handler
+
+def train():
+    pathlib.Path("trains").touch()
+    dist.all_reduce(workers := torch.ones(()))
+    return int(workers == 3)
+
+while sys.argv[1] == "c" and not os.path.exists("trains"):
+    time.sleep(0.05)
+options = {"last_call_timeout": 1, "scale_up_delay": 0, "keep_alive_interval": 20}
+handler = get_rendezvous_handler(RendezvousParameters("folder", "./rdzv", "job", 2, 3, "127.0.0.1", **options))
+info = handler.next_rendezvous()
+if sys.argv[1] == "b":
+    type(handler).num_nodes_waiting = lambda _: 0
+"""
 
 COLLECTS_GARBAGE = """
 import contextlib, gc, os, signal, sys, time

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.guides.reader import blocks
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import CONF, TRAINERS, Job, MakeJob
 from tests.jobs.looking import history, with_rank
@@ -120,3 +121,34 @@ def test_a_recipe_refuses_a_world_that_does_not_divide_its_batch(recipe: str, tm
     ended = subprocess.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 1
     assert "5 workers cannot share a global batch of 48" in ended.stderr
+
+
+@pytest.mark.parametrize("recipe", TORN_RANK)
+def test_a_recipe_refuses_nodes_that_do_not_share_its_folder(make_job: MakeJob, forks: ForkServer, recipe: str):
+    first = start(make_job, forks, recipe, "1", "a", "hold:11:1")
+    first.wait(lambda: first.nodes["a"].progress("held"), "a checkpoint")
+    first.clean_up()
+    job = start(make_job, forks, recipe, "2", "")
+    job.max_restarts = 0
+    job.start("a")
+    job.arguments = first.arguments
+    job.start("b")
+    assert all(job.statuses().values())
+    assert any("different steps: [0, 10]. All nodes must share" in node.log() for node in job.nodes.values())
+    assert not final_history(job)
+
+
+def test_the_manuals_loop_with_async_save_loses_no_step(make_job: MakeJob, forks: ForkServer, tmp_path: Path):
+    (shown,) = blocks("docs/resumable.md", "Save often")
+    head, tail = shown.text.split("    ...\n")
+    script = (RECIPES / "fsdp2.py").read_text().replace("while step < STEPS:\n", head)
+    script = script[: script.index("    if has_notice or")] + tail + script[script.index("\nwith torch.no_grad") :]
+    (tmp_path / "often.py").write_text(script)
+    job = start(make_job, forks, str(tmp_path / "often"), "1:2", "ab", "notice:27")
+    job.wait(lambda: all(node.progress("held") for node in job.nodes.values()), "step 27")
+    job.nodes["b"].signal(signal.SIGTERM)
+    job.wait(lambda: job.nodes["a"].progress("step")[27:], "the next round")
+    assert job.nodes["a"].progress("step")[27]["step"] == 28
+    job.expect_to_end_well("a")
+    assert "step 60: loss 0.071" in job.nodes["a"].log()
+    assert (job.folder / f"work/checkpoints/step-{STEPS:09}/.metadata").exists()

@@ -2,7 +2,8 @@
 
 Its arguments are the recipe, a folder to work in, and the stops. ``tear:STEP:RANK`` kills that rank in the middle of
 the checkpoint after that step. ``hold:STEP:WORLD`` makes a world of that size wait after that step, once.
-``notice:STEP`` makes all wait after that step until they have a notice.
+``notice:STEP`` makes all wait after that step until they have a notice. ``async_save`` writes only when the script
+waits for it, as on a very slow disk.
 """
 
 import io
@@ -13,8 +14,10 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
+import torch.distributed.checkpoint as dcp
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -26,7 +29,8 @@ signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its 
 recipe, folder, *stops = sys.argv[1:]
 os.chdir(folder)
 log, rank, world = Progress(), os.environ["RANK"], os.environ["WORLD_SIZE"]
-real_progress, real_save = worker.progress, torch.save
+real_progress, real_save, real_async_save = worker.progress, torch.save, dcp.async_save
+is_awaited = threading.Event()
 last = {"step": 0, "samples": [], "weights": []}
 
 
@@ -58,7 +62,15 @@ def progress(step=None, **more):
             threading.Event().wait()
 
 
+def async_save(*arguments, **options):
+    is_awaited.clear()
+    future = real_async_save(*arguments, **options)
+    return SimpleNamespace(result=lambda: is_awaited.set() or future.result())
+
+
 def save(thing, file, *more, **options):
+    if threading.current_thread() is not threading.main_thread():
+        is_awaited.wait()
     if f"tear:{last['step']}:{rank}" in stops and is_first("torn"):
         real_save(thing, whole := io.BytesIO())
         with file if hasattr(file, "write") else open(file, "wb") as opened:
@@ -75,5 +87,5 @@ def is_first(name):
 
 torch.nn.modules.module.register_module_forward_pre_hook(note_samples)
 register_optimizer_step_post_hook(note_weights)
-worker.progress, torch.save, sys.argv = progress, save, [recipe]
+worker.progress, torch.save, dcp.async_save, sys.argv = progress, save, async_save, [recipe]
 runpy.run_path(recipe, run_name="__main__")
