@@ -32,7 +32,7 @@ OPTIONS = {
     "last_call_timeout": 2,  # how long two of three nodes wait for the third
     "scale_up_delay": 1,  # how long a newcomer waits before it disturbs a healthy round
     "drain_bad_nodes": "true",  # a node that fails three times is left out
-    "leave_notice": 60,  # how long all workers get to save when a node gets SIGTERM
+    "leave_notice": 60,  # how long all workers get to save before a node leaves or joins
     "warm_workers": "true",  # the next workers import torch while these train
 }
 """Set so that there is something to watch; the defaults suit jobs of hours."""

@@ -94,6 +94,12 @@ class Story:
         )
         return line["step"]
 
+    def tell_lost_steps(self, resumed: int, *, world: int) -> None:
+        """Compare the step from which a round has resumed with the last one of the ``world`` before it."""
+        steps = [line for node in self.nodes.all.values() for line in node.diary("step")]
+        reached = max((line for line in steps if line["world"] == world), key=lambda line: line["at"])["step"]
+        self.display.tell("saved", f"at step {resumed}: {reached - resumed} steps were lost", lost=reached - resumed)
+
     def await_standbys(self) -> None:
         """Wait until the next workers have imported torch, as in a job that has run for a while."""
         last = self.step() + self.steps // 10  # on a busy machine they give way for longer than the job lasts
@@ -136,7 +142,7 @@ def add_a_node(story: Story) -> None:
     story.chapter = "a node joins"
     newcomer = story.nodes.start("d")
     story.display.tell("start", "node d, to replace the lost node")
-    story.next_round(newcomer.began, "its start")
+    story.tell_lost_steps(story.next_round(newcomer.began, "its start"), world=2)
 
 
 def add_a_broken_node(story: Story) -> None:
@@ -160,10 +166,7 @@ def preempt_a_node(story: Story) -> None:
     signalled = time.monotonic()
     story.nodes.all["d"].preempt()
     story.display.tell("preempt", f"node d at step {story.step()}, with SIGTERM; all workers are notified")
-    resumed = story.next_round(signalled, "the signal")
-    steps = [line for node in story.nodes.all.values() for line in node.diary("step")]
-    reached = max((line for line in steps if line["world"] == 3), key=lambda line: line["at"])["step"]
-    story.display.tell("saved", f"at step {resumed}: {reached - resumed} steps were lost", lost=reached - resumed)
+    story.tell_lost_steps(story.next_round(signalled, "the signal"), world=3)
 
 
 def finish(story: Story) -> None:

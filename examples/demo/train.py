@@ -3,7 +3,7 @@
 An ordinary program for torchrun. What makes it elastic is three habits, marked (1) to (3): it takes rank and
 world size as it finds them, it begins where the last checkpoint ended, and it writes checkpoints so that a crash
 in the middle leaves the previous one whole. Two more, (4) and (5), are optional: it reports its progress, and it saves
-when a node is about to leave.
+when a node is about to leave or to join.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def save(path: Path, **state: Any) -> None:
 
 
 def any_worker_has_notice() -> bool:
-    """(5) Whether a node is about to leave. Workers learn it at different times, but must save at the same step."""
+    """(5) Whether a restart is planned. Workers learn it at different times, but must save at the same step."""
     count = torch.tensor(int(worker.notice() is not None))
     dist.all_reduce(count)
     return bool(count)

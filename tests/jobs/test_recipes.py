@@ -72,7 +72,7 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
         job.wait(are_held, f"{nodes} workers after step {step}")
 
     calm = start(make_job, forks, recipe, "2", "ab")
-    job = start(make_job, forks, recipe, "2:3", "abc", f"tear:20:{TORN_RANK[recipe]}", "hold:33:3", "hold:44:2")
+    job = start(make_job, forks, recipe, "2:3", "abc", f"tear:20:{TORN_RANK[recipe]}", "hold:33:3", "notice:44")
     hold(33, 3)
     lost = with_rank(job, 0)
     lost.kill()
@@ -84,7 +84,9 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
     steps, expected = final_history(job), final_history(calm)
     assert list(steps) == list(expected) == list(range(1, STEPS + 1))
     beginnings = {(lines[0]["round"], lines[0]["world"]): step for step, lines in reversed(steps.items())}
-    assert [(world, step) for (_, world), step in sorted(beginnings.items())] == [(3, 1), (3, 11), (2, 31), (3, 41)]
+    assert [(world, step) for (_, world), step in sorted(beginnings.items())] == [(3, 1), (3, 11), (2, 31), (3, 45)]
+    taken = [line for node in job.nodes.values() for line in node.progress("step") if line["step"] > 33]
+    assert len({(line["step"], line["round"]) for line in taken}) == STEPS - 33, "the join repeats no step"
     assert all(samples_in(steps[step]) == samples_in(expected[step]) for step in steps)
     for first in range(1, STEPS, STEPS_IN_EPOCH):
         epoch = samples_in([line for step in range(first, first + STEPS_IN_EPOCH) for line in steps[step]])

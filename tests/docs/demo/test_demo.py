@@ -75,7 +75,7 @@ def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
     assert "exit statuses: " + ", ".join(f"{name} 0" for name in survivors) in said
     assert "node e is drained after 3 failures, and exits with 69" in said
     assert re.search("starts (warm|before its standby was ready)", (tmp_path / "node-d.log").read_text())
-    assert ": 0 steps were lost" in said
+    assert said.count(": 0 steps were lost") == 2, "neither at the join, nor at the preemption"
     assert said.endswith("\ndemo: ok\n")
 
 
