@@ -175,6 +175,7 @@ bench: venv conda ## Benchmark the cost and latency of a round, compared with to
 	$(RUN) -m benchmarks.overhead.launch
 	$(RUN) -m benchmarks.overhead.busy_host
 	$(RUN) -m benchmarks.recovery.next_step
+	$(RUN) -m benchmarks.recovery.repeated_steps
 	$(RUN) -m benchmarks.hangs.progress
 	$(RUN) -m benchmarks.hangs.counting
 	$(RUN) -m benchmarks.overhead.drill

@@ -44,6 +44,7 @@ LONGER = {
     "recovery.faults": "--backends=redis",
     "recovery.first_node": "--runs=1 --stores=redis",
     "recovery.power": "--runs=1 --settings=default",
+    "recovery.repeated_steps": "--events=3",
     "rounds.k8s": "--nodes=2 --repeat=1",
     "stores.failover": "--runs=1",
 }
