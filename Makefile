@@ -5,7 +5,8 @@
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
 # TORCH=yes|no        fetch torch whatever its size, or do without (default: auto, see CONTRIBUTING.md)
 # BACKEND=redis       the backend that the demo meets on
-# VERSION=2.6.0       the torch of `make test-torch`
+# VERSION=2.6.0       the torch of `make test-torch`, and of `make test-nccl`, whose default is the newest
+# TORCH_FROM=python   for `make test-gpu`: use the torch of this Python
 # REPOSITORY=URL      the repository's web page, for the links in what `make dist` builds
 # RUNS=10             how often `make steady` runs the tests
 # EXAMPLES=1000000    how many random inputs each test of `make fuzz` tries
@@ -22,6 +23,7 @@ PURE := tests/repo tests/engine/machine tests/engine/node tests/engine/wire test
 VERSION := 2.6.0
 RUNS := 10
 EXAMPLES := 1000000
+TORCH_FROM :=
 ARGS :=
 
 # The tests start hundreds of processes. Without cached bytecode, each would compile the project again.
@@ -33,7 +35,7 @@ unexport PIP_USER PIP_TARGET PIP_PREFIX
 
 .DEFAULT_GOAL := usual
 .PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
-	test-lowest test-compat test-hiredis test-cluster test-gpu chaos verdicts bench servers conda trainers docs dist clean test-slow \
+	test-lowest test-compat test-hiredis test-cluster test-gpu test-nccl chaos verdicts bench servers conda trainers docs dist clean test-slow \
 	test-newest programs hang-libraries simulate-meanwhile FORCE
 
 list_targets = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -113,8 +115,15 @@ test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part
 test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
 	@sh scripts/cluster.sh $(RUN) $(ARGS)
 
-test-gpu: venv ## Not in CI: faults on two real GPUs, as a table for a bug report; needs no server
-	@$(RUN) -m tests.jobs.gpu $(ARGS)
+test-gpu: $(if $(TORCH_FROM),,venv) ## Not in CI: faults on two real GPUs, as a table for a bug report; needs no server
+	@$(if $(TORCH_FROM),sh scripts/own_torch.sh '$(TORCH_FROM)' build/own-torch)
+	@$(if $(TORCH_FROM),build/own-torch/bin/python,$(RUN)) -m tests.jobs.gpu $(ARGS)
+
+test-nccl: VERSION := 2.*
+test-nccl: venv ## Not in CI: those faults on torch's NCCL backends above a fake GPU; needs a C++ compiler (several GB)
+	$(VENV)/bin/uv pip install -q --python $(VENV) --upgrade --target 'build/cuda-torch' 'torch==$(VERSION)' numpy
+	$(RUN) -m pip -q install --no-deps --no-build-isolation -e plugins/rdzv_warm # also after TORCH=no
+	@PYTHONPATH='$(CURDIR)/build/cuda-torch' $(RUN) -m tests.jobs.gpu --fake $(ARGS)
 
 test-torch: venv servers trainers ## torchrun of torch VERSION, installed into build/ (several GB)
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy

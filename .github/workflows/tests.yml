@@ -73,3 +73,17 @@ jobs:
           python-version: "3.12"
       - run: sudo sh scripts/servers.sh
       - run: make test-torch VERSION='${{ matrix.torch }}' PYTHON=python TORCH=no ARGS=--require-needs
+
+  nccl:
+    name: the NCCL backends of the newest torch
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make test-nccl PYTHON=python TORCH=no

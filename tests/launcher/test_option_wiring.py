@@ -141,6 +141,8 @@ if "--shutdown-timeout" in torch_run.get_args_parser().format_usage():  # older 
         Row("--shutdown-timeout=30", "limits.kill_timeout", 30),  # torch's default counts too, if it is typed
         Row("TORCH_ELASTIC_SHUTDOWN_TIMEOUT=30", "limits.kill_timeout", 30),
     ]
+if "--exit-barrier-timeout" in torch_run.get_args_parser().format_usage():
+    ROWS += [Row("--exit-barrier-timeout=62", logs("exit barrier timeout has no effect"), True)]
 
 NEEDS = {
     "finish_timeout": ("warning", ["exit_barrier"]),
@@ -270,7 +272,7 @@ class Launch:
 
     @property
     def is_refused_without_counters(self) -> bool:
-        with shell(f"{assumptions.RECORDER_VARIABLES[0]}=0"), suppress(OptionError):
+        with shell(f"{assumptions.collectives.RECORDER_VARIABLES[0]}=0"), suppress(OptionError):
             assumptions.check_at_start(self.handler.options)
             return False
         return True

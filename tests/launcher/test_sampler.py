@@ -16,7 +16,7 @@ from rdzv_launcher.proc.activity import Thread
 from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections
 from rdzv_launcher.rules.exits import EXIT_SECONDS
-from rdzv_launcher.rules.signs import AGAINST_HANG, NEVER, Signs
+from rdzv_launcher.rules.signs import AGAINST_HANG, AGAINST_LIMIT, NEVER, Signs
 from rdzv_launcher.sampling import sampler as sampling
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker import board
@@ -139,7 +139,9 @@ def test_half_a_sample_is_none_and_a_huge_one_loses_its_stack(share):
     assert samples.read(7) is None
 
 
-@pytest.mark.parametrize(("changes", "blindness"), [(None, "no sample"), ({"is_readable": False}, "no counters")])
+@pytest.mark.parametrize(
+    ("changes", "blindness"), [(None, "no sample"), ({"is_readable": False, "begun": {}}, "no counters")]
+)
 def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch, changes, blindness):
     watched = watch()
     signs = watched.look(50) if changes is None else watched.sample(50, **changes)
@@ -149,9 +151,14 @@ def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch,
     assert (watched.look(60).state, watched.look(60).unknown) == (processes.STOPPED, 50)
 
 
+def test_counts_without_a_recorder_hold_off_hang_timeout_but_not_the_hard_limit(watch):
+    signs = watch().sample(50, is_readable=False, begun={"0n": 7})
+    assert signs.last(AGAINST_LIMIT) < signs.last(AGAINST_HANG) == 50
+
+
 def test_a_worker_is_known_again_when_an_error_of_its_thread_has_passed(watch):
     watched = watch()
-    assert watched.sample(50, is_readable=False, error="KeyError()").sampling_error == "KeyError()"
+    assert watched.sample(50, is_readable=False, begun={}, error="KeyError()").sampling_error == "KeyError()"
     signs = watched.sample(60)
     assert (signs.sampling_error, signs.blindness, signs.unknown) == ("", None, 50)
 

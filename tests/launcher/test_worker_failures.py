@@ -13,6 +13,8 @@ from rdzv_engine.machine.report import Evidence
 from rdzv_launcher.supervisor import stderr
 from rdzv_launcher.supervisor import worker_failures as exits
 from rdzv_launcher.supervisor.stderr import Stderr
+from rdzv_launcher.worker import collectives, evidence
+from tests.jobs.gpu.recordings import FAILING_RANKS, read_recordings
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -146,3 +148,59 @@ def test_the_kernels_count_is_read(tmp_path, monkeypatch):
     assert exits.count_memory_kills() == 0
     exits.KERNEL_COUNTERS.write_text("drop_slab 1\noom_kill 12\n")
     assert exits.count_memory_kills() == 12
+
+
+RECORDINGS = read_recordings()
+
+
+@pytest.fixture
+def judge(tmp_path, monkeypatch):
+    """Judges a worker that has aborted with these lines in its launcher's stderr, and maybe after an exception."""
+    log, error_file = tmp_path / "log", str(tmp_path / "error.json")
+    monkeypatch.setattr(stderr, "INHERITED", str(log))
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", error_file)
+
+    def judge(rank: int, lines: list[str], error: Exception | None = None) -> Evidence:
+        reader = Stderr(rank, "")
+        log.write_text("\n".join(lines))
+        if error is not None:
+            evidence._write_error(error)
+        return exits.describe_failure(rank, -signal.SIGABRT, error_file, reader).evidence
+
+    return judge
+
+
+@pytest.mark.parametrize("error", [None, KeyError("no result")], ids=["no exception", "a later exception"])
+@pytest.mark.parametrize(("case", "rank"), FAILING_RANKS.items())
+@pytest.mark.parametrize("recording", RECORDINGS)
+def test_the_first_error_of_the_watchdog_decides(judge, recording, case, rank, error):
+    kind = Evidence.CARD_FAULT if case == "ecc-error" else Evidence.WAITED
+    assert judge(rank, RECORDINGS[recording][case]["stderr"], error) is kind
+
+
+@pytest.mark.parametrize(
+    ("rank", "before", "error", "kind"),
+    [
+        pytest.param(
+            0, ["[rank0]: ValueError: no step"], ValueError("no step"), Evidence.OWN_ERROR, id="it came first"
+        ),
+        pytest.param(1, [], ValueError("no step"), Evidence.OWN_ERROR, id="another rank has waited"),
+        pytest.param(0, [], RuntimeError(ECC), Evidence.CARD_FAULT, id="no empty result explains it"),
+    ],
+)
+@pytest.mark.parametrize("recording", RECORDINGS)
+def test_a_timeout_does_not_excuse_each_exception(judge, recording, rank, before, error, kind):
+    assert judge(rank, [*before, *RECORDINGS[recording]["nccl-timeout"]["stderr"]], error) is kind
+
+
+@pytest.mark.parametrize(
+    ("name", "has_given_up", "kind"),
+    [
+        ("KeyError", False, Evidence.OWN_ERROR),
+        ("KeyError", True, Evidence.HIDDEN),
+        ("DistBackendError", False, Evidence.HIDDEN),
+    ],
+)
+def test_without_stderr_a_failure_of_the_backend_blames_nobody(judge, monkeypatch, name, has_given_up, kind):
+    monkeypatch.setattr(collectives, "has_given_up", lambda: has_given_up)
+    assert judge(0, [], type(name, (Exception,), {})("NCCL operation failed")) is kind

@@ -1,5 +1,7 @@
 """Check rdzv-core on two real GPUs, and print a table for a bug report. It needs no server.
 
+With --fake, it needs a CUDA build of torch and a C++ compiler instead of the GPUs, and tries each NCCL backend.
+
 The exit status is 0 if all cases are right, 1 if one is wrong, and 2 if none could be run.
 """
 
@@ -7,32 +9,45 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
+import os
 import platform
 import re
 import shutil
 import sys
 import tempfile
 from contextlib import suppress
+from functools import partial
 from importlib.metadata import version
+from multiprocessing import get_context
 from pathlib import Path
 
 from scripts.clean_start import start_clean
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.gpu.cases import CASES, Scene
+from tests.jobs.gpu.cases import CASES, FAKE, GPU, STAND_IN, Scene
+from tests.jobs.gpu.fake.build import build
+from tests.jobs.gpu.recordings import record
 from tests.jobs.gpu.report import play, table
 
 OF_THE_MACHINE = ("TMPDIR", "*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "FI_*", "UCX_*")
 """The variables that its GPUs and its network may need."""
 
+SWITCH, BACKENDS = "TORCH_DIST_USE_NCCL2", {"nccl": "0", "nccl2": "1"}
+"""In torch 2.14, this variable chooses what "nccl" means. The wheels of 2.16 have only nccl2."""
 
-def obstacle(*, stand_in: bool) -> str:
+
+def obstacle(on: str) -> str:
     """Say why the cases cannot run here; empty if they can."""
     if importlib.util.find_spec("torch") is None:
         return "torch is not installed. Run `make test-gpu TORCH=yes`."
-    if stand_in:
+    if on == STAND_IN:
         return ""
     import torch
 
+    if on == FAKE:
+        if not all(map(shutil.which, (os.getenv("CXX", "c++").split()[0], "nm"))):
+            return "This needs a C++ compiler and nm. On Debian, install g++."
+        is_fit = torch.__version__ >= "2.14" and int((torch.version.cuda or "0").split(".")[0]) >= 13
+        return "" if is_fit else f"This needs torch 2.14 or later, built for CUDA 13, and not {torch.__version__}."
     if (count := torch.cuda.device_count()) < 2:
         found = f"This needs two GPUs, and torch {torch.__version__} finds {count}."
         return f"{found} To try the cases on a stand-in, run `make test-gpu ARGS=--stand-in`."
@@ -41,12 +56,12 @@ def obstacle(*, stand_in: bool) -> str:
     return "" if torch.distributed.is_nccl_available() else f"torch {torch.__version__} was built without NCCL."
 
 
-def versions(*, stand_in: bool) -> str:
+def versions(on: str) -> str:
     import torch
 
     software = f"rdzv-core {version('rdzv-core')}, torch {torch.__version__}, Python {platform.python_version()}"
-    if stand_in:
-        return f"{software}. No GPU was used: this is a stand-in on the CPU."
+    if on != GPU:
+        return f"{software}. No GPU was used: this is {on}, on the CPU."
     nccl, driver = ".".join(map(str, torch.cuda.nccl.version())), "unknown"
     with suppress(OSError, IndexError):  # the rest of that file names the host that has built the driver
         driver = re.findall(r"\d+\.\d+[.\d]*", Path("/proc/driver/nvidia/version").read_text())[0]
@@ -54,24 +69,53 @@ def versions(*, stand_in: bool) -> str:
     return f"{software}, CUDA {torch.version.cuda}, NCCL {nccl}, driver {driver}, on {cards}."
 
 
-def main() -> int:
+def parse() -> argparse.Namespace:
     names = [case.name for case in CASES]
     parser = argparse.ArgumentParser(prog="python -m tests.jobs.gpu", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="CASE", help=", ".join(names))
-    parser.add_argument("--stand-in", action="store_true", help="use gloo on the CPU in place of the GPUs")
-    arguments = parser.parse_args()
-    start_clean(keep=OF_THE_MACHINE)
-    if why := obstacle(stand_in=arguments.stand_in):
+    parser.add_argument("--backend", choices=BACKENDS, help="the NCCL backend (default: torch's; with --fake, each)")
+    parser.add_argument("--record", action="store_true", help="keep torch's messages and counters for the quick tests")
+    ground = parser.add_mutually_exclusive_group()
+    ground.add_argument("--stand-in", dest="on", action="store_const", const=STAND_IN, help="use gloo on the CPU")
+    ground.add_argument("--fake", dest="on", action="store_const", const=FAKE, help="use a fake CUDA and NCCL")
+    parser.set_defaults(on=GPU)
+    return parser.parse_args()
+
+
+def play_all(arguments: argparse.Namespace, folder: Path, heading: str, backend: str | None) -> tuple[str, bool]:
+    """Play the chosen cases on one NCCL backend, or on torch's default. Return the table, and whether all are right."""
+    variables = ({SWITCH: BACKENDS[backend]} if backend else {}) | {"RDZV_TEST_RECORD": "1" * arguments.record}
+    results = []
+    with ForkServer() as fork_server:
+        for case in (case for case in CASES if case.name in arguments.only and arguments.on in case.runs_on):
+            scene = Scene(folder / (backend or "") / case.name, fork_server, on=arguments.on)
+            scene.job.environment |= variables
+            results.append(result := play(case, scene))
+            print(f"{case.name} {result.backend}: {'right' if result.is_right else 'WRONG'}", file=sys.stderr)
+            if arguments.record:
+                record(case.name, scene)
+    return table(heading, results), all(result.is_right for result in results)
+
+
+def main() -> int:
+    arguments = parse()
+    start_clean(keep=(*OF_THE_MACHINE, SWITCH) if arguments.on == GPU else ("TMPDIR", "CXX", "CUDA_HOME"))
+    has_case = any(case.name in arguments.only and arguments.on in case.runs_on for case in CASES)
+    if why := obstacle(arguments.on) if has_case else f"None of these cases runs on {arguments.on}.":
         print(f"Nothing was tested. {why}", file=sys.stderr)
         return 2
-    heading, results = versions(stand_in=arguments.stand_in), []
+    heading, backends = versions(arguments.on), [arguments.backend]
     folder = Path(tempfile.mkdtemp(prefix="rdzv-gpu-"))
-    with ForkServer() as fork_server:
-        for case in (case for case in CASES if case.name in arguments.only):
-            print(f"Running {case.name} ...", file=sys.stderr)
-            results.append(play(case, Scene(folder / case.name, fork_server, stand_in=arguments.stand_in)))
-    print(table(heading, results))
-    if all(result.is_right for result in results):
+    print(f"Running the cases on {arguments.on} ...", file=sys.stderr)
+    if arguments.on == FAKE:
+        library = build(Path(sys.modules["torch"].__file__).parents[1], folder)
+        os.environ.update(LD_PRELOAD=str(library), CUDA_VISIBLE_DEVICES="0,1")
+        has_both = getattr(sys.modules["torch.distributed.distributed_c10d"], "_NCCL_LEGACY_AVAILABLE", True)
+        backends = [*BACKENDS] if has_both and not arguments.backend else backends
+    with get_context("fork").Pool(len(backends)) as pool:  # most of the time, a case waits
+        tables = pool.map(partial(play_all, arguments, folder, heading), backends)
+    print("\n\n".join(text for text, _ in tables))
+    if all(is_right for _, is_right in tables):
         shutil.rmtree(folder)
         return 0
     print(f"The logs are in {folder}. Unlike the table, they may name this machine.", file=sys.stderr)

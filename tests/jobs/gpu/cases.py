@@ -1,4 +1,4 @@
-"""The cases of ``make test-gpu``. Most are a job of two launchers with one card each, which meet in a folder."""
+"""The cases of ``make test-gpu`` and ``make test-nccl``. Most are a job of two launchers with one card each."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from importlib.metadata import version
 from pathlib import Path
 
 from tests.jobs.fork_server import ForkServer
@@ -21,19 +23,24 @@ from tests.jobs.looking import history
 GOOD, BAD = "127.0.0.1", "127.0.0.2"
 """The hosts of rank 0, and of rank 1, which has the fault."""
 
+GPU, FAKE, STAND_IN = "GPUs", "the fake library", "the stand-in"
+"""What a case can run on. The first two have torch's real NCCL backends."""
+
 PATIENCE = 240.0
 """Seconds for each wait. NCCL's watchdog sleeps for a minute before it aborts."""
 
 _OPTIONS = {**CONF, "keep_alive_interval": 20, "placement": "natural"}
 """A busy machine loses no node, and Slurm's variables choose no ranks."""
 
+_CANNOT = "Option 'hang_timeout' cannot work"
 _ERROR = re.compile(r"\w(Error|Exception)\b:|what\(\):|with exception:|Aborting process|Assertion .* failed|NCCL WARN")
 
 
 class Scene:
     """One job. A case begins it, causes the fault, and looks at what follows."""
 
-    def __init__(self, folder: Path, fork_server: ForkServer, *, stand_in: bool) -> None:
+    def __init__(self, folder: Path, fork_server: ForkServer, *, on: str) -> None:
+        stand_in = on == STAND_IN
         self.job = Job(
             folder=folder,
             backend="folder",
@@ -46,7 +53,11 @@ class Scene:
             environment={"NCCL_SOCKET_IFNAME": "lo", "GLOO_SOCKET_IFNAME": "lo"},
             patience=PATIENCE,
         )
+        if on == FAKE:  # the second spares the watchdog's minute
+            self.job.environment |= {"RDZV_TEST_FAKE_GPU": str(folder), "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500"}
         self.is_stand_in = stand_in
+        self.hard_limit = 90 if on == GPU else 40
+        """For ``stall_timeout``. The workers' start counts against it too."""
         self.fault_at: float | None = None
         self.seconds: float | None = None
         """From the fault until the job trains again, or has ended. Without a fault: how long it was watched."""
@@ -95,6 +106,16 @@ class Scene:
         self.wait(verdicts, "a verdict")
         return verdicts()[0]
 
+    @property
+    def backend(self) -> str:
+        """The name of the NCCL backend that the workers have got; empty if none has said."""
+        path = self.job.folder / "backend"
+        return path.read_text() if path.exists() else ""
+
+    @property
+    def has_recorder(self) -> bool:
+        return not (self.backend == "nccl2" and version("torch").startswith("2.14."))
+
     def error_lines(self) -> list[str]:
         """Return the errors that the workers and their libraries have printed, each once."""
         lines = (line.strip() for node in self.job.nodes.values() for line in node.log().splitlines())
@@ -108,6 +129,9 @@ class Case:
     name: str
     expected: str
     play: Callable[[Scene], str]
+    runs_on: tuple[str, ...] = (GPU, FAKE, STAND_IN)
+    without_recorder: str = ""
+    """What is expected instead of a backend that has no flight recorder."""
 
 
 def _kill(scene: Scene, *arguments: str) -> str:
@@ -140,33 +164,60 @@ def _blame(scene: Scene, *arguments: str, **options: object) -> str:
     return f"{training}; {host} is blamed; {reason}"
 
 
-def _uncounted_hang(scene: Scene, use: str, warning: str) -> str:
-    good, _ = scene.begin("--fault=sleep", "--plain", f"--nccl={use}", hang_timeout=3, stall_timeout=90)
+def _hang(scene: Scene, *arguments: str, excuse: str = "") -> str:
+    """``hang_timeout`` ends it. Or the launcher has warned with this ``excuse``, and ``stall_timeout`` does."""
+    good, _ = scene.begin(*arguments, hang_timeout=3, stall_timeout=scene.hard_limit)
     scene.cause_fault()
     training = scene.await_training()
     host, reason = scene.await_verdict()
     blame = f"{GOOD} is blamed" if host == GOOD else f"{GOOD} is not blamed"
     option = "stall_timeout" if "the limit of stall_timeout" in good.log() else "hang_timeout"
-    return f"{training}; {_warned(good, warning)}; {blame}; {option} has ended the hang; {reason}"
+    excuse = excuse if scene.has_recorder else _CANNOT
+    is_announced = option == "hang_timeout" or (excuse and excuse in good.log())
+    return f"{training}; {blame}; {'as announced' if is_announced else 'with no warning'}, {option} ends it; {reason}"
 
 
 def _blocking_wait(scene: Scene) -> str:
     scene.job.environment = {**scene.job.environment, "TORCH_NCCL_BLOCKING_WAIT": "1"}
-    return _uncounted_hang(scene, "blocking", "has TORCH_NCCL_BLOCKING_WAIT=1")
+    return _hang(scene, "--fault=sleep", "--plain", excuse="has TORCH_NCCL_BLOCKING_WAIT=1")
+
+
+def _hung_model(scene: Scene, model: str) -> str:
+    scene.job.worker = "models_on_cards"
+    return _hang(scene, f"--model={model}")
+
+
+def _slow_model(scene: Scene, model: str) -> str:
+    scene.job.worker = "models_on_cards"
+    good, bad = scene.begin(f"--model={model}", "--computes=12", hang_timeout=3, stall_timeout=PATIENCE)
+    scene.cause_fault()
+
+    def goes_on() -> bool:
+        return any(good.progress("step")[-1]["at"] > line["at"] for line in bad.progress("computed"))
+
+    scene.wait(lambda: good.lives() > 1 or goes_on(), "a step after the pause", good, bad)
+    scene.seconds = time.monotonic() - scene.fault_at
+    return f"{good.lives() - 1} restarts"
+
+
+def _without_collectives(scene: Scene, *arguments: str) -> str:
+    """Healthy work that torch does not count goes on beyond both timeouts."""
+    good, _ = scene.begin(*arguments, hang_timeout=3, stall_timeout=scene.hard_limit)
+    lives, began = good.lives(), time.monotonic()
+    end = began + scene.hard_limit + 4  # a launcher needs some seconds after the limit to stop its workers
+    scene.wait(lambda: good.lives() > lives or good.progress("step")[-1]["at"] > end, "the last step", good)
+    scene.seconds = time.monotonic() - began
+    return f"{good.lives() - lives} restarts"
 
 
 def _graph(scene: Scene) -> str:
-    limit = 10 if scene.is_stand_in else 60  # the workers' start counts against it too
-    good, _ = scene.begin("--plain", "--nccl=graph", hang_timeout=3, stall_timeout=limit)
-    lives, began = good.lives(), time.monotonic()
+    restarts = _without_collectives(scene, "--plain", "--nccl=graph")
+    return f"{restarts}; {_warned(scene.job.nodes[GOOD], 'replays CUDA graphs')}"
 
-    def replayed_seconds() -> float:
-        return float(good.progress("step")[-1]["at"] - began)
 
-    # A launcher needs some seconds after the limit to stop its workers.
-    scene.wait(lambda: good.lives() > lives or replayed_seconds() > limit + 4, "the end of the replays", good)
-    scene.seconds = time.monotonic() - began
-    return f"{good.lives() - lives} restarts; {_warned(good, 'replays CUDA graphs')}"
+def _long_pipeline(scene: Scene) -> str:
+    scene.job.worker = "models_on_cards"
+    return _without_collectives(scene, "--model=pipeline")
 
 
 def _warned(node: Node, text: str) -> str:
@@ -230,6 +281,8 @@ def _open_files(pid: int) -> list[str]:
 
 
 _ALONE, _BOTH = "round 2 trains on 1 of 2", "round 2 trains on 2 of 2"
+_ENDS = f"{_BOTH}; {GOOD} is not blamed; as announced"
+_WITH_NCCL = (GPU, FAKE)
 
 CASES = (
     Case(name="kill", expected=f"{_ALONE}; the old worker got at most 2 s", play=_kill),
@@ -251,8 +304,9 @@ CASES = (
     ),
     Case(
         name="sleeping-loader",
+        without_recorder=f"{_BOTH}; nobody is blamed",
         expected=f"{_ALONE}; {BAD} is blamed",
-        play=lambda scene: _blame(scene, "--fault=loader", "--plain", hang_timeout=5),
+        play=lambda scene: _blame(scene, "--fault=loader", "--plain", hang_timeout=5, stall_timeout=scene.hard_limit),
     ),
     Case(
         name="nccl-timeout",
@@ -262,15 +316,49 @@ CASES = (
     Case(
         name="wait-with-gil",
         expected=f"{_BOTH}; nobody is blamed; rank 0 on {GOOD} is in wait_with_gil",
-        play=lambda scene: _blame(scene, "--fault=gil", "--plain", hang_timeout=5, stall_timeout=90),
+        play=lambda scene: _blame(scene, "--fault=gil", "--plain", hang_timeout=5, stall_timeout=scene.hard_limit),
     ),
-    Case(name="blocking-wait", expected=f"{_BOTH}; the launcher has warned; {GOOD} is not blamed", play=_blocking_wait),
-    Case(name="cuda-graph", expected="0 restarts; the launcher has warned", play=_graph),
+    Case(
+        name="error-after-timeout",
+        expected=f"{_BOTH}; nobody is blamed; the workers on {GOOD} lost a peer",
+        play=lambda scene: _blame(scene, "--fault=model"),
+        runs_on=_WITH_NCCL,
+    ),
+    Case(
+        name="remote-error",
+        expected=f"{_BOTH}; nobody is blamed; the workers on {GOOD} lost a peer",
+        play=lambda scene: _blame(scene, "--fault=link"),
+        runs_on=(FAKE,),
+    ),
+    Case(
+        name="ecc-error",
+        expected=f"{_ALONE}; {BAD} is blamed",
+        play=lambda scene: _blame(scene, "--fault=ecc", "--plain"),
+        runs_on=(FAKE,),
+    ),
+    Case(name="blocking-wait", expected=_ENDS, play=_blocking_wait, runs_on=_WITH_NCCL),
+    Case(name="cuda-graph", expected="0 restarts; the launcher has warned", play=_graph, runs_on=_WITH_NCCL),
     Case(
         name="send-recv",
-        expected=f"{_BOTH}; the launcher has warned; {GOOD} is not blamed; hang_timeout has ended the hang",
-        play=lambda scene: _uncounted_hang(scene, "transfers", "uses send and recv of NCCL"),
+        expected=_ENDS,
+        play=lambda scene: _hang(scene, "--fault=sleep", "--plain", "--nccl=transfers"),
+        runs_on=_WITH_NCCL,
     ),
+    Case(
+        name="no-recorder",
+        expected=_ENDS,
+        play=lambda scene: _hang(scene, "--fault=sleep", "--plain", "--nccl=unrecorded", excuse=_CANNOT),
+        runs_on=_WITH_NCCL,
+    ),
+    *(
+        Case(name=f"{how}-{name}", expected=expected, play=partial(play, model=model), runs_on=_WITH_NCCL)
+        for name, model in (("start", "ddp"), ("fsdp", "fsdp"), ("pipeline", "pipeline"))
+        for how, expected, play in (
+            ("hung", _ENDS, _hung_model),
+            ("slow", "0 restarts", _slow_model),
+        )
+    ),
+    Case(name="long-pipeline", expected="0 restarts", play=_long_pipeline, runs_on=_WITH_NCCL),
     Case(name="notice", expected=f"{_ALONE}; 2 nodes have saved; 0 steps ran twice", play=_notice),
     Case(name="last-save", expected="rank 0's save is complete; the launchers exit with 1 and 1", play=_last_save),
     Case(
@@ -278,5 +366,5 @@ CASES = (
         expected=f"{_BOTH}; 2 workers start warm; 2 standbys had 0 files of a GPU open",
         play=_warm,
     ),
-    Case(name="drill", expected="the recipe resumes correctly after step 10", play=_drill),
+    Case(name="drill", expected="the recipe resumes correctly after step 10", play=_drill, runs_on=(GPU, STAND_IN)),
 )

@@ -7,7 +7,7 @@ import re
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.jobs.gpu.cases import Case, Scene
@@ -24,6 +24,7 @@ class Result:
     seen: str
     seconds: float | None
     errors: Sequence[str]
+    backend: str = ""
 
     @property
     def is_right(self) -> bool:
@@ -37,11 +38,15 @@ def play(case: Case, scene: Scene) -> Result:
             seen = case.play(scene)
         except Exception as error:
             seen = f"not completed: {type(error).__name__}: {str(error).partition(chr(10))[0]}"
-    return Result(case=case, seen=seen, seconds=scene.seconds, errors=scene.error_lines())
+    if case.without_recorder and not scene.has_recorder:
+        case = replace(case, expected=case.without_recorder)
+    return Result(case=case, seen=seen, seconds=scene.seconds, errors=scene.error_lines(), backend=scene.backend)
 
 
 def table(versions: str, results: Sequence[Result]) -> str:
     """Return the report in Markdown."""
+    if backends := sorted({result.backend for result in results} - {""}):
+        versions += f" torch's NCCL backend: {', '.join(backends)}."
     lines = [versions, "", "| case | result | expected | seen | seconds |", "|---|---|---|---|---|"]
     for result in results:
         seconds = "" if result.seconds is None else f"{result.seconds:.1f}"

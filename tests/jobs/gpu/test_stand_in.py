@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.gpu.cases import CASES, Case, Scene
+from tests.jobs.gpu.cases import CASES, STAND_IN, Case, Scene
 from tests.jobs.gpu.report import Result, anonymous, play, table
 from tests.jobs.test_warm import NO_PAUSES
 
@@ -20,7 +20,6 @@ DETAILS = {
     "out-of-memory": "out-of-memory: [rank1]: torch.OutOfMemoryError: CUDA out of memory.",
     "sleeping-loader": "rank 1 on 127.0.0.2",
     "nccl-timeout": "rank 0 was killed by SIGABRT (Watchdog caught collective operation timeout",
-    "blocking-wait": "hang_timeout has ended the hang; rank 1 on 127.0.0.2",
 }
 """What the report must say of the stand-in. A real card may differ in these and still be right."""
 
@@ -39,9 +38,9 @@ def command(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("case", CASES[1:], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", [case for case in CASES[1:] if STAND_IN in case.runs_on], ids=lambda case: case.name)
 def test_a_case_is_right(case, tmp_path, fork_server):
-    scene = Scene(tmp_path / "job", fork_server, stand_in=True)
+    scene = Scene(tmp_path / "job", fork_server, on=STAND_IN)
     if case.name == "warm-workers":
         (tmp_path / "sitecustomize.py").write_text(NO_PAUSES)
         path = os.pathsep.join(filter(None, [str(tmp_path), os.getenv("PYTHONPATH")]))
@@ -77,7 +76,7 @@ def test_without_gpus_the_command_says_so_and_fails():
 
 def test_a_case_that_cannot_be_played_is_wrong(tmp_path):
     case = Case(name="any", expected="it trains", play=lambda _: {}["step"])
-    report = table("", [play(case, Scene(tmp_path, ForkServer(), stand_in=True))])
+    report = table("", [play(case, Scene(tmp_path, ForkServer(), on=STAND_IN))])
     assert "| any | WRONG | it trains | not completed: KeyError: 'step' |  |" in report
 
 

@@ -4,29 +4,37 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
-import json
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import NoReturn
 
 import torch
 import torch.distributed as dist
+from counter_notes import keep_notes
+
+IS_FAKE = "RDZV_TEST_FAKE_GPU" in os.environ
+ECC_ERROR, DEVICE_ASSERT, REMOTE_ERROR = 214, 710, 6
+"""Codes of CUDA and NCCL."""
 
 
 class Gpu:
     """The card with this ``index``, in a process group of all workers. ``folder`` outlasts the rounds."""
 
-    def __init__(self, index: int, folder: Path) -> None:
+    def __init__(self, index: int, folder: Path, *, connects: bool = True) -> None:
         self.device = torch.device("cuda", index)
         self._size_file = folder / f"bytes-of-card-{index}"
         self._group = None
+        os.environ["LOCAL_RANK"] = str(index)  # without a device_id, nccl2 takes this card
         torch.cuda.set_device(self.device)
-        dist.init_process_group("nccl", device_id=self.device)
+        dist.init_process_group("nccl", device_id=self.device if connects else None)
+        (folder / "backend").write_text(dist.group.WORLD._get_backend(self.device).name())
+        if os.getenv("RDZV_TEST_RECORD") and os.environ["RDZV_ROUND"] == "1":
+            keep_notes(folder / f"counters-{index}.json")
 
     def add_up(self, values: torch.Tensor) -> list[float]:
         """Return the sums over all workers. The wait is where the result is read."""
@@ -60,7 +68,7 @@ class Gpu:
 
     def shorten_timeout(self) -> None:
         """Let the watchdog give the next collectives up soon. All workers call this in the same step."""
-        self._group = dist.new_group(timeout=timedelta(seconds=20))
+        self._group = dist.new_group(timeout=timedelta(seconds=5 if IS_FAKE else 20))
         self.add_up(torch.zeros(1, device=self.device))  # a wait for the connection would be another case
 
     def take_most_memory(self) -> None:
@@ -75,7 +83,22 @@ class Gpu:
         torch.empty(16 * total, dtype=torch.uint8, device=self.device)
 
     def index_out_of_range(self) -> None:
+        if IS_FAKE:
+            ctypes.CDLL(None).fake_card_error(DEVICE_ASSERT)
         torch.zeros(1, device=self.device)[torch.tensor([7], device=self.device)].item()
+
+    def build_model(self) -> None:
+        """DDP's constructor raises an error of its own if its first collective has no result."""
+        torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2).to(self.device), process_group=self._group)
+
+    def break_card(self, values: torch.Tensor) -> None:
+        """Only on the fake: an ECC error during a collective, while the main thread does something else."""
+        dist.all_reduce(values)
+        ctypes.CDLL(None).fake_card_error(ECC_ERROR)
+
+    def lose_link(self) -> None:
+        """Only on the fake: during the next collective, NCCL finds that its peer has gone."""
+        threading.Timer(1.0, ctypes.CDLL(None).fake_link_error, [REMOTE_ERROR]).start()
 
 
 class StandIn:
@@ -129,42 +152,3 @@ class StandIn:
         line = f"[rank{dist.get_rank()}]: Process group watchdog thread terminated with exception: {error}\n"
         os.write(2, line.encode())
         os.abort()
-
-
-class NcclStandIn(StandIn):
-    """Also replaces what torch tells about the backend, so that rdzv-core reads the counters as those of NCCL.
-
-    With blocking waits, the recorder has no status. Transfers have numbers of their own. A graph counts nothing.
-    """
-
-    def __init__(self, index: int, folder: Path) -> None:
-        self._collectives = self._transfers = self._enqueued = self._completed = 0
-        dist.ProcessGroupGloo.name = lambda _: "nccl"
-        dist.ProcessGroupGloo._get_sequence_number_for_group = lambda _: self._collectives
-        torch._C._distributed_c10d._dump_nccl_trace_json = self._dump
-        super().__init__(index, folder)
-
-    def add_up(self, values: torch.Tensor) -> list[float]:
-        self._enqueued = self._collectives = self._collectives + 1
-        sums = super().add_up(values)
-        self._completed = self._enqueued
-        return sums
-
-    def pass_around(self, values: torch.Tensor) -> None:
-        rank = dist.get_rank()
-        for transfer in (dist.irecv, dist.isend) if rank else (dist.isend, dist.irecv):
-            self._enqueued = self._transfers = self._transfers + 1
-            read_result = transfer(values, 1 - rank).wait
-            read_result()  # as on a GPU, this line does not show that it waits for a peer
-            self._completed = self._enqueued
-
-    def capture_graph(self) -> Callable[[], None]:
-        # No graph can be created without a GPU. So this object stands for the graph, and for its native base class.
-        graph = SimpleNamespace(_tracker=None, replay=lambda: None)
-        torch.cuda.graphs.super = lambda: graph
-        return lambda: torch.cuda.CUDAGraph.replay(graph)
-
-    def _dump(self, *_: bool) -> bytes:
-        status = {"last_enqueued_collective": self._enqueued, "last_completed_collective": self._completed}
-        statuses = {} if os.getenv("TORCH_NCCL_BLOCKING_WAIT") == "1" else {"0": status}
-        return json.dumps({"pg_status": statuses}).encode()

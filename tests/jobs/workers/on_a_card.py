@@ -12,13 +12,15 @@ import time
 from pathlib import Path
 
 import torch
-from cards import Gpu, NcclStandIn, StandIn
+from cards import Gpu, StandIn
 from progress import Progress
 from torch.utils.data import DataLoader
 
 WIDTH, PACE, FOR_EVER = 64, 0.05, 3600
 PIECES = 16
 """The last save writes so many, four in a second: it lasts longer than ``kill_timeout``."""
+SLEEPS = ("sleep", "timeout", "model", "gil", "link", "ecc")
+"""With these faults, the worker on card 1 sleeps."""
 
 
 class Samples:
@@ -42,8 +44,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--card", type=int, required=True)
     parser.add_argument("--stand-in", action="store_true")
-    parser.add_argument("--fault", choices=["loader", "assert", "memory", "timeout", "sleep", "gil", "exit", "save"])
-    parser.add_argument("--nccl", choices=["blocking", "graph", "transfers"], help="a use that torch does not count")
+    parser.add_argument("--fault", choices=["loader", "assert", "memory", "exit", "save", *SLEEPS])
+    parser.add_argument("--nccl", choices=["graph", "transfers", "unrecorded"], help="a use that torch does not record")
     parser.add_argument("--plain", action="store_true", help="import nothing of rdzv-core")
     parser.add_argument("--handler", action="store_true", help="at SIGTERM, end after the step, as Lightning does")
     parser.add_argument("--large", action="store_true", help="take most memory of the card")
@@ -55,12 +57,24 @@ def misbehave(fault: str, card: Gpu | StandIn) -> None:
         card.index_out_of_range()
     elif fault == "memory":
         card.take_too_much_memory()
-    elif fault in ("timeout", "sleep", "gil"):
+    elif fault in SLEEPS:
         time.sleep(FOR_EVER)
     elif fault == "exit":
         os._exit(1)
     elif fault == "save":
         os.abort()
+
+
+def suffer(fault: str, card: Gpu | StandIn, values: torch.Tensor) -> None:
+    """What the other worker does meanwhile."""
+    if fault == "gil":
+        card.wait_with_gil(values)
+    elif fault == "model":
+        card.build_model()
+    elif fault == "link":
+        card.lose_link()
+    elif fault == "ecc":
+        time.sleep(FOR_EVER)  # so that the collective stays open
 
 
 def save_slowly(weights: torch.Tensor, progress: Progress, path: Path) -> None:
@@ -72,7 +86,7 @@ def save_slowly(weights: torch.Tensor, progress: Progress, path: Path) -> None:
     progress.say("saved")
 
 
-def replay_for_ever(card: Gpu | NcclStandIn, progress: Progress) -> None:
+def replay_for_ever(card: Gpu, progress: Progress) -> None:
     replay = card.capture_graph()
     for step in itertools.count():
         replay()
@@ -87,8 +101,9 @@ def main() -> None:
         from rdzv_core import worker
     if arguments.handler:
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    stand_in = NcclStandIn if arguments.nccl else StandIn
-    card = (stand_in if arguments.stand_in else Gpu)(arguments.card, arguments.folder)
+    if arguments.nccl == "unrecorded":  # the launcher would refuse these
+        os.environ.update(TORCH_FR_BUFFER_SIZE="0", TORCH_NCCL_TRACE_BUFFER_SIZE="0")
+    card = (StandIn if arguments.stand_in else Gpu)(arguments.card, arguments.folder)
     if arguments.nccl == "graph":
         replay_for_ever(card, progress)
     if arguments.large:
@@ -102,18 +117,20 @@ def main() -> None:
     for step, batch in enumerate(loader, int(checkpoint.read_text()) + 1 if checkpoint.exists() else 0):
         news = [is_bad and trigger.exists(), not arguments.plain and worker.notice() is not None]
         outputs = (batch.to(card.device) @ weights).flatten()
-        is_due, must_save, *_ = card.add_up(torch.cat([torch.tensor(news).to(outputs), outputs]))
+        is_due, must_save = card.add_up(torch.tensor(news, dtype=torch.float32).to(card.device))
         progress.say("step", step=step, life=progress.life)
         if must_save:
             if arguments.card == 0:
                 checkpoint.write_text(str(step))
             worker.saved(wait=True)
-        if is_due and arguments.fault == "timeout":
+        if is_due and arguments.fault in ("timeout", "model"):
             card.shorten_timeout()
+        if is_due and is_bad and arguments.fault == "ecc":
+            card.break_card(outputs)
         if is_due and is_bad:
             misbehave(arguments.fault, card)
-        if is_due and arguments.fault == "gil":
-            card.wait_with_gil(outputs)
+        if is_due:
+            suffer(arguments.fault, card, outputs)
         if arguments.nccl == "transfers":
             card.pass_around(outputs)
         if is_due and arguments.fault == "save":

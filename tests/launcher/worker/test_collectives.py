@@ -1,4 +1,4 @@
-"""Which groups have a pending collective, from the counters and statuses that torch would give. No GPU is needed."""
+"""Which groups have a pending collective, from the counters and statuses that torch has given above a fake GPU."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from rdzv_launcher.worker import collectives, watch
 from rdzv_launcher.worker.collectives import Counter, Status, find_pending
 from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage
 from rdzv_launcher.worker.watch import Sampler
+from tests.jobs.gpu.recordings import HANGS, read_recordings
 
 COUNTERS = [Counter("0", "nccl", 7), Counter("1", "nccl", 3), Counter("0", "gloo", 7), Counter("2", "gloo", 5)]
 ENTRIES = [{"process_group": ["0", ""], "retired": True}, {"process_group": ["2", ""], "retired": False}]
@@ -47,25 +48,38 @@ def test_pending_groups(statuses: list[tuple[str, int, int]], roughly: str, exac
         assert [counter.name for counter in pending] == expected.split()
 
 
+RECORDINGS = read_recordings()
+OLDER, UNRECORDED = "torch-2.14.1-nccl", "torch-2.14.1-nccl2"
+WAITER, SLEEPER = 0, 1
+
+
 class Torch:
-    """A stand-in for torch with one group of NCCL, and for a main thread that is blocked in one line."""
+    """Replays what torch has told one worker of a hung job, and where its main thread was."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.begun, self.status, self.now = 7, (7, 7), 0
-        self._device_types = ["cuda"]
+        self._monkeypatch, self.now, self._device_types = monkeypatch, 0, ["cuda"]
         self.graph = type("CUDAGraph", (), {"replay": lambda _: "replayed"})
+        self.group = type("ProcessGroup", (), {"send": lambda _: "sent", "recv": lambda _: "received"})
+        self._native = SimpleNamespace(ProcessGroup=self.group, **{collectives.DUMP_NCCL: self._dump})
         modules = {
-            collectives.PYTHON_MODULE: {"_world": SimpleNamespace(pg_names={self: "0"})},
-            collectives.NATIVE_MODULE: {collectives.DUMP_NCCL: self._dump},
-            collectives.GRAPHS_MODULE: {"CUDAGraph": self.graph},
+            collectives.PYTHON_MODULE: SimpleNamespace(_world=SimpleNamespace(pg_names={self: "0"})),
+            collectives.NATIVE_MODULE: self._native,
+            collectives.GRAPHS_MODULE: SimpleNamespace(CUDAGraph=self.graph),
         }
-        for name, contents in modules.items():
-            monkeypatch.setitem(sys.modules, name, SimpleNamespace(**contents))
-        for name in collectives.BLOCKING_VARIABLES:
-            monkeypatch.delenv(name, raising=False)
-        self.block_in("train", "sleep")
+        for name, module in modules.items():
+            monkeypatch.setitem(sys.modules, name, module)
+        self.replay(OLDER, "hung-fsdp", SLEEPER)
         main = SimpleNamespace(frames=lambda: [self._frame], has_moved=lambda *_: False, forget=list, polls=False)
         self._sampler = Sampler(main, patience=1)
+
+    def replay(self, recording: str, case: str, rank: int) -> None:
+        self.told = dict(RECORDINGS[recording][case]["counters"][rank])
+        setattr(self._native, collectives.DUMP, None if self.told["recorder"] is None else self._dump)
+        self.block_in(self.told["module"], "item" if rank == WAITER else "sleep")
+        if case == "blocking-wait":
+            self._monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "1")
+        elif case == "no-recorder":
+            self._monkeypatch.setenv("TORCH_FR_BUFFER_SIZE", "0")
 
     def block_in(self, module: str, call: str) -> None:
         self._frame = eval(f"{call}()", {"__name__": module, call: sys._getframe})
@@ -76,14 +90,13 @@ class Torch:
         return [self._sampler.take(self.now - left, Stage.JOINED) for left in reversed(range(times))][-1]
 
     def _get_backend(self, _: str) -> SimpleNamespace:
-        return SimpleNamespace(name=lambda: "nccl", _get_sequence_number_for_group=lambda: self.begun)
+        told = self.told
+        return SimpleNamespace(name=lambda: told["backend"], _get_sequence_number_for_group=lambda: told["begun"]["0"])
 
-    def _dump(self, with_entries: bool, _: bool) -> str:
-        assert not with_entries, "they would ask the GPU"
-        if self.status is None:
-            return "{}"
-        numbers = dict(zip(("last_enqueued_collective", "last_completed_collective"), self.status, strict=True))
-        return json.dumps({"pg_status": {"0": numbers}})
+    def _dump(self, with_entries: bool, _: bool, backend: str = "nccl") -> str:
+        """As in torch, this text shows that it takes a backend."""
+        assert not (with_entries and backend == "nccl"), "they would ask the GPU"
+        return json.dumps(self.told["recorder"] | {"entries": self.told["active"] if with_entries else []})
 
 
 @pytest.fixture
@@ -91,50 +104,57 @@ def torch(monkeypatch: pytest.MonkeyPatch) -> Torch:
     return Torch(monkeypatch)
 
 
-SLEEP, ITEM = ("train", "sleep"), ("train", "item")
-COLLECTIVE, BACKWARD = (collectives.PYTHON_MODULE, "item"), ("torch.autograd.graph", "run_backward")
-
-
-@pytest.mark.parametrize(
-    ("status", "place", "waits", "pending", "gaps"),
-    [
-        pytest.param((7, 7), ITEM, False, [], [], id="all is complete"),
-        pytest.param((7, 7), BACKWARD, False, [], [], id="computes gradients"),
-        pytest.param((7, 6), ITEM, True, ["0n"], [], id="waits for a collective"),
-        pytest.param((7, 6), SLEEP, True, ["0n"], [], id="sleeps after it has begun one"),
-        pytest.param((7, 7), COLLECTIVE, True, ["0n"], [], id="connects"),
-        pytest.param((30, 30), ITEM, False, [], [], id="its transfers are complete"),
-        pytest.param((30, 29), ITEM, True, [], [Gap.TRANSFERS], id="waits for a transfer"),
-        pytest.param((30, 29), SLEEP, False, [], [Gap.TRANSFERS], id="sleeps after transfers out of order"),
-    ],
-)
-def test_a_sample_with_nccl(torch: Torch, status, place, waits: bool, pending: list[str], gaps: list[Gap]):
-    torch.status = status
-    torch.block_in(*place)
+@pytest.mark.parametrize("rank", [WAITER, SLEEPER])
+@pytest.mark.parametrize("case", HANGS)
+@pytest.mark.parametrize("recording", RECORDINGS)
+def test_a_sample_shows_who_waits_or_says_that_it_cannot(torch: Torch, recording: str, case: str, rank: int):
+    torch.replay(recording, case, rank)
     sample = torch.sample()
-    assert (sample.awaited is Awaited.PEERS, sample.pending, sample.gaps) == (waits, pending, gaps)
-    assert (sample.begun, sample.is_readable) == ({"0n": 7}, True)
+    assert (sample.begun, sample.has_counts) == ({"0n": torch.told["begun"]["0"]}, True)
+    if rank == SLEEPER:
+        assert sample.awaited is not Awaited.PEERS
+    elif case == "no-recorder" or recording == UNRECORDED:
+        assert not sample.is_readable
+    elif (recording, case) == (OLDER, "blocking-wait"):
+        assert (sample.is_readable, sample.gaps) == (True, [Gap.BLOCKING_WAIT])
+    else:
+        assert (sample.is_readable, sample.awaited) == (True, Awaited.PEERS)
+
+
+@pytest.mark.parametrize(("name", "value"), [("TORCH_FR_BUFFER_SIZE", "0"), ("TORCH_NCCL_BLOCKING_WAIT", "1")])
+def test_a_first_collective_may_be_complete_if_the_recorder_does_not_work(torch: Torch, monkeypatch, name, value):
+    torch.replay(OLDER, "hung-start", WAITER)
+    monkeypatch.setenv(name, value)
+    assert torch.sample().pending == []
+
+
+def test_a_first_collective_that_the_recorder_has_seen_is_no_connect():
+    assert collectives.find_connecting([Counter("0", "nccl", 1), Counter("1", "nccl", 0)], [Status("nccl", 1, 1)]) == []
+
+
+def test_a_sleep_beside_an_open_transfer_is_no_wait(torch: Torch):
+    torch.replay(OLDER, "send-recv", WAITER)
+    torch.block_in("train", "sleep")
+    sample = torch.sample()
+    assert (sample.awaited, sample.gaps) == (Awaited.UNKNOWN, [Gap.TRANSFERS])
 
 
 @pytest.mark.parametrize(
-    ("begun", "status", "moves"),
-    [(7, (7, 6), False), (8, (8, 6), True), (7, (7, 7), True), (7, (30, 30), True)],
-    ids=["nothing", "a collective begins", "one ends", "a transfer"],
+    ("case", "then", "moves"), [("hung-fsdp", SLEEPER, False), ("hung-fsdp", WAITER, True), ("send-recv", WAITER, True)]
 )
-def test_what_is_a_move(torch: Torch, begun: int, status: tuple[int, int], moves: bool):
-    torch.status = 7, 6
+def test_a_collective_and_a_transfer_are_moves(torch: Torch, case: str, then: int, moves: bool):
+    torch.replay(OLDER, case, SLEEPER)
     before = torch.sample()
-    torch.begun, torch.status = begun, status
+    torch.replay(OLDER, case, then)
     assert (torch.sample().counted_at > before.counted_at) == moves
 
 
-@pytest.mark.parametrize(("place", "waits"), [(COLLECTIVE, True), (BACKWARD, True), (SLEEP, False), (ITEM, False)])
-def test_with_blocking_waits_the_place_says_who_waits(torch: Torch, monkeypatch, place, waits: bool):
-    monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "1")
-    torch.status = None
-    torch.block_in(*place)
-    sample = torch.sample()
-    assert (sample.pending, sample.gaps, sample.is_readable) == (["0n"] * waits, [Gap.BLOCKING_WAIT], True)
+@pytest.mark.parametrize(("recording", "case"), [(UNRECORDED, "hung-pipeline"), (OLDER, "blocking-wait")])
+def test_a_pipeline_moves_although_no_status_shows_it(torch: Torch, recording: str, case: str):
+    torch.replay(recording, case, WAITER)
+    torch.sample()
+    assert torch.group().send() == "sent"
+    assert torch.sample(1).counted_at == torch.now
 
 
 @pytest.mark.parametrize(
@@ -148,12 +168,6 @@ def test_which_variable_makes_waits_block(torch: Torch, monkeypatch, new, old, b
     assert not collectives.waits_blocking([Counter("0", "gloo", 7)])
 
 
-@pytest.mark.parametrize(("begun", "is_readable"), [(1, True), (7, False)])
-def test_a_recorder_may_be_empty_only_while_nccl_connects(torch: Torch, begun: int, is_readable: bool):
-    torch.begun, torch.status = begun, None
-    assert torch.sample().is_readable == is_readable
-
-
 def test_each_replay_of_a_cuda_graph_is_a_move(torch: Torch):
     assert torch.sample().gaps == []
     for _ in range(3):
@@ -164,12 +178,17 @@ def test_each_replay_of_a_cuda_graph_is_a_move(torch: Torch):
 
 
 @pytest.mark.parametrize(
-    ("status", "place", "is_blocked"),
-    [((7, 6), ITEM, True), ((7, 7), COLLECTIVE, True), ((7, 6), SLEEP, False), ((30, 29), ITEM, False)],
+    ("case", "call", "is_blocked"),
+    [
+        ("hung-fsdp", "item", True),
+        ("hung-start", "item", True),
+        ("hung-fsdp", "sleep", False),
+        ("send-recv", "item", False),
+    ],
 )
-def test_when_a_wait_is_certain(torch: Torch, status, place, is_blocked: bool):
-    torch.status = status
-    torch.block_in(*place)
+def test_when_a_wait_is_certain(torch: Torch, case: str, call: str, is_blocked: bool):
+    torch.replay(OLDER, case, WAITER)
+    torch.block_in("train", call)
     assert torch.sample().is_blocked == is_blocked
 
 

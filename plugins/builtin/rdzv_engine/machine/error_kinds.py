@@ -117,6 +117,7 @@ SIGNS = (
         ),
     ),
     Sign(kind=Evidence.LOST_PEER, phrases=_BROKEN_CONNECTION, types=("DistError", "DistBackendError")),
+    Sign(kind=Evidence.LOST_PEER, phrases=("Operation timed out after",), types=("DistBackendError",)),  # curl's too
     Sign(
         kind=Evidence.LOST_PEER,
         phrases=_BROKEN_CONNECTION,
@@ -125,6 +126,7 @@ SIGNS = (
     ),
     # The card or the program, such as "Invalid access of peer GPU memory over nvlink or a hardware error".
     Sign(kind=Evidence.OWN_ERROR, phrases=("CUDA error: ", "CUDA driver error: ")),
+    Sign(kind=Evidence.HIDDEN, types=("DistBackendError",)),  # any end of the connection may be the cause
 )
 """The first sign that an error shows decides."""
 

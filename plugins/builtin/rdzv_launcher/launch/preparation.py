@@ -22,6 +22,7 @@ from rdzv_launcher.launch.master import watching_for_callers
 from rdzv_launcher.launch.override import Override
 from rdzv_launcher.launch.plugins import enter_plugins
 from rdzv_launcher.launch.variables import OVERRIDE
+from rdzv_launcher.private_torch.agent import has_set_exit_barrier_timeout
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
@@ -42,6 +43,11 @@ def prepare_launch(
         override.apply_to(agent, keeps_port=relay is not None)
     if handler.options["hang_timeout"]:  # first: standbys get the same variables
         stack.enter_context(entering_workers(spec))
+    if has_set_exit_barrier_timeout(agent):
+        logger.warning(
+            "torch's exit barrier timeout has no effect. A node whose workers have finished waits until the job ends, "
+            "or for finish_timeout."
+        )
     enter_plugins(stack, spec, handler.options)
     master = override.typed_endpoint if override and override.may_share_id else ""
     job = complete_job(override.job if override else Job(), spec, handler, master, has_default_id=has_default_id)

@@ -100,6 +100,11 @@ def shutdown_timeout(agent: Any) -> float:
     return float(getattr(agent, "_shutdown_timeout", SHUTDOWN_TIMEOUT))
 
 
+def has_set_exit_barrier_timeout(agent: Any) -> bool:
+    """Whether that differs from torch's default of five minutes. torch 2.16 has an option for it."""
+    return bool(getattr(agent, "_exit_barrier_timeout", 300) != 300)
+
+
 def last_result() -> Any:
     """Return the ``RunResult`` that torch has at hand; None if it has none."""
     return _find(torch_module("elastic.agent.server").RunResult)

@@ -42,9 +42,6 @@ MADE_UP_ID = "run_id"
 LAUNCHER = "torch.distributed.run"
 """The module whose frames show that torchrun calls us."""
 
-RECORDER_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
-"""They give the size of the flight recorders; the first that is set counts. torch 2.6 knows only the second."""
-
 ADVICE = "Upgrade rdzv-core, or use another version of torch."
 
 
@@ -114,7 +111,7 @@ def check_at_start(options: Mapping[str, Any]) -> None:
         OptionError: An option needs one of them.
     """
     refusals = [f"{text} {ADVICE}" for assumption in (*AT_START, COUNTERS) for text in assumption.refusals(options)]
-    name = next((name for name in RECORDER_VARIABLES if name in os.environ), "")
+    name = next((name for name in collectives.RECORDER_VARIABLES if name in os.environ), "")
     if options["hang_timeout"] and name and os.environ[name].strip() == "0":
         refusals.append(f"Option 'hang_timeout' cannot work: with {name}=0, torch counts no collectives. Unset it.")
     if refusals:
@@ -134,8 +131,8 @@ def describe_missing_sources() -> list[str]:
 
 def recorder_variables() -> dict[str, str]:
     """Return the variables that turn the flight recorders on, with the size that later versions have by default."""
-    is_on = _version() >= "2.13" or RECORDER_VARIABLES[-1] in os.environ
-    return {} if is_on else {RECORDER_VARIABLES[-1]: "2000"}
+    is_on = _version() >= "2.13" or collectives.RECORDER_VARIABLES[-1] in os.environ
+    return {} if is_on else {collectives.RECORDER_VARIABLES[-1]: "2000"}
 
 
 def _version() -> Any:

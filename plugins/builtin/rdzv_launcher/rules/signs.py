@@ -53,7 +53,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     unknown: float = NEVER
     """The launcher could not tell what it does."""
     unmeasured: float = NEVER
-    """It may have read, written or sent, and this system does not tell."""
+    """It may have read, written, sent or ended a collective, and this system does not tell."""
     debugged: float = NEVER
     """A debugger held it."""
     paused_until: float = NEVER

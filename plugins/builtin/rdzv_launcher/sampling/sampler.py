@@ -156,7 +156,8 @@ class WorkerSampler:
         if not (program and self.signs.blindness):
             self._look_for_work(sample if program else None, now, connections)
         elif self.signs.state != processes.STOPPED:
-            self._note(unknown=now)  # without a sample, assume that it works
+            is_counted = sample is not None and sample.has_counts and self.signs.blindness == "no counters"
+            self._note(**{"unmeasured" if is_counted else "unknown": now})  # assume that it works
 
     def _take_sample(self, sample: Sample, now: float) -> None:
         is_fresh = now - sample.at < MUTE_SECONDS
@@ -165,7 +166,7 @@ class WorkerSampler:
             awaited = Awaited.PEERS
         elif awaited is Awaited.UNKNOWN and processes.waits_for_child(sample.pid):
             awaited = Awaited.TASK
-        is_late = not is_fresh and sample.is_readable and sample.awaited != Awaited.EXIT
+        is_late = not is_fresh and sample.has_counts and sample.awaited != Awaited.EXIT
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
         is_mute = is_late and bool(sample.begun) and not is_replaced and not self.signs.state
         has_rested = sample.at - max(sample.counted_at, sample.moved_at) >= BLOCKED_SECONDS

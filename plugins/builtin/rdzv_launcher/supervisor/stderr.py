@@ -1,4 +1,4 @@
-"""Finds the last error line of a worker that has aborted, if its stderr is a regular file.
+"""Finds the errors that C++ has logged in a worker that has failed, if its stderr is a regular file.
 
 The launcher never stands between a worker and its output. So what goes to a terminal or a pipe cannot be read.
 """
@@ -8,7 +8,9 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import takewhile
 
 INHERITED = "/proc/self/fd/2"
 """The launcher's own stderr, which its workers share unless torchrun redirects theirs."""
@@ -18,6 +20,9 @@ TAIL = 1024 * 1024
 
 _FATAL = re.compile(r"what\(\): +|terminated with exception: |(?=Aborting process)|\[F\d{3,4} [\d:.]+ [\w.]+:\d+\] ")
 """What comes before the error in a line of C++, of NCCL's watchdog, or of a fatal check in torch."""
+
+_OF_NCCL = re.compile(r"\[E\d{3,4} [\d:.]+ \w*NCCL\w*\.[ch]pp:\d+\] (?:\[[^\]]*\] ?)*")
+"""The same in a line that one of torch's NCCL backends logs before it gives up."""
 
 _RANK = re.compile(r"\[rank(\d+)\]:|^\s*what\(\): +\[(?:PG [^\]]*\(default_pg\) )?Rank (\d+)\]")
 """The rank in the job. In other places, "Rank" counts within a process group."""
@@ -40,11 +45,19 @@ class Stderr:
 
     def last_error(self) -> str:
         """Return the error that has ended the worker; empty if there is none, or if it may be another worker's."""
-        for line in reversed(self._tail().splitlines()):
-            parts = _FATAL.split(line)
-            if len(parts) > 1 and (not self._is_shared or _rank_in(line) == str(self._rank)):
-                return parts[-1].strip()
-        return ""
+        return next(self._errors(reversed(self._tail().splitlines()), _FATAL), "")
+
+    def watchdog_errors(self, exception: str) -> Iterator[str]:
+        """Yield what NCCL's watchdog has logged, oldest first, until the worker printed this line of an exception."""
+        lines = filter(self._is_own, self._tail().splitlines())
+        earlier = takewhile(lambda line: not (exception and line.endswith(exception)), lines)
+        return (_FATAL.split(error)[-1] for error in self._errors(earlier, _OF_NCCL))
+
+    def _errors(self, lines: Iterable[str], start: re.Pattern[str]) -> Iterator[str]:
+        return (start.split(line)[-1].strip() for line in lines if start.search(line) and self._is_own(line))
+
+    def _is_own(self, line: str) -> bool:
+        return not self._is_shared or _rank_in(line) == str(self._rank)
 
     def _tail(self) -> str:
         if (size := _size(self._path)) is not None:  # to read a pipe would take output away

@@ -17,7 +17,7 @@ from rdzv_engine.for_launcher import (
     judge_status,
 )
 from rdzv_launcher.supervisor.stderr import Stderr
-from rdzv_launcher.worker.evidence import EXIT_SUFFIX
+from rdzv_launcher.worker.evidence import EXIT_SUFFIX, LATE_SUFFIX
 
 KERNEL_COUNTERS = Path("/proc/vmstat")
 
@@ -49,13 +49,15 @@ def describe_failure(
         status: Its exit status, or minus the signal that ended it; None if it has not ended.
             0 is a failure only after SIGTERM.
         error_file: Where it may have recorded an exception.
-        stderr: Read only after an abort.
+        stderr: Where NCCL's watchdog may have logged the cause.
         lacked_memory: The kernel has killed some process of this host for memory while the worker ran.
         records_exceptions: Our module is in its program.
     """
     has_given_up = status is not None and status > 0
     if chain := recorded_exceptions(error_file) or (has_given_up and recorded_exceptions(error_file + EXIT_SUFFIX)):
         evidence, line = judge_exception(chain)
+        if evidence is Evidence.OWN_ERROR and Path(error_file + LATE_SUFFIX).exists():
+            evidence = Evidence.HIDDEN
     elif status is None:
         evidence, line = Evidence.UNEXPLAINED, ""
     elif judge_status(status) is Evidence.ABORTED and stderr is not None:
@@ -64,6 +66,8 @@ def describe_failure(
         evidence, line = Evidence.HIDDEN, ""
     else:
         evidence, line = judge_status(status or -signal.SIGTERM), ""
+    if stderr is not None and evidence is not Evidence.CARD_FAULT:
+        evidence, line = _judge_watchdog(stderr, chain[0].lines[0] if chain else "") or (evidence, line)
     if lacked_memory and (_LOADER_KILLED in line if line else status in _KILLED):
         evidence = Evidence.OUT_OF_MEMORY
     how, error = "raised an exception" if status is None else f"exited with status {status}", mask_secrets(line)[:200]
@@ -73,6 +77,12 @@ def describe_failure(
         how = f"was killed by {signal.Signals(-(status or 0)).name}"
     text = f"rank {rank} {how}" + (error and f" ({error})")
     return WorkerFailure(text=text, evidence=evidence, symptom=error or how)
+
+
+def _judge_watchdog(stderr: Stderr, exception: str) -> tuple[Evidence, str] | None:
+    """Its first known error decides. After that, the program runs on with empty results, and may raise anything."""
+    judged = ((judge_status(-signal.SIGABRT, line), line) for line in stderr.watchdog_errors(exception))
+    return next((found for found in judged if found[0] is not Evidence.ABORTED), None)
 
 
 def count_memory_kills() -> int:

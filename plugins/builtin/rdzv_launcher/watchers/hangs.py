@@ -166,13 +166,14 @@ class Hangs(Watcher):
                 if has_started:
                     text = (
                         f"has no effect while rank {rank} cannot be watched: {mask_secrets(signs.sampling_error)}. "
-                        "If this lasts, only stall_timeout ends a hang."
+                        "If this lasts, only stall_timeout with reported steps ends a hang."
                     )
                     yield from self._once("sampling error", WARNING, text)
             elif signs.blindness == "no counters" and Gap.SEQUENCE_NUMBERS not in signs.gaps:
                 text = (
-                    f"cannot work: the torch of rank {rank} does not tell which collectives are complete. torch 2.6 "
-                    "does so only for NCCL. Use a newer torch, or report the steps and set stall_timeout."
+                    f"cannot work: the torch of rank {rank} does not tell which collectives are complete. Its "
+                    "flight recorder is off, or this backend has one only in a newer torch. stall_timeout still "
+                    "limits the time between two collectives, or between two steps if you report them."
                 )
                 yield from self._once(signs.blindness, ERROR, text)
             elif signs.blindness == "no sample" and has_started:
@@ -201,6 +202,7 @@ def _quiet_seconds(signs: Signs, proof: Proof, scene: Scene) -> float:
 def _name_sign(signs: Signs, since: float) -> str:
     """Of the signs after ``since``, say the first in the table."""
     name = next((name for name in _SIGNS if getattr(signs, name) > since), None)
+    name = "unknown" if name == "unmeasured" and signs.blindness else name
     return _SIGNS[name].format(signs.doers.get(name, "it")) if name else "its timeout has just started"
 
 

@@ -17,12 +17,14 @@ from typing import Any, NamedTuple
 
 PYTHON_MODULE, NATIVE_MODULE = "torch.distributed.distributed_c10d", "torch._C._distributed_c10d"
 DUMP, DUMP_NCCL = "_dump_fr_trace_json", "_dump_nccl_trace_json"
-"""The functions that read the flight recorders. The second is for the NCCL backend before torch 2.16."""
+"""The functions that read the flight recorders. The second is for the older NCCL backend, which is called nccl."""
 
 GRAPHS_MODULE = "torch.cuda.graphs"
 
 BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
-"""The first that is set counts."""
+RECORDER_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+"""Of each pair, the first that is set counts. The second gives the size of the recorders; torch 2.6 knows only its
+last name."""
 
 UNCOUNTED = -1
 """Stands for the count of a backend that has no sequence numbers."""
@@ -83,6 +85,17 @@ def read_raised_timeout() -> float:
     return 0.0
 
 
+def has_given_up() -> bool:
+    """Return whether the watchdog of a backend has found a timeout or an error."""
+    world: Any = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
+    for group in world.pg_names.copy() if world else ():
+        for device in group._device_types:
+            with suppress(AttributeError, RuntimeError):  # gloo does not tell, nor does an older torch
+                if group._get_backend(device).get_error().name != "SUCCESS":
+                    return True
+    return False
+
+
 def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
     """Return what the flight recorders know of the groups in use; None if there are none, or if they are off."""
     backends = sorted({counter.backend for counter in counters})
@@ -94,6 +107,11 @@ def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
         for backend, dump in dumps.items()
         for status in (dump.get("pg_status") or {}).values()
     ]
+
+
+def lacks_recorder(counters: Iterable[Counter]) -> bool:
+    """Return whether nccl2 is in use, in a torch that has no recorder for it. It counts nothing while it connects."""
+    return any(counter.backend == "nccl2" and _recorder(counter.backend) is None for counter in counters)
 
 
 def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
@@ -117,6 +135,15 @@ def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly
     return pending
 
 
+def find_connecting(counters: list[Counter], statuses: Iterable[Status]) -> list[Counter]:
+    """Return the counters whose first collective a working recorder has not seen: NCCL connects in between."""
+    used = [counter for counter in counters if counter.backend == "nccl" and counter.begun]
+    is_working = _read_variable(RECORDER_VARIABLES) != "0" and not waits_blocking(counters)
+    if not is_working or len(used) <= sum(status.backend == "nccl" for status in statuses):
+        return []
+    return [counter for counter in used if counter.begun == 1]
+
+
 def has_open_transfer(counters: Iterable[Counter], statuses: Iterable[Status]) -> bool:
     """Return whether a ``send`` or ``recv`` of NCCL may not be complete. Its number is not that of a collective.
 
@@ -129,29 +156,35 @@ def has_open_transfer(counters: Iterable[Counter], statuses: Iterable[Status]) -
 
 def waits_blocking(counters: Iterable[Counter]) -> bool:
     """Return whether NCCL is in use without its watchdog, which is what keeps the statuses."""
-    value = next((os.environ[name] for name in BLOCKING_VARIABLES if name in os.environ), "")
+    value = _read_variable(BLOCKING_VARIABLES)
     return value.lower() in ("1", "y", "yes", "t", "true") and any(counter.backend == "nccl" for counter in counters)
 
 
-class Replays:
-    """Counts the replays of CUDA graphs. torch does not count the collectives in them."""
+def _read_variable(names: Iterable[str]) -> str:
+    return next((os.environ[name] for name in names if name in os.environ), "")
 
-    def __init__(self) -> None:
-        self._count, self._is_counting = 0, False
 
-    def count(self) -> int:
-        """Return the replays since the first call after torch was imported."""
-        graph = getattr(sys.modules.get(GRAPHS_MODULE), "CUDAGraph", None)
-        if graph is not None and not self._is_counting:
-            replay, self._is_counting = graph.replay, True
+class Calls:
+    """Counts the calls of some methods of a class of torch, where torch's own counters do not show them."""
 
-            @wraps(replay)
-            def _count_replay(*args: Any, **kwargs: Any) -> Any:
-                self._count += 1
-                return replay(*args, **kwargs)
+    def __init__(self, module: str, kind: str, *methods: str) -> None:
+        self._module, self._kind, self._unwrapped = module, kind, [*methods]
+        self.count = 0
 
-            graph.replay = _count_replay
-        return self._count
+    def begin(self) -> None:
+        """Count from now on, if the class is imported."""
+        kind = getattr(sys.modules.get(self._module), self._kind, None)
+        while kind is not None and self._unwrapped:
+            name = self._unwrapped.pop()
+            setattr(kind, name, self._counting(getattr(kind, name)))
+
+    def _counting(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def _count_call(*args: Any, **kwargs: Any) -> Any:
+            self.count += 1
+            return method(*args, **kwargs)
+
+        return _count_call
 
 
 def _recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
@@ -159,5 +192,5 @@ def _recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
     dump = getattr(native, DUMP_NCCL if backend == "nccl" else DUMP, None)
     if backend in ("nccl", "gloo"):
         return dump
-    # Since torch 2.16 each other backend has a recorder too. Its NCCL backend is called nccl2.
+    # In torch 2.16 each other backend has a recorder too. In 2.14, the newer NCCL backend, nccl2, has none.
     return partial(dump, backend=backend) if dump and "backend" in (dump.__doc__ or "") else None

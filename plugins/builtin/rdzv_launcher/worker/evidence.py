@@ -29,6 +29,9 @@ EXIT_SUFFIX = ".exit"
 """After the name of the error file: for the exception at a ``sys.exit()``. The program may have caught that exit, so
 this file counts only if the status shows a failure."""
 
+LATE_SUFFIX = ".late"
+"""Likewise, for an empty file which says that NCCL's watchdog had given up before the exception."""
+
 
 # --- exceptions ----------------------------------------------------------------------------------------------
 
@@ -87,7 +90,14 @@ def _behind_exits(error: BaseException | None) -> BaseException | None:
 
 def _write_error(error: BaseException, suffix: str = "") -> None:
     path = os.environ.get("TORCHELASTIC_ERROR_FILE")
-    if not path or os.path.exists(path):
+    if not path or path == os.devnull:
+        return
+    with suppress(Exception):
+        from rdzv_launcher.worker.collectives import has_given_up
+
+        if has_given_up():
+            Path(path + LATE_SUFFIX).touch()
+    if os.path.exists(path):
         return
     with suppress(Exception):  # the program's own error must be printed in any case
         more = {"py_callstack": "".join(traceback.format_exception(error)), "timestamp": str(int(time.time()))}

@@ -105,6 +105,11 @@ class Sample(NamedTuple):
     error: str = ""
     """The exception that has kept the thread from taking a real sample. It tries again."""
 
+    @property
+    def has_counts(self) -> bool:
+        """Whether ``begun`` shows each collective, even if no recorder tells which are complete."""
+        return self.is_readable or (bool(self.begun) and Gap.SEQUENCE_NUMBERS not in self.gaps)
+
 
 class Samples:
     """The shared memory."""

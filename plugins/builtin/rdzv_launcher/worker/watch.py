@@ -14,14 +14,12 @@ from time import monotonic
 from types import FrameType
 
 from rdzv_launcher.worker import collectives
-from rdzv_launcher.worker.frames import find_awaited, is_in, is_in_debugger, may_wait_for_gpu
+from rdzv_launcher.worker.frames import find_awaited, is_in_debugger, may_wait_for_gpu
 from rdzv_launcher.worker.main_thread import MainThreadProbe, describe
 from rdzv_launcher.worker.samples import INTERVAL, Awaited, Gap, Sample, Samples, Stage
 
 FIRST_INTERVAL = 0.05
 """Seconds between two looks for the first process group."""
-
-_OF_GRADIENTS = ("torch.autograd.", "torch.nn.parallel.")
 
 
 class Sampler:
@@ -29,7 +27,8 @@ class Sampler:
 
     def __init__(self, main_thread: MainThreadProbe, patience: float) -> None:
         self._main_thread, self._patience = main_thread, patience
-        self._replays = collectives.Replays()
+        self._replays = collectives.Calls(collectives.GRAPHS_MODULE, "CUDAGraph", "replay")
+        self._transfers = collectives.Calls(collectives.NATIVE_MODULE, "ProcessGroup", "send", "recv")
         self._counts: tuple[list[collectives.Counter], int] | None = None
         self._statuses: list[collectives.Status] | None = None
         self._pending: list[collectives.Counter] | None = None
@@ -41,8 +40,9 @@ class Sampler:
     def take(self, now: float, stage: Stage) -> Sample:
         """Return a new sample."""
         counters = collectives.read_counters()
-        before, self._counts = self._counts, (counters, self._replays.count())
-        if self._counts[1]:
+        self._replays.begin()
+        before, self._counts = self._counts, (counters, self._replays.count + self._transfers.count)
+        if self._replays.count:
             self._gaps.add(Gap.CUDA_GRAPHS)
         if collectives.waits_blocking(counters):
             self._gaps.add(Gap.BLOCKING_WAIT)
@@ -69,7 +69,11 @@ class Sampler:
             pending = collectives.find_pending(counters, statuses, exactly=False)
         frames = self._main_thread.frames()
         # NCCL's recorder begins when it has connected.
-        has_statuses = found is not None or sum(sample.begun.values()) < 2 or Gap.BLOCKING_WAIT in self._gaps
+        pending = pending or collectives.find_connecting(counters, statuses)
+        may_connect = sum(sample.begun.values()) < 2 and not collectives.lacks_recorder(counters)
+        has_statuses = found is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
+        if not has_statuses or Gap.BLOCKING_WAIT in self._gaps:
+            self._transfers.begin()  # only statuses show them, and a pipeline may train without collectives
         sample = sample._replace(
             counted_at=self._counted_at,
             pending=[counter.name for counter in pending],
@@ -92,7 +96,7 @@ class Sampler:
         """Add what the frames say: whom the main thread waits for, and whether it works."""
         awaited, pending, is_native = find_awaited(frames), sample.pending, may_wait_for_gpu(frames)
         is_blocked = is_native and (awaited is Awaited.PEERS or (bool(pending) and is_exact))
-        if pending or awaited is Awaited.PEERS or self._waits_blocking(frames):
+        if pending or awaited is Awaited.PEERS:
             # No recorder shows recv() of gloo, or that NCCL connects.
             awaited, pending = Awaited.PEERS, pending or list(sample.begun)
         elif has_transfer and awaited is Awaited.UNKNOWN and is_native:
@@ -103,10 +107,6 @@ class Sampler:
         return sample._replace(
             moved_at=self._moved_at, pending=pending, awaited=awaited, polls=polls, is_blocked=is_blocked
         )
-
-    def _waits_blocking(self, frames: Sequence[FrameType]) -> bool:
-        """With blocking waits nothing is ever pending, and DDP waits where it adds up the gradients."""
-        return Gap.BLOCKING_WAIT in self._gaps and any(is_in(frame, _OF_GRADIENTS) for frame in frames[:1])
 
 
 def start(samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
