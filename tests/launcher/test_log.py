@@ -165,3 +165,13 @@ def test_a_node_without_its_store_sums_up_once(caplog, monkeypatch):
     log.leave_unheard("the job has ended")
     log(ends(31, 1)[1][1])
     assert caplog.messages[len(START) :] == ["Succeeded after 1 round in 30 s."]
+
+
+def test_a_job_that_ends_because_of_ctrl_c_has_not_failed(caplog):
+    log = NodeLog(lambda: "failed")
+    log.is_interrupted = True
+    with caplog.at_level(logging.INFO, "rdzv_core"):
+        for _, event in [*FIRST, *ends(60, 1, "failed", "lost: gpu-1")]:
+            log(event)
+    assert "failed" not in caplog.text
+    assert caplog.messages[-1].startswith("This node leaves the run")

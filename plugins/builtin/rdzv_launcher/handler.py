@@ -25,7 +25,7 @@ from rdzv_launcher.private_torch import agent, assumptions
 from rdzv_launcher.private_torch.torch_errors import log_last_line, torch_errors
 from rdzv_launcher.rules.supervise import Exit
 from rdzv_launcher.sampling.monitor import carry_out, create_watchers
-from rdzv_launcher.supervisor.leaving import Leaving, ending
+from rdzv_launcher.supervisor.leaving import Leaving, ending, leave_at_signal
 from rdzv_launcher.supervisor.preemption import TERMINATED, Preemption, terminated
 from rdzv_launcher.supervisor.rounds import Rounds, SteeredRounds, agents_failure
 from rdzv_launcher.supervisor.signals import LeaveSignals
@@ -61,7 +61,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             self._watchers.append(RestartWarning(handler.options, instead))
         self._joining = Joining(handler, clock)
         self._preemption = Preemption(handler, clock)
-        self._signals = LeaveSignals(lambda reason, kind: handler.post_leave(reason, kind=kind), self._take_sigterm)
+        self._signals = LeaveSignals(partial(leave_at_signal, handler), self._take_sigterm)
         self._leaving = Leaving(handler, self._let_go)
         self._rounds = self._rounds_of(None)
         self._callers_error = sys.exc_info()[1]

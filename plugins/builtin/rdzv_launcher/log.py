@@ -99,6 +99,8 @@ class NodeLog:
         self._outcome = outcome
         self.experience = Experience(clock)
         self.shows_joining = True
+        self.is_interrupted = False
+        """Ctrl-C has come before the end of the job. If the run is closed now, that is no failure."""
         self._cause = ""
         """Why the round ends, as the log has said."""
         self._has_said_why = False
@@ -136,6 +138,8 @@ class NodeLog:
                 return logging.INFO, event.log_line
             case NodeFailed() | RoundStalled():  # the leader may know more when all members have reported
                 is_news, self._cause = event.reason not in self._cause, event.reason
+            case RunClosed() if self.is_interrupted:
+                is_news = False
             case RunClosed():
                 is_news = event.outcome != "success" and not (self._cause and self._cause in event.reason)
             case RoundCompleted():
@@ -148,6 +152,7 @@ class NodeLog:
 
     def _last_line(self, sentence: str) -> tuple[int, str]:
         outcome, had_left, self._has_left = self._outcome(), self._has_left, True
+        outcome = None if self.is_interrupted and outcome == "failed" else outcome
         if had_left or outcome in ("failed", "no progress"):
             return logging.DEBUG, sentence  # the last line of a failure follows torch's own report, and has the cause
         if outcome in VERBS and (summary := self.experience.describe(VERBS[outcome])):

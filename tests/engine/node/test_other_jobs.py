@@ -10,7 +10,8 @@ from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError, R
 from rdzv_core.events import RunClosed, StoreLost
 from rdzv_engine.history.entries import JobStopped, encode_event
 from rdzv_engine.machine.jobs import Job
-from rdzv_engine.node.orders import StateSeen
+from rdzv_engine.machine.record import ONCE_ATTRIBUTE
+from rdzv_engine.node.orders import Leave, StateSeen
 from rdzv_engine.runs.live_jobs import read_jobs
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.runtime.signed import SignedBackend
@@ -197,3 +198,17 @@ def test_a_refusal_is_final_at_the_start_and_an_outage_later(begins, lasts, meet
     hall.advance(20)
     assert any(isinstance(event, StoreLost) for event in node.events)
     assert rounds([node]) == {1} if meets else "The password is wrong" in str(node.joined.exception(0))
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause"), [("interrupted", "a node was stopped with Ctrl-C"), ("other", "lost: host-n0")]
+)
+def test_a_leader_that_leaves_a_job_without_restarts_says_why(kind, cause):
+    hall = Hall()
+    nodes = start(hall, "aa")
+    for node in nodes:
+        node.describe(attrs={ONCE_ATTRIBUTE: "1"})
+    hall.advance(20)
+    nodes[0].tell(Leave("it is time", 2.0, kind))
+    hall.settle()
+    assert hall.register.closed.reason.startswith(cause)

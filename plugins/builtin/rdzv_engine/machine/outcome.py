@@ -91,7 +91,8 @@ def _without_replacement(register: Register, view: View, standing: Standing, pol
     is_certain = policy.restart_on_node_loss == "always" and view.withdrawn.issuperset(view.gone)
     if (standing.inside and not is_certain) or not _is_short(view, register.rules, standing, policy):
         return None
-    reason = f"{view.describe_loss()}; with --max-restarts=0, a job of fixed size waits for no replacement"
+    cause = "a node was stopped with Ctrl-C" if view.is_interrupted else view.describe_loss()
+    reason = f"{cause}; with --max-restarts=0, a job of fixed size waits for no replacement"
     return End(outcome="failed", reason=reason, delay=_doubt(register.rules, standing))
 
 

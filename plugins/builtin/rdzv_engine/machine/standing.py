@@ -32,6 +32,8 @@ class View:
     """The leader has another command than the register's job, and has not seen that job live (rule 10)."""
     seen_job: Rules | None = None
     """The rules of a job that the leader has seen in the register, and has not seen end (rule 13)."""
+    is_interrupted: bool = False
+    """The leader leaves at Ctrl-C, and this is its last decision."""
 
     @property
     def live_members(self) -> tuple[Record, ...]:

@@ -104,7 +104,8 @@ class Tenure:
         """When to decide again even if nothing has changed."""
         self.may_be_next_job = False
         self.seen_job: Rules | None = None
-        """For these two, see :class:`View`."""
+        self.is_interrupted = False
+        """For these three, see :class:`View`."""
         self._events = LeaderEvents(settings, reporter)
 
     @property
@@ -290,6 +291,7 @@ class Tenure:
             fit=fit,
             may_be_next_job=self.may_be_next_job,
             seen_job=self.seen_job,
+            is_interrupted=self.is_interrupted,
         )
 
     # --- deciding and writing ----------------------------------------------------------------------------

@@ -443,6 +443,7 @@ class Session:
         if self.lease.tenure is not None and self.replica.is_read:
             if self.follower.stage.done and (seat := self.follower.stage.member_of) is not None:
                 self.lease.tenure.finished(seat.round_id)
+            self.lease.tenure.is_interrupted = leave.kind == "interrupted"
             yield from self.lease.resign(self.replica, fit=self._is_fit())
             if self._is_closed:
                 yield from self.follower.react()  # its last decision may belong in the history

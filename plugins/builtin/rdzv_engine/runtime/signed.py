@@ -80,7 +80,10 @@ class SignedBackend(Unpicklable, CoordinationBackend):
             return data
         if of not in self._refused:
             self._refused.add(of)
-            logger.warning("run '%s': ignored %s, which was not signed with this run's key", self._run_id, visible(of))
+            level = logging.DEBUG if of == ENTRY else logging.WARNING  # the history outlasts each job and its key
+            logger.log(
+                level, "run '%s': ignored %s, which was not signed with this run's key", self._run_id, visible(of)
+            )
         return None
 
     def sign_for_peer(self, data: bytes) -> bytes:

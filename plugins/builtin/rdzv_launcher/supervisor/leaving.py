@@ -51,6 +51,12 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
     return None, f"its launcher failed: {type(error).__name__}"
 
 
+def leave_at_signal(handler: DynamicRendezvousHandler, reason: str, kind: LeaveKind) -> None:
+    """Ask the node to leave. Safe in a signal handler."""
+    log_of(handler).is_interrupted |= kind == "interrupted" and handler.outcome is None
+    handler.post_leave(reason, kind=kind)
+
+
 class Leaving:
     """The end of one launcher. It calls ``before`` each time that the node leaves."""
 
