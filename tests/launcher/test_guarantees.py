@@ -20,7 +20,7 @@ from rdzv_launcher.watchers.hangs import Hangs
 from rdzv_launcher.watchers.interface import Scene
 from rdzv_launcher.worker.board import Slot
 from rdzv_launcher.worker.notes import Note
-from rdzv_launcher.worker.samples import Awaited, Sample, Stage
+from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage
 from tests.engine.machine.test_causes import members
 from tests.launcher.scenes import begun, unsaid
 
@@ -47,6 +47,7 @@ class Worker:
         if not moves:
             job.stats[self._pid] = job.stats[self._pid]._replace(state=chance.choice("SSRDT"))
         self._is_mute = unseen == "exec" or (not moves and chance.random() < 0.3)
+        self._has_recorder = self._stage is not Stage.JOINED or chance.random() < 0.9
         self._sample: Sample | None = None
         memory = SimpleNamespace(
             slots=lambda _: (Slot(), Note()), read_sample=self._read, was_dropped_by=lambda _: unseen == "exec"
@@ -63,7 +64,8 @@ class Worker:
         self._sample = Sample(
             *(self._pid, now, counted, now if chance.random() < self._job.noise else 1, counts),
             pending=[*counts][: chance.randrange(2)],
-            is_readable=self._unseen != "no counters",
+            is_readable=self._unseen != "no counters" and self._has_recorder,
+            gaps=[Gap.SEQUENCE_NUMBERS] * (self._unseen == "no counters"),
             stage=self._stage,
             awaited=chance.choice(awaited),
             polls=chance.random() < 0.3,
