@@ -279,7 +279,7 @@ class Laws:
         if not (self.plan.leave_notice and after.planned and after.waiting) or after.restart:
             return
         members = [self.world.by_id[name] for name in self._seats[after.round_id]]
-        have_asked = all(m.stage.own_report.time_to_save and m.agent.since < now - SLACK for m in members)
+        have_asked = all(m.alive and m.stage.own_report.time_to_save and m.agent.since < now - SLACK for m in members)
         if have_asked and self.world.data_lost_at is None and all(map(self._had_time, (node, *members))):
             raise Broken("fair", f"{node} restarts round {after.round} for a new node, and gives no notice")
 
