@@ -557,7 +557,8 @@ class Laws:
     def _count_commands(self, node: Node) -> None:
         in_time = self.world.agenda.now - node.agent.since < self.plan.join_timeout
         has_faults = self.plan.faults or self.plan.next_job or any(place.flaps for place in self.plan.nodes)
-        if has_faults or node.leading is not None or not in_time:
+        is_next_job = node.stage.after and not self.world.plays_by_the_rules(node)  # it has looked at the first too
+        if has_faults or is_next_job or node.leading is not None or not in_time:
             return
         since, before = self._commands[node.node_id]
         used = _commands(node) - before
@@ -712,6 +713,7 @@ class Laws:
             and not register.disturbed
             and register.closed is None
             and node.node_id not in self._seats[register.round_id]
+            and not node.has_other_key
         ):
             self._spare_for[node.node_id] += TICK
 

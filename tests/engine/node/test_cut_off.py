@@ -15,7 +15,7 @@ from rdzv_engine.machine.record import MINOR, Record, able_to_lead
 from rdzv_engine.machine.register import rewritten
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.node.contact import Contact
-from rdzv_engine.node.orders import Call, Close, PeerTold
+from rdzv_engine.node.orders import Call, Close, PeerTold, StateSeen
 from rdzv_engine.wire import decode_record, encode_record, encode_register
 from tests.engine.node.hall import RUN, Hall, Puppet
 
@@ -130,6 +130,17 @@ def test_old_news_and_that_of_another_job_stop_nobody(hall: Hall, changes: dict[
     node.tell(PeerTold(replace(hall.register, restart=True, **changes)))
     hall.advance(1.0)
     assert node.session.follower.waiting == 0
+
+
+def test_a_peer_confirms_what_the_store_pushed_just_before_it_went_away(hall: Hall):
+    _, node = members(hall, "a", "b")
+    node.cut = True
+    hall.advance(6.0)
+    register = rewritten(hall.register, "peer", restart=True)
+    node.tell(StateSeen(encode_register(register), "a late push"))
+    node.tell(PeerTold(register))
+    hall.advance(1.0)
+    assert node.session.follower.waiting == 1
 
 
 def test_news_that_the_store_brings_too_costs_no_call(hall: Hall):

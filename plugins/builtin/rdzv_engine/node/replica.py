@@ -141,8 +141,10 @@ class Replica:
         return self.stored is not None and not self.is_read
 
     def _is_news(self, register: Register) -> bool:
-        known = self.known
-        return known is not None and known.precedes(register) and (self.stored or known).precedes(register)
+        """Also if the store has pushed it, and went away before this node could act on it."""
+        known, stored = self.known, self.stored
+        is_newest = stored is None or stored == register or stored.precedes(register)
+        return known is not None and known.precedes(register) and is_newest
 
     def compare(self, token: object) -> None:
         """A keep-alive has shown the register's present token."""
