@@ -374,6 +374,8 @@ MUTATIONS = {
         changes=lambda: (constant(deciding, "_rollcall", lambda *_: None),),
         kinds=("loss and death",),
         laws=frozenset({"I2", "I4", "calm"}),
+        within=1000,
+        first=991,
     ),
     "no hold": Mutation(
         rule="13",
