@@ -14,6 +14,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.command import main
 from rdzv_launcher.supervisor.logs import KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
+from tests.jobs.looking import history
 from tests.jobs.old_torch import FAILURE_COMES_LAST
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 
@@ -60,6 +61,15 @@ def run(make_job: MakeJob, endpoint: str):
 def add(job: Job) -> Node:
     job.local_addr = f"127.0.0.{len(job.nodes) + 1}"
     return job.start("abcdef"[len(job.nodes)])
+
+
+def is_led_by_rank_0(job: Job) -> bool:
+    def authors() -> dict[str, str]:
+        events = history(job.endpoint, job.run_id, job.backend)
+        return {event["event"]: event["node_id"] for event in events if not event.get("rank")}
+
+    job.wait(lambda: {"round_decided", "round_completed"} <= authors().keys(), "the round in the history")
+    return authors()["round_decided"] == authors()["round_completed"]
 
 
 def says(job: Job, node: Node, words: str) -> None:
@@ -338,12 +348,20 @@ def test_a_job_that_only_loses_nodes_gets_nowhere(run):
     assert "(max_rounds_without_progress)" in first.log().splitlines()[-1]
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
-def test_a_job_of_fixed_size_without_restarts_fails_when_a_node_vanishes(run, number):
-    job, first, second = run("ready(); wait_for('never')", "2", conf={"exit_timeout": 0})
-    second.signal(number)
-    assert job.statuses("a") == {"a": 1}
-    assert "ERROR Failed: lost: 127.0.0.2 (rank 1); with --max-restarts=0" in first.log().splitlines()[-1]
+@pytest.mark.parametrize(
+    ("number", "leads"),
+    [(signal.SIGKILL, False), (signal.SIGINT, False), (signal.SIGINT, True)],
+    ids=["killed", "Ctrl-C", "Ctrl-C on the leader"],
+)
+def test_a_job_of_fixed_size_without_restarts_fails_when_a_node_vanishes(run, number, leads):
+    """The leader closes the run, and knows only of its own Ctrl-C."""
+    job, *nodes = run("ready(); wait_for('never')", "2", conf={"exit_timeout": 0})
+    rank = 0 if is_led_by_rank_0(job) == leads else 1
+    nodes[rank].signal(number)
+    survivor = nodes[1 - rank]
+    assert job.statuses(survivor.name) == {survivor.name: 1}
+    cause = "a node was stopped with Ctrl-C" if leads else f"lost: 127.0.0.{rank + 1} (rank {rank})"
+    assert f"ERROR Failed: {cause}; with --max-restarts=0" in survivor.log().splitlines()[-1]
 
 
 @pytest.mark.parametrize("victim", [0, 1])
