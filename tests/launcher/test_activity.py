@@ -65,6 +65,7 @@ USES = {
     "dead disk": (steady(MAIN, state="D"), ""),
     "new child wakes": (steady(CHILD, age=0, wakes=1), "task"),
     "new child prints": (steady(CHILD, age=0, wakes=1, wrote=9), "polls task"),
+    "new child prints, and the move was seen late": (steady(CHILD, age=2, wakes=1, wrote=9), "polls task"),
     "new service writes": (steady(CHILD, age=0, session=CHILD, wrote=9), ""),
     "old child prints": (steady(CHILD, wakes=1, wrote=9), ""),
     "new thread wakes": (steady(PYTHON, age=0, wakes=1), "task"),

@@ -27,6 +27,9 @@ MANY_READS, SMALL_READ, BUSY = 10, 1024, 0.5
 WAKES = 2
 """A helper works if it wakes up at least so many times as often as it did before the job stood still."""
 
+LATE_SECONDS = 3.0
+"""A worker notices its last move up to two samples late, and later on a busy host."""
+
 Work = Literal["read", "wrote", "sent", "computed"]
 _Use = Literal["read", "wrote", "sent", "cpu", "faults"]
 
@@ -60,8 +63,8 @@ class Situation(NamedTuple):
     python_threads: Container[int] = ()
 
     def is_old(self, thread: Thread) -> bool:
-        """Whether a thread was there before the last move."""
-        return thread.age > self.still_seconds + 1
+        """Whether a thread was certainly there before the last move."""
+        return thread.age > self.still_seconds + LATE_SECONDS
 
 
 class Activity:
