@@ -15,41 +15,8 @@ from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage
 from rdzv_launcher.worker.watch import Sampler
 from tests.jobs.gpu.recordings import HANGS, read_recordings
 
-COUNTERS = [Counter("0", "nccl", 7), Counter("1", "nccl", 3), Counter("0", "gloo", 7), Counter("2", "gloo", 5)]
-ENTRIES = [{"process_group": ["0", ""], "retired": True}, {"process_group": ["2", ""], "retired": False}]
-
-
-@pytest.fixture
-def recorders(monkeypatch: pytest.MonkeyPatch) -> None:
-    dumps = {
-        collectives.DUMP: lambda *_: json.dumps({"entries": ENTRIES}),
-        collectives.DUMP_NCCL: lambda *_: pytest.fail("the entries of NCCL's recorder would ask the GPU"),
-    }
-    monkeypatch.setitem(sys.modules, collectives.NATIVE_MODULE, SimpleNamespace(**dumps))
-
-
-@pytest.mark.usefixtures("recorders")
-@pytest.mark.parametrize(
-    ("statuses", "roughly", "exactly"),
-    [
-        pytest.param([], "", "", id="no status"),
-        pytest.param([("nccl", 7, 7), ("nccl", 3, 3), ("gloo", 5, 5)], "", "", id="all are complete"),
-        pytest.param([("nccl", 7, 6), ("nccl", 3, 3)], "0n", "0n", id="the number names the group of NCCL"),
-        pytest.param([("nccl", 7, 7), ("nccl", 3, -1)], "1n", "1n", id="none of a group is complete yet"),
-        pytest.param([("nccl", 7, 6), ("nccl", 3, 2)], "0n 1n", "0n 1n", id="two groups wait"),
-        pytest.param([("nccl", 9, 8)], "", "", id="another number is that of a transfer"),
-        pytest.param([("gloo", 5, 4), ("nccl", 7, 7)], "0g 2g", "2g", id="the entries name the group of gloo"),
-        pytest.param([("gloo", 3, 2), ("nccl", 7, 6)], "0g 2g 0n", "2g 0n", id="each backend has its own numbers"),
-    ],
-)
-def test_pending_groups(statuses: list[tuple[str, int, int]], roughly: str, exactly: str):
-    for is_exact, expected in ((False, roughly), (True, exactly)):
-        pending = find_pending(COUNTERS, [Status(*status) for status in statuses], exactly=is_exact)
-        assert [counter.name for counter in pending] == expected.split()
-
-
 RECORDINGS = read_recordings()
-OLDER, UNRECORDED = "torch-2.14.1-nccl", "torch-2.14.1-nccl2"
+OLDER, UNRECORDED, NEWER = "torch-2.14.1-nccl", "torch-2.14.1-nccl2", "torch-2.16.0-nccl2"
 WAITER, SLEEPER = 0, 1
 
 
@@ -104,6 +71,36 @@ def torch(monkeypatch: pytest.MonkeyPatch) -> Torch:
     return Torch(monkeypatch)
 
 
+FSDP, LOADER, TRANSFER = ((case, WAITER) for case in ("hung-fsdp", "sleeping-loader", "send-recv"))
+IDLE = "sleeping-loader", SLEEPER
+
+
+@pytest.mark.parametrize(
+    ("groups", "roughly", "exactly"),
+    [
+        pytest.param([(OLDER, "hung-start", SLEEPER)], "", "", id="no status"),
+        pytest.param([(OLDER, *IDLE), (NEWER, *IDLE)], "", "", id="all are complete"),
+        pytest.param([(OLDER, *FSDP), (OLDER, *IDLE)], "0n", "0n", id="the number names the group of nccl"),
+        pytest.param([(OLDER, *FSDP), (OLDER, *LOADER)], "0n 1n", "0n 1n", id="two groups wait"),
+        pytest.param([(OLDER, *TRANSFER)], "", "", id="another number is that of a transfer"),
+        pytest.param([(NEWER, "hung-start", WAITER)], "0n", "0n", id="none of a group is complete yet"),
+        pytest.param([(NEWER, *IDLE), (NEWER, *FSDP)], "0n 1n", "1n", id="the entries name the group of nccl2"),
+        pytest.param([(OLDER, *IDLE), (OLDER, *FSDP), (NEWER, *LOADER)], "1n 2n", "1n 2n", id="two backends"),
+    ],
+)
+def test_pending_groups(torch: Torch, groups: list[tuple[str, str, int]], roughly: str, exactly: str):
+    """Each recorded worker stands for one process group of a single worker."""
+    counters, statuses, entries = [], [], []
+    for number, recorded in enumerate(groups):
+        torch.replay(*recorded)
+        counters += [counter._replace(group=str(number)) for counter in collectives.read_counters()]
+        statuses += collectives.read_statuses(counters[-1:]) or []
+        entries += [entry | {"process_group": [str(number)]} for entry in torch.told["active"]]
+    torch.told["active"] = entries
+    for is_exact, expected in ((False, roughly), (True, exactly)):
+        assert [counter.name for counter in find_pending(counters, statuses, exactly=is_exact)] == expected.split()
+
+
 @pytest.mark.parametrize("rank", [WAITER, SLEEPER])
 @pytest.mark.parametrize("case", HANGS)
 @pytest.mark.parametrize("recording", RECORDINGS)
@@ -154,6 +151,14 @@ def test_a_pipeline_moves_although_no_status_shows_it(torch: Torch, recording: s
     torch.replay(recording, case, WAITER)
     torch.sample()
     assert torch.group().send() == "sent"
+    assert torch.sample(1).counted_at == torch.now
+
+
+def test_without_a_recorder_a_pipeline_moves_after_its_only_collective(torch: Torch, monkeypatch):
+    torch.replay(OLDER, "hung-start", WAITER)
+    monkeypatch.setenv("TORCH_FR_BUFFER_SIZE", "0")
+    torch.sample()
+    torch.group().recv()
     assert torch.sample(1).counted_at == torch.now
 
 

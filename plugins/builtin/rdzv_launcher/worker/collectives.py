@@ -22,9 +22,10 @@ DUMP, DUMP_NCCL = "_dump_fr_trace_json", "_dump_nccl_trace_json"
 GRAPHS_MODULE = "torch.cuda.graphs"
 
 BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
+"""They switch NCCL's watchdog off. The first that is set counts."""
+
 RECORDER_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
-"""Of each pair, the first that is set counts. The second gives the size of the recorders; torch 2.6 knows only its
-last name."""
+"""The size of the flight recorders. The first that is set counts; torch 2.6 knows only the second."""
 
 UNCOUNTED = -1
 """Stands for the count of a backend that has no sequence numbers."""
@@ -138,8 +139,7 @@ def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly
 def find_connecting(counters: list[Counter], statuses: Iterable[Status]) -> list[Counter]:
     """Return the counters whose first collective a working recorder has not seen: NCCL connects in between."""
     used = [counter for counter in counters if counter.backend == "nccl" and counter.begun]
-    is_working = _read_variable(RECORDER_VARIABLES) != "0" and not waits_blocking(counters)
-    if not is_working or len(used) <= sum(status.backend == "nccl" for status in statuses):
+    if has_statuses_off(counters) or len(used) <= sum(status.backend == "nccl" for status in statuses):
         return []
     return [counter for counter in used if counter.begun == 1]
 
@@ -158,6 +158,11 @@ def waits_blocking(counters: Iterable[Counter]) -> bool:
     """Return whether NCCL is in use without its watchdog, which is what keeps the statuses."""
     value = _read_variable(BLOCKING_VARIABLES)
     return value.lower() in ("1", "y", "yes", "t", "true") and any(counter.backend == "nccl" for counter in counters)
+
+
+def has_statuses_off(counters: Iterable[Counter]) -> bool:
+    """Return whether a variable has switched off the flight recorder, or the watchdog that fills it."""
+    return _read_variable(RECORDER_VARIABLES) == "0" or waits_blocking(counters)
 
 
 def _read_variable(names: Iterable[str]) -> str:

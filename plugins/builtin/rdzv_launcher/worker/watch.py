@@ -72,7 +72,7 @@ class Sampler:
         pending = pending or collectives.find_connecting(counters, statuses)
         may_connect = sum(sample.begun.values()) < 2 and not collectives.lacks_recorder(counters)
         has_statuses = found is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
-        if not has_statuses or Gap.BLOCKING_WAIT in self._gaps:
+        if counters and (not has_statuses or collectives.has_statuses_off(counters)):
             self._transfers.begin()  # only statuses show them, and a pipeline may train without collectives
         sample = sample._replace(
             counted_at=self._counted_at,
