@@ -109,6 +109,25 @@ def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_re
     assert (hall.register is not None) == is_refused
 
 
+def test_a_refusal_that_begins_with_the_history_does_not_hide_the_end(hall: Hall):
+    def change_password(call: Call) -> None:
+        if refused or call.name == "history":
+            refused.append(call)
+            raise RendezvousConnectionError("The password is wrong.", permanent=True)
+
+    hall.history_ttl, refused = DAY, []
+    away = left_behind(hall, "closed")
+    hall.advance(61.0)
+    hall.node("c", 1, 2).join()
+    hall.advance(40.0)
+    accept, away.before, away.cut = away.before, change_password, False
+    hall.advance(10.0)
+    away.before = accept
+    hall.advance(20.0)
+    assert refused
+    assert away.session.follower.news.outcome == "closed"
+
+
 # --- news from other nodes --------------------------------------------------------------------------------------
 
 

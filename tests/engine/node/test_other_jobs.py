@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -212,3 +214,11 @@ def test_a_leader_that_leaves_a_job_without_restarts_says_why(kind, cause):
     nodes[0].tell(Leave("it is time", 2.0, kind))
     hall.settle()
     assert hall.register.closed.reason.startswith(cause)
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_the_first_look_does_without_a_history_only_if_it_may_not_read_it(is_refused):
+    backend = Hall().back_door
+    backend.history = Mock(side_effect=RendezvousConnectionError("No history.", permanent=is_refused))
+    with nullcontext() if is_refused else pytest.raises(RendezvousConnectionError):
+        assert read_jobs(backend, Job()) == []

@@ -76,6 +76,7 @@ def read_end(life: str) -> Steps[Closed | None]:
     except RendezvousError as error:
         if isinstance(error, RendezvousConnectionError) and not error.permanent:
             raise
+        yield from ask(CoordinationBackend.get_state)  # if the store refuses this too, it is an outage
         return None
     for entry in reversed(entries):
         with suppress(ValueError, LookupError, TypeError, RecursionError):  # not a RunClosed

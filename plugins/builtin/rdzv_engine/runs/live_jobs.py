@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_core.errors import RendezvousError, RendezvousStateError
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_core.events import RoundDecided, RunClosed
 from rdzv_core.text import read_time
 from rdzv_engine.history.entries import JobStopped, decode_event
@@ -53,13 +53,14 @@ def _read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
 
 def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:
     """The history outlasts the register. Return its last job, if that has neither ended nor left."""
-    with suppress(RendezvousError):  # a job runs without a history too
-        events = (decode_event(without_signature(entry)) for entry in reversed(backend.history()))
-        last = next((event for event in events if isinstance(event, JobStopped | RoundDecided | RunClosed)), None)
-        if (
-            isinstance(last, JobStopped)
-            and last.origin
-            and time.time() < (read_time(last.at) or 0) + LONGEST_SUSPENSION
-        ):
-            return [read_job("", "", last.origin)]
+    try:
+        entries = backend.history()
+    except RendezvousError as error:
+        if isinstance(error, RendezvousConnectionError) and not error.permanent:
+            raise
+        return []  # a job also runs if it may not read the history
+    events = (decode_event(without_signature(entry)) for entry in reversed(entries))
+    last = next((event for event in events if isinstance(event, JobStopped | RoundDecided | RunClosed)), None)
+    if isinstance(last, JobStopped) and last.origin and time.time() < (read_time(last.at) or 0) + LONGEST_SUSPENSION:
+        return [read_job("", "", last.origin)]
     return []
