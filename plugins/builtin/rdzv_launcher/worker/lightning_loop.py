@@ -14,6 +14,9 @@ from typing import Any
 
 from rdzv_launcher.worker.interception import replace_once, skip_once, withdraw_all
 
+_OF_MISSING_VALUES = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError, ValueError)
+"""What code raises for an empty list, or a value that no step has set. torch raises a plain ``RuntimeError``."""
+
 
 def can_finish(trainer: Any) -> bool:
     """Whether this version of Lightning has the loops that this module knows: 2.5 is the first."""
@@ -85,6 +88,8 @@ def _end_epoch_without_batches(module: Any) -> None:
     try:
         module.on_train_epoch_end()
     except Exception as error:
+        if not isinstance(error, _OF_MISSING_VALUES) and type(error) is not RuntimeError:
+            raise
         warnings.warn(
             f"on_train_epoch_end() has raised {error!r} after a resume at the end of an epoch. The training continues. "
             "If that method needs values from the steps, save them in on_save_checkpoint().",

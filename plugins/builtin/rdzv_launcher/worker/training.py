@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import sys
+import warnings
 from time import monotonic, sleep
 from types import ModuleType
 from typing import Any
@@ -17,6 +18,9 @@ from rdzv_launcher.worker.loading import Loading, time_loaders
 
 PAUSE = 1800.0
 """The default seconds for a checkpoint, a batch of an evaluation, the start of an epoch, or the first steps."""
+
+SILENT_WAIT = 10.0
+"""Seconds after which a worker says that it waits for the callbacks of the others."""
 
 _trainings = itertools.count()
 
@@ -94,10 +98,17 @@ class Training:
         """
         if not (store := _store()):
             return not _has_peers()
-        deadline = monotonic() + self._pause
-        while wait and store.add(self._key, 0) < dist.get_world_size() and monotonic() < deadline:
+        workers, warn_at, deadline = dist.get_world_size(), monotonic() + SILENT_WAIT, monotonic() + self._pause
+        while wait and (ready := store.add(self._key, 0)) < workers and monotonic() < deadline:
+            if monotonic() >= warn_at:
+                warn_at = math.inf
+                warnings.warn(
+                    f"RendezvousCallback has started on {ready} of {workers} workers, and waits up to "
+                    f"{self._pause:g} s for the others. They may still load the checkpoint, or lack the callback.",
+                    stacklevel=1,
+                )
             sleep(0.05)
-        return bool(store.add(f"{self._key}/finish", 0) >= dist.get_world_size())
+        return bool(store.add(f"{self._key}/finish", 0) >= workers)
 
     def begin_forward(self, step: int, device: Any) -> None:
         """Start the forward pass together with all workers, and time it.
