@@ -8,10 +8,12 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from rdzv_testing.suite import eventually
 
+from rdzv_core.text import mask_secrets
 from rdzv_launcher.worker import collectives, watch
 from rdzv_launcher.worker.samples import LauncherSamples, Request, Samples
 
@@ -90,3 +92,16 @@ def test_the_thread_may_start_while_a_module_that_it_needs_is_half_imported(monk
         await_sample(samples, is_readable=False)
         worker.stdin.write(b"\n")
         assert await_sample(samples, is_readable=True).pid == worker.pid
+
+
+@pytest.mark.usefixtures("at_exit")
+@pytest.mark.parametrize("length", [170, 100_000])
+def test_no_error_is_cut_before_the_launcher_masks_it(length, monkeypatch):
+    """A part of a token no longer looks like one."""
+    error = KeyError(f"{'.' * length} hf_{'s3cret' * 6}")
+    monkeypatch.setattr(collectives, "read_counters", Mock(side_effect=error))
+    samples = Samples(mmap.mmap(-1, 2**17))
+    watch.start(samples, 0, on_join=lambda: None)
+    shown = mask_secrets(await_sample(samples, is_readable=False).error)
+    assert shown.startswith("KeyError")
+    assert "s3cret" not in shown

@@ -188,7 +188,8 @@ class _Watch:
         with suppress(Exception):
             if self._is_furthest():
                 unknown = Sample(self._pid, 0.0, 0.0, 0.0, {}, [], is_readable=False, stage=self._stage)
-                self._write(unknown._replace(error=f"{error!r:.200}"))
+                text = repr(error)  # never cut: the launcher could not mask a part of a secret
+                self._write(unknown._replace(error=text if len(text) <= 1000 else type(error).__name__))
 
     def _ends_within(self, seconds: float) -> bool:
         if ends := self._may_end.acquire(timeout=seconds):
