@@ -300,13 +300,14 @@ def test_a_new_backend_can_be_installed_and_passes_its_tests(python, dist, tmp_p
 def test_a_build_in_a_clone_ships_no_module_of_an_earlier_build(project, tmp_path):
     """pip builds in the clone, and setuptools ships all that it finds in build/lib."""
     folder = ROOT if project == "rdzv_core" else ROOT / "plugins" / project
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "setup.cfg", "README.md", "LICENSE"):
         shutil.copy(folder / name, tmp_path)
     source = f"{'' if folder == ROOT else 'src/'}{project}/__init__.py"
     for name in (source, f"build/lib/{project}/deleted.py", "build/trainers/kept.py"):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).touch()
-    run(sys.executable, "-c", "from setuptools.build_meta import build_wheel; build_wheel('out')", cwd=tmp_path)
+    build = "from setuptools.build_meta import build_wheel; build_wheel('out')"
+    run(sys.executable, "-W", "error:`[tool.", "-c", build, cwd=tmp_path)  # no table that setuptools calls experimental
     names = read_wheel(next(tmp_path.glob("out/*.whl"))).names
     assert {name for name in names if ".dist-info/" not in name} == {f"{project}/__init__.py"}
     assert (tmp_path / "build/trainers/kept.py").exists()
