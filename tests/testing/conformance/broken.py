@@ -892,6 +892,21 @@ class HistoryWithTheLastFirst(MemoryBackend):
         return super().history()[::-1]
 
 
+@breaks("test_the_longest_names_are_kept_apart")
+class ShortColumnForGroups(MemoryBackend):
+    def publish(self, group, pages, keep):
+        super().publish(group[:63], pages, keep)
+
+    def page(self, group, index):
+        return super().page(group[:63], index)
+
+
+@breaks("test_the_longest_names_are_kept_apart")
+class ShortColumnForNodes(MemoryBackend):
+    def announce(self, node_id, *args, **kwargs):
+        return super().announce(node_id[:63], *args, **kwargs)
+
+
 @breaks("test_the_live_nodes_are_counted")
 class CountThatForgetsNobody(MemoryBackend):
     def count(self):

@@ -586,6 +586,18 @@ class CoordinationConformance(RegisterConformance):
             assert [backend.page(group, n) for n in (0, 1, 11)] == [f"{group} {n}".encode() for n in (0, 1, 11)]
             assert stranger.page(group, 0) is None
 
+    def test_the_longest_names_are_kept_apart(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
+        """A node id and a group have up to 64 characters. ``KeyValueBackend`` makes keys of up to 140 from them."""
+        names = ["n" * 63 + last for last in "ab"]
+        for name in names:
+            backend.announce(name, 1, name.encode(), LONG)
+            backend.publish(name, [f"{name} {n}".encode() for n in range(12)], LONG)
+        roster = other.roster()
+        assert roster is not None
+        assert {entry.node_id: entry.record for entry in roster.records} == {name: name.encode() for name in names}
+        for name in names:
+            assert [other.page(name, n) for n in (1, 11)] == [f"{name} {n}".encode() for n in (1, 11)]
+
     # --- how long things are kept
 
     def test_what_a_withdrawal_leaves_behind_stays_for_as_long_as_it_says(
