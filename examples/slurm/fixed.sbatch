@@ -13,7 +13,7 @@ job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TAS
 
 launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
 srun --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
-    --nnodes="$SLURM_JOB_NUM_NODES" --max-restarts=10 \
+    --nnodes="$SLURM_JOB_NUM_NODES" --tee=2 --max-restarts=10 \
     --rdzv-backend=folder --rdzv-endpoint="$folder" \
     --rdzv-conf=fail_when_drained=true,leave_notice=25s,max_rounds_without_progress=3 \
     "$@"

@@ -22,7 +22,7 @@ trap 'touch "$TIME_IS_UP"' USR1
 
 launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
 srun --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
-    --nnodes="$SLURM_JOB_NUM_NODES" --max-restarts=10 \
+    --nnodes="$SLURM_JOB_NUM_NODES" --tee=2 --max-restarts=10 \
     --rdzv-backend=folder --rdzv-endpoint="$folder" \
     --rdzv-conf=fail_when_drained=true,leave_notice=60s,max_rounds_without_progress=3 \
     "$@" &

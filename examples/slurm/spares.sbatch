@@ -15,7 +15,7 @@ run=slurm-$SLURM_CLUSTER_NAME-$job
 
 launch='exec torchrun --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" "$@"'  # each node counts its own GPUs
 srun --no-kill --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
-    --nnodes=$((SLURM_JOB_NUM_NODES - ${SPARES:-1})) --max-restarts=100 \
+    --nnodes=$((SLURM_JOB_NUM_NODES - ${SPARES:-1})) --tee=2 --max-restarts=100 \
     --rdzv-backend=folder --rdzv-endpoint="$folder" --rdzv-id="$run" \
     --rdzv-conf=fail_when_drained=true,leave_notice=25s,placement=stable,drain_bad_nodes=true \
     "$@"
