@@ -228,8 +228,8 @@ def _unknown(key: str, names: Mapping[str, Option]) -> str:
     if missing := describe_missing_plugins([key]):
         return missing[0]
     near = difflib.get_close_matches(key.lower(), names, n=1)
-    guess = f" Did you mean '{near[0]}'?" if near else ""
-    return f"There is no option {show(key)}.{guess} The options are: {', '.join(sorted(names))}."
+    advice = f"Did you mean '{near[0]}'?" if near else f"The options are: {', '.join(sorted(names))}."
+    return f"There is no option {show(key)}. {advice}"
 
 
 def _misspelt(environ: Mapping[str, str], names: Mapping[str, Option]) -> list[str]:

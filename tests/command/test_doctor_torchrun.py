@@ -114,3 +114,12 @@ def test_a_torch_that_reads_no_plugins_fails(put_on_path, monkeypatch, has_torch
     assert found.level == "failure"
     assert "reads no plugins" in found.text
     assert "get_rendezvous_handler()" in found.advice
+
+
+def test_without_an_endpoint_it_checks_the_torchrun_and_still_fails(put_on_path, capsys):
+    put_on_path(f"#!{sys.executable}\nfrom torch.distributed.run import main\n")
+    assert main(["doctor"]) == 1
+    said = capsys.readouterr()
+    assert "knows --rdzv-backend=folder." in said.out
+    assert "warning" not in said.out
+    assert "No endpoint is set" in said.err

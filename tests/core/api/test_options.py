@@ -213,7 +213,9 @@ def test_choices():
 def test_a_misspelt_key_is_told_with_the_nearest():
     text = refusal({"last_cal_timeout": "5"})
     assert "There is no option 'last_cal_timeout'. Did you mean 'last_call_timeout'?" in text
-    assert "close_timeout" in text
+    assert "close_timeout" not in text
+    with pytest.raises(OptionError, match=r"The options are: .*close_timeout"):
+        read_options(HANDLER_OPTIONS, config={"zzz": 3})
     assert "'5'" not in text
 
 

@@ -74,6 +74,8 @@ def _doctor(given: Namespace) -> int:
 def _examine(given: Namespace) -> Iterator[Finding]:
     config = {"bootstrap_ports": given.bootstrap_ports} if given.bootstrap_ports else {}
     ports = read_options(HANDLER_OPTIONS, config=config, environ={})["bootstrap_ports"]
+    if not (given.endpoint or given.backend or given.json):  # open_run() then asks for an endpoint
+        yield from torchrun.check_installed_backends()
     run_id = f"doctor-{secrets.token_hex(8)}"
     with open_run(given.endpoint, run_id, given.backend, nodes=given.nodes, hosts=True) as handler:
         ports = ports or handler.options["bootstrap_ports"]

@@ -41,6 +41,15 @@ class Answer:
     """Why it gave none, as the end of a sentence."""
 
 
+def check_installed_backends() -> Iterator[Finding]:
+    """Check each backend that has its own name in torchrun, up to the first fault."""
+    for name in Discovery().names(TORCHRUN):
+        findings = [] if name == CORE_ENTRY else [*check_torchrun(name)]
+        yield from findings
+        if any(finding.level != "ok" for finding in findings):
+            return
+
+
 def check_torchrun(backend: str) -> Iterator[Finding]:
     """Fail if torchrun would refuse the backend, and warn if that is unknown."""
     offered = Discovery().names(TORCHRUN)
