@@ -11,8 +11,8 @@ from rdzv_core.events.base import Event
 from rdzv_core.text import counted
 
 LeaveKind: TypeAlias = Literal["preempted", "interrupted", "finish_timeout", "unfit", "other"]
-"""Why a node leaves: a scheduler has sent a signal; its workers have finished, and it waits no longer for the others;
-it cannot run workers any more; or anything else."""
+"""Why a node leaves: a scheduler has sent a signal; its user has pressed Ctrl-C; its workers have finished, and it
+waits no longer for the others; it cannot run workers any more; or anything else."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 import threading
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
+from rdzv_core.command import main
 from rdzv_core.events import (
     Event,
     HostDrained,
@@ -189,3 +192,29 @@ def test_a_history_names_its_last_namesakes():
         note_namesake(backend, f"a@{port}", 600.0)
     assert read_namesakes(backend.history()) == [f"a@{port}" for port in range(2, 10)]
     assert list(read_history(backend)) == [FIRST]
+
+
+@pytest.fixture
+def stopped(monkeypatch: pytest.MonkeyPatch) -> MemoryBackend:
+    """The run that the commands open. Its two nodes have left at Ctrl-C."""
+    backend = remembering(FIRST, JobStopped(**ABOUT, round=1, reason="", interrupted=True))
+    (call,) = publish(Page(round_id="r1", ranks={"n1": 0, "n2": 1}), 600.0)
+    backend.publish(*call.args)
+    rules = Rules(min_nodes=1, max_nodes=2, interval=5, ttl=15)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2)
+    backend.set_state(encode_register(register))
+    for module in ("read_commands", "change_commands"):
+        monkeypatch.setattr(f"rdzv_command.{module}.open_run", lambda *_: nullcontext(Mock(backend=backend)))
+    return backend
+
+
+def test_a_host_of_a_stopped_run_can_be_drained(stopped: MemoryBackend, capsys: pytest.CaptureFixture[str]):
+    assert (main(["drain", "a", "gpu-2", "--yes"]), main(["show", "a"])) == (0, 0)
+    assert re.findall(r"(gpu-.)  +(\w+)", capsys.readouterr().out) == [("gpu-1", "stopped"), ("gpu-2", "drained")]
+    assert (look(stopped).state, look(stopped).alive) == ("stopped", 0)
+
+
+@pytest.mark.parametrize("command", ["show a", "history a", "list"])
+def test_a_command_reads_a_history_once(stopped: MemoryBackend, command: str):
+    stopped.history = Mock(wraps=stopped.history)
+    assert (main(command.split()), stopped.history.call_count) == (0, 1)

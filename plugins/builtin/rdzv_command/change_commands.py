@@ -61,7 +61,7 @@ def _notice(text: str) -> float:
 def _drain(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         seen = look(handler.backend)
-        if seen.state not in ("running", "restarting", "lost", "stopped"):
+        if seen.state not in ("running", "restarting", "lost") and not (seen.state == "stopped" and seen.nodes):
             raise ValueError(seen.sentence)
         given.node = _completed(given.node, seen.kept_out if given.undo else seen.nodes)
         if given.undo:

@@ -6,9 +6,11 @@ import select
 import sys
 import time
 from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import cache
 from typing import Any
 
 from rdzv_command.parser import Action, add_store_arguments
@@ -55,16 +57,17 @@ def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> t
     """One run that cannot be read does not end the list. A store that no longer answers does."""
     try:
         with open_run(given.endpoint, run, given.backend) as handler:
-            seen, entries = look(handler.backend), () if given.json else _history_if_readable(handler.backend)
+            history = cache(handler.backend.history)
+            seen, entries = look(handler.backend, history=history), () if given.json else _if_readable(history)
             return seen, read_account(entries, time.time() if seen.alive else None)
     except (RendezvousError, ValueError) as error:
         store.runs()
         return Overview(state="unreadable", sentence=visible(str(error)), nodes=()), None
 
 
-def _history_if_readable(backend: CoordinationBackend) -> tuple[bytes, ...]:
+def _if_readable(history: Callable[[], tuple[bytes, ...]]) -> tuple[bytes, ...]:
     with suppress(RendezvousError):  # the present is worth showing without the past
-        return backend.history()
+        return history()
     return ()
 
 
@@ -76,10 +79,11 @@ def show_command(parser: ArgumentParser) -> Action:
 
 def _show(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look(handler.backend)
+        history = cache(handler.backend.history)
+        seen = look(handler.backend, history=history)
         if seen.state == "unknown":
             seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
-        if namesakes := _name_namesakes(_history_if_readable(handler.backend)):
+        if namesakes := _name_namesakes(_if_readable(history)):
             seen = replace(seen, sentence=f"{seen.sentence} {namesakes}")
     if given.json:
         print_json({"run": given.run, **asdict(seen)})
@@ -138,7 +142,8 @@ def history_command(parser: ArgumentParser) -> Action:
 
 def _history(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        entries, seen = handler.backend.history(), look(handler.backend)
+        entries = handler.backend.history()
+        seen = look(handler.backend, history=lambda: entries)
     has_nodes = seen.alive > 0 or seen.state == "unreadable"
     events = list(read_events(entries, has_nodes=has_nodes))
     account = read_account(entries, time.time() if has_nodes else None)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_core.events import NodesWaiting
+from rdzv_command.screen import screen
+from rdzv_core.events import MembersLost, NodesWaiting, NoticeGiven
 from rdzv_engine.node.orders import WorkersSaved
 from rdzv_engine.runs import changes
 from rdzv_engine.runs.present import look
@@ -84,8 +85,18 @@ def test_a_fault_gives_no_notice_although_a_node_waits(fault):
     assert run.told == AT_ONCE
 
 
-@pytest.mark.parametrize(("meanwhile", "seconds"), [("wait 0", 50), ("c: give_notice 20", 20)])
-def test_the_notice_ends_with_its_time_or_with_that_of_a_preemption(meanwhile, seconds):
+@pytest.mark.parametrize(
+    ("meanwhile", "seconds"),
+    [
+        ("wait 0", 50),
+        ("c: give_notice 20", 20),
+        ("rdzv_restart 20", 20),
+        ("rdzv_drain 20", 20),
+        ("rdzv_drain 55", 50),
+        ("rdzv_restart 90", 50),
+    ],
+)
+def test_the_notice_ends_with_the_earliest_deadline(meanwhile, seconds):
     run = Run()
     run.do("rdzv_restart", "wait 10", meanwhile, f"wait {seconds - 1}")
     assert run.told == SAVES
@@ -112,3 +123,20 @@ def test_the_overview_says_what_the_job_waits_for():
     run = Run()
     run.do("new: join", "wait 16", "a c: save")
     assert "60 s to save: waiting to join: host-new. Not saved yet: host-b." in look(run.hall.back_door).sentence
+
+
+@pytest.mark.parametrize(
+    ("restart", "hosts"), [(["rdzv_drain"], []), (PLANNED["a straggler"], []), (["c: give_notice 20"], [("host-c",)])]
+)
+def test_a_drain_is_neither_a_preemption_nor_a_loss(restart, hosts):
+    run = Run()
+    run.do(*restart, "a b c: save", "c: leave", "a b: join", "wait 20")
+    assert run.hall.register.round == 2
+    assert [event.hosts for event in run.nodes["a"].events if isinstance(event, NoticeGiven | MembersLost)] == hosts
+
+
+def test_the_table_has_one_row_for_a_drained_host_and_names_a_spare():
+    run = Run()
+    run.do("rdzv_drain", "new: join")
+    rows = screen("run", look(run.hall.back_door))[3:]
+    assert [row[4:].split()[:2] for row in rows[2:]] == [["host-c", "draining"], ["host-new", "spare"]]

@@ -29,7 +29,8 @@ class NodeOverview:
     """One node of a run."""
 
     state: str
-    """``running``, ``finished``, ``waiting``, ``leaving`` a run that has ended, ``lost``, ``drained`` or ``unfit``."""
+    """``running``, ``finished``, ``waiting``, ``leaving`` a run that has ended, ``lost``, ``stopped`` with its run,
+    ``drained`` or ``unfit``."""
     rank: int | None
     host: str
     """Empty for a lost node that the history does not name."""
@@ -73,7 +74,7 @@ class Overview:
     @property
     def alive(self) -> int:
         """The number of live nodes."""
-        return sum(node.state != "lost" for node in self.nodes)
+        return sum(node.state not in ("lost", "stopped") for node in self.nodes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +110,9 @@ def overview(view: View, past: Past | None = None) -> Overview:
     past, register = past or Past(), view.register
     if past.was_interrupted and past.end is None and not view.records:
         sentence = f"The job was stopped with Ctrl-C at {past.stopped_at}."
-        seen = Overview(state="stopped", sentence=sentence, nodes=(), since=past.stopped_at)
+        last = _nodes(view, {}) if register is not None and register.closed is None else ()
+        nodes = tuple(replace(node, state="stopped") for node in last)
+        seen = Overview(state="stopped", sentence=sentence, nodes=nodes, since=past.stopped_at)
     elif register is not None and register.closed is not None:
         is_stopped = past.was_interrupted and register.closed.outcome == "failed"
         stop = replace(register.closed, outcome="ended", reason="it was stopped with Ctrl-C")

@@ -68,8 +68,8 @@ def _time_to_save(register: Register | None) -> float:
 
 def _restarting(register: Register, view: View, reason: str, seconds: float | None) -> dict[str, Any]:
     if seconds != 0 and not register.disturbed:
-        if register.notice is not None:  # the workers are saving already
-            return {}
+        if register.notice is not None and (seconds is None or seconds >= register.notice.seconds):
+            return {}  # the workers are saving already, and a deadline is never put off
         if seconds and common_minor(view.records) < 1:
             raise ValueError("The run has nodes of an older version, which cannot pass a notice on. Omit --notice.")
         if notice := Notice(seconds=seconds, reason=reason) if seconds else planned_notice(view, reason):

@@ -32,8 +32,11 @@ LONGEST_WATCH = 60.0
 """Seconds that a look may wait to tell whether the nodes of a silent run are dead."""
 
 
-def look(backend: CoordinationBackend) -> Overview:
-    """Say what a run is doing, or how it has ended."""
+def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]] | None = None) -> Overview:
+    """Say what a run is doing, or how it has ended.
+
+    ``history`` replaces ``backend.history``. If you need the entries too, pass a cached one to read them only once.
+    """
     try:
         view = read_view(backend)
     except RendezvousStateError as error:
@@ -41,7 +44,7 @@ def look(backend: CoordinationBackend) -> Overview:
     events: tuple[Event, ...] = ()
     lost_at = ""
     with suppress(RendezvousError):  # the present is worth showing without the past
-        entries = backend.history()
+        entries = (history or backend.history)()
         events = tuple(read_events(entries, has_nodes=bool(view.records)))
         if not (events or view.register or view.records) and (sentence := _explain_key(backend, entries)):
             return Overview(state="unreadable", sentence=sentence, nodes=())
