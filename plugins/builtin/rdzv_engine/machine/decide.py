@@ -484,7 +484,9 @@ def _waiting(register: Register, standing: Standing, rules: Rules, policy: Polic
     newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
     if newcomers and not standing.broken:
         # The round ends soon after a notice, or once a member is done; and one that is cut off cannot join the next.
-        must_go_on = register.notice is not None or standing.done or standing.cut_off
+        # After an outage, only a member that is back can say whether the workers need a notice.
+        awaits_members = standing.absent and not (standing.inside or register.waiting)
+        must_go_on = register.notice is not None or standing.done or standing.cut_off or awaits_members
         newcomers = [] if must_go_on else [r for r in newcomers if r.steady and may_join(r, register)]
     if standing.failed:  # they are on their way to the barrier
         return len(standing.failed) + len(standing.returned) + len(newcomers)
