@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 from rdzv_drill.probe.batches import Batches
 from rdzv_drill.probe.journal import GATE, Journal
-from rdzv_drill.probe.updates import Updates
+from rdzv_drill.probe.updates import TURNS_PER_STEP, Updates
 
 WIDTHS = (2048, 1024, 512)
 STEPS = 20
@@ -31,13 +31,13 @@ def measure(width: int, size: float) -> str:
     batch, seconds = {"input_ids": torch.randint(50_000, (8, 2048)), "mask": torch.ones(8, 2048)}, []
     with tempfile.TemporaryDirectory() as folder:
         (journal := Path(folder, "journal")).touch()
-        Path(f"{journal}{GATE}").write_bytes(bytes(STEPS))
+        Path(f"{journal}{GATE}").write_bytes(bytes(STEPS * TURNS_PER_STEP))
         batches = Batches()
         updates = Updates(Journal(str(journal)), batches)
         for _ in range(STEPS):
             optimizer.step()  # it also drives the last samples out of the cache
             began = time.thread_time()
-            updates.surveys.note_call(model)
+            updates.surveys.note_call()
             batches.leave(batches.enter(batch), None)
             updates.begin(optimizer, (optimizer,), {})
             updates.end(optimizer)

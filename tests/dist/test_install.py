@@ -124,7 +124,7 @@ def test_make_dist_needs_neither_torch_nor_the_tools_of_the_tests(tmp_path):
 def test_the_drill_passes_a_script_after_each_way_to_install(shell, way):
     shell("cd rdzv-core\n" + WAYS[way].replace("redis", "drill"))
     script = "mv rdzv-core/plugins/rdzv_drill/tests/trainee.py .; rm -rf rdzv-core"
-    assert shell(f"{script}; rdzv drill --quick -- python trainee.py .").endswith("The script resumes correctly.\n")
+    assert shell(f"{script}; rdzv drill --quick -- python trainee.py .").endswith("step 5 repeated correctly.\n")
 
 
 @pytest.mark.exhaustive

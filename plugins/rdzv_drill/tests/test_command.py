@@ -46,7 +46,9 @@ def test_without_proc_it_says_that_it_needs_linux(monkeypatch, capsys):
 @pytest.mark.timeout(300)
 def test_a_right_script_gets_status_0(tmp_path):
     done = drill("--", *TRAINEE)
-    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "The script resumes correctly."), done.stdout
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "The resume after step 5 repeated correctly."), (
+        done.stdout
+    )
     assert "writes its real checkpoints" in done.stderr.splitlines()[0]
     assert not list(tmp_path.glob("rdzv-drill-*"))
 
@@ -63,6 +65,7 @@ def test_a_script_may_resume_only_after_a_restart_by_its_launcher(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.exhaustive
 @pytest.mark.needs_torch
 @pytest.mark.timeout(300)
 def test_a_wrong_script_gets_status_1():
@@ -119,7 +122,7 @@ def test_the_output_leaves_out_only_how_torchrun_stops_the_other_workers(tmp_pat
 
 
 def test_a_restarted_worker_sees_a_restart_count(tmp_path):
-    variables = variables_for(tmp_path / "journal", guard_before=0, to_interrupt=None, is_restart=True)
+    variables = variables_for(tmp_path / "journal", guard_before=0, to_interrupt=None, previous=(0, 1))
     program = "import os; print(os.environ['TORCHELASTIC_RESTART_COUNT'])"
     environment = os.environ | variables | {"TORCHELASTIC_RESTART_COUNT": "0"}
     assert subprocess.check_output([sys.executable, "-c", program], env=environment) == b"1\n"

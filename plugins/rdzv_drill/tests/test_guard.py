@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from rdzv_drill.drill import drill_in
 from rdzv_drill.judging.findings import Outcome
 from rdzv_drill.judging.trials import Options
 from rdzv_drill.probe.files import is_checkpoint
+from rdzv_drill.probe.guard import Guard
 
 ARCHIVE = b"PK..archive/data.pkl"
 
@@ -18,25 +21,52 @@ ARCHIVE = b"PK..archive/data.pkl"
 @pytest.mark.parametrize(
     ("name", "content", "expected"),
     [
-        ("out/model_best.pth.tar", b"", True),
+        ("out/model_best.pth.tar", b"?", True),
         ("out/7.pt", ARCHIVE + b"head.weight", True),
         ("out/mine", ARCHIVE + b"param_groups", True),
         ("cache/mine.pt", ARCHIVE + b"param_groups", True),
-        ("out/__0_0.distcp", b"", True),
+        ("out/__0_0.distcp", b"?", True),
         ("checkpoint-10/trainer_state.json", b"{}", True),
         ("checkpoint-10/train.log", b"head.weight", False),
+        ("checkpoint-10/whole", b"", True),
+        ("out/latest_iteration.txt", b"10", True),
         ("checkpoints/config.json", b"{}", False),
-        ("out/checkpoint.pt.log", b"", False),
+        ("out/checkpoint.pt.log", b"?", False),
         ("out/features.pt", ARCHIVE, False),
-        ("out/test_tokens.bin", b"", False),
-        ("cache/model_inputs.pkl", b"", False),
+        ("out/test_tokens.bin", b"?", False),
+        ("cache/model_inputs.pkl", b"?", False),
     ],
 )
 def test_what_is_a_checkpoint(name, content, expected, tmp_path):
     (file := tmp_path / name).parent.mkdir()
-    file.with_name("other.pt").touch()
+    file.with_name("other.pt").write_bytes(ARCHIVE)
     file.write_bytes(content)
-    assert is_checkpoint(str(file)) is expected
+    assert is_checkpoint(str(file), math.inf) is expected
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "is_guarded"),
+    [
+        ("adapter/adapter_config.json", os.O_WRONLY, True),
+        ("adapter/notes.txt", os.O_WRONLY | os.O_APPEND, False),
+        ("adapter", os.O_RDWR, False),  # as for a temporary file without a name
+        ("current", os.O_WRONLY, True),
+        ("results.json", os.O_WRONLY, False),
+        ("link", None, True),
+        ("latest-run", None, False),
+    ],
+)
+def test_pointers_links_and_small_files_are_guarded(name, flags, is_guarded, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for link, folder in (("link", "adapter"), ("latest-run", "run")):
+        os.mkdir(folder)
+        os.symlink(folder, link)
+    for file in ("adapter_model.safetensors", "adapter_config.json", "notes.txt", "../results.json"):
+        Path("adapter", file).write_text("old")
+    Path("current").write_text("adapter\n")
+    event = ("open", (name, "", flags)) if flags else ("os.remove", (name, -1))
+    Guard(journal := Mock(), math.inf).audit(*event)
+    assert journal.await_kill.called is is_guarded
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -54,10 +55,10 @@ def drill(forks, tmp_path, monkeypatch):
 
     def drill(words: str, script: str = "trainee.py", **options) -> Verdict:
         command = [str(Path(__file__).with_name(script)), str(tmp_path), *words.split()]
+        monkeypatch.setattr(watching, "QUIET", 0.3 if {"thread", "async-save"} & set(command) else 0)
         return drill_in(tmp_path, command, Options(timeout=300, **options))
 
     monkeypatch.setattr(watching, "Job", ForkedJob)
-    monkeypatch.setattr(watching, "QUIET", 0)
     return drill
 
 
@@ -144,7 +145,6 @@ def test_a_planted_fault_is_named_and_no_other(drill, words, part, detail):
         exhaustive("short", "ended after step 4, before the kill at step 8"),
         exhaustive("crash", "failed with status 1 after step 6"),
         exhaustive("noise", "may be other samples or only other random changes"),
-        exhaustive("two rarely", "optimizer 2 (SGD) makes no update in the repeated steps"),
     ],
 )
 def test_the_drill_says_why_it_cannot_tell(drill, words, reason):
@@ -160,19 +160,19 @@ REPORTED = {
     "the average is loaded as the model": ("bad-swap", "weights", "they are not those after step 10"),
     "no moments are loaded": ("bad-moments", "optimizer", "the state of AdamW"),
     "the job no longer learns": ("bad-replaced", "learning", "no longer change"),
-    "a folder is half written": ("bad-folder", "kill during a save", "optimizer.pt incomplete: the fourth start fails"),
+    "a folder is half written": ("bad-folder", "kill during a save", "plateau.pt incomplete: the fourth start fails"),
     "the second resume repeats data": ("bad-position", "batches", "step 21 gets the batch of step 11 again"),
     "the next epoch repeats the order": ("bad-next-order", "batches", "step 31 gets another batch"),
     "a later epoch gets the first order": ("bad-first-order", "batches", "step 31 gets the batch of step 7 again"),
     "later epochs are cut short": ("bad-skip", "epochs", "begins at step 25 skips 20 batches"),
-    "the reference is copied after the load": ("bad-reference", "frozen weights", "uses but does not train"),
+    "the reference is copied after the load": ("bad-reference", "frozen weights", "Sequential.0.weight differs"),
     "the average starts over": ("bad-tensors", "model copies", "such as a moving average"),
     "the counter of the average is reset": (
         "bad-count",
         "step result",
         "the decay of an average of the weights is 0.5",
     ),
-    "BatchNorm statistics are lost": ("bad-statistics", "buffers", "BatchNorm1d.running_mean"),
+    "BatchNorm statistics are lost": ("bad-statistics", "buffers", "Sequential.1.running_mean"),
     "the patience of a plateau is lost": (
         "bad-plateau",
         "learning rate",
@@ -183,12 +183,12 @@ REPORTED = {
 
 RELATED = {
     "a lost weight of the loss": ("bad-ramp", "step result", "step 11 changes the weights differently"),
-    "a later epoch, saved in place": exhaustive("bad-first-order in-place", "batches", "step 31 gets"),
+    "a folder that is saved in place": exhaustive("in-place", "kill during a save", "progress.pt incomplete"),
     "a new split": ("bad-split reshuffle short-epochs", "batches", "step 11 gets another batch"),
     "a new order within an epoch": ("reshuffle", "batches", "step 11 gets another batch"),
     "a temporary folder blocks the next save": exhaustive("bad-leftover", "kill during a save", "fourth start fails"),
     "an average of new tensors": exhaustive("bad-tensors new-tensors dropout", "model copies", "moving average"),
-    "statistics with dropout": exhaustive("bad-statistics dropout ddp", "buffers", "BatchNorm1d"),
+    "statistics with dropout": exhaustive("bad-statistics dropout ddp", "buffers", "running_mean"),
     "no learning with dropout": exhaustive("bad-replaced dropout bf16", "learning", "no longer change"),
     "a counter in bf16": exhaustive("bad-count bf16", "step result", "an average of the weights"),
     "a counter with dropout": exhaustive("bad-count dropout", "step result", "an average of the weights"),
@@ -228,6 +228,13 @@ def test_a_correct_trainer_passes_all_trials(drill, words, seed, monkeypatch):
         exhaustive("warm-up", "trainer.py", {"is_quick": True}, "second resume", "without --quick"),
         exhaustive("long-epochs", "trainer.py", {}, "epoch change", "--kill-at=1002"),
         exhaustive("one-epoch", "trainer.py", {}, "kill during a save", "finished too soon"),
+        exhaustive("export bad-best", "fine_tune.py", {}, "plain Python state", "best metric"),
+        exhaustive("bad-sort", "fine_tune.py", {}, "later phases", "file name"),
+        exhaustive("bad-unfreeze", "fine_tune.py", {}, "later phases", "unfrozen layer"),
+        exhaustive("bad-end", "fine_tune.py", {}, "the end of the job", "last step"),
+        exhaustive("bad-mode dropout unseeded", "fine_tune.py", {}, "step result", "Seed the generators"),
+        ("unreadable", "fine_tune.py", {"is_quick": True}, "unreadable tensors", "Model.cache"),
+        ("copy fallback", "fine_tune.py", {}, "kill during a save", "loaded the interrupted save"),
         exhaustive("dropout", "trainee.py", {}, "step result", "Seed the generators"),
     ],
 )
@@ -237,11 +244,71 @@ def test_a_pass_lists_what_was_not_tried(drill, words, script, options, what, ho
     assert how in {one.what: one.how for one in verdict.not_tried}[what]
 
 
+@pytest.mark.parametrize(
+    ("words", "remark"),
+    [
+        ("unseeded dropout export link", "Model.original.weight differs"),
+        ("meter merge copy unread", "Model.meter differs"),
+        exhaustive("merge", "Model.base.weight differs"),
+        exhaustive("unseeded pooler", "differs, but the drill saw no effect"),
+        *(exhaustive(words, "") for words in ("export", "export full", "pointer", "muon average link")),
+        *(exhaustive(words, "") for words in ("muon rarely", "muon rarely often")),
+        *(exhaustive(words, "") for words in ("async-save", "thread", "thread pointer")),
+    ],
+)
+def test_a_correct_fine_tune_passes_all_trials(drill, words, remark):
+    text = as_text(verdict := drill(words, "fine_tune.py"), None)
+    assert verdict.outcome is Outcome.RIGHT, text
+    assert set(TRIALS) <= rows(verdict, Result.RESTORED).keys(), text
+    assert remark in " ".join(rows(verdict, Result.REMARK).values()), text
+    assert re.fullmatch(r"The resumes after steps [\d, ]+ and \d+ repeated correctly.", text.splitlines()[-1])
+
+
+@pytest.mark.parametrize(
+    ("words", "part", "detail"),
+    [
+        ("bad-order", "batches", "step 31 gets the batch of step 6 again"),
+        exhaustive("bad-order even-epochs", "batches", "step 31 gets"),
+        ("copy", "kill during a save", "with latest.pt incomplete"),
+        ("bad-renames", "kill during a save", "just before the new second.pt"),
+        exhaustive("bad-late-step", "kill during a save", "just before the new second.pt"),
+        exhaustive("bad-gap", "kill during a save", "it begins at step 0 again"),
+        exhaustive("bad-gap unseeded", "kill during a save", "just before the new latest.pt"),
+        exhaustive("pointer bad-pointer", "kill during a save", "with latest incomplete"),
+        exhaustive("bad-meter", "buffers", "Model.meter differs"),
+        exhaustive("bad-pooler unseeded", "frozen weights", "Model.pooler.weight differs"),
+        exhaustive("average bad-average", "model copies", "moving average"),
+        exhaustive("muon rarely bad-optimizer1", "optimizer", "optimizer 2 (AdamW)"),
+        exhaustive("export bad-no-load", "weights", "it begins at step 0 again"),
+        exhaustive("thread bad-no-load", "weights", "it begins at step 0 again"),
+    ],
+)
+def test_a_fault_of_a_fine_tune_is_named(drill, words, part, detail):
+    verdict = drill(words, "fine_tune.py")
+    assert verdict.outcome is Outcome.WRONG, as_text(verdict, None)
+    assert detail in rows(verdict, Result.NOT_RESTORED).get(part, ""), as_text(verdict, None)
+
+
+@pytest.mark.parametrize(
+    ("words", "script", "kill_at", "step"),
+    [
+        ("two rarely", "trainee.py", 8, 10),
+        ("thread", "fine_tune.py", 13, 10),
+        exhaustive("thread pointer", "fine_tune.py", 13, 10),
+        exhaustive("export", "fine_tune.py", 5, 10),
+    ],
+)
+def test_the_drill_waits_if_the_chosen_step_is_too_early(drill, words, script, kill_at, step):
+    verdict = drill(words, script, kill_at=kill_at, is_quick=True)
+    assert verdict.reason == f"The resume after step {step} repeated correctly.", as_text(verdict, None)
+
+
 @pytest.mark.parametrize("words", ["in-place", exhaustive("in-place pickle")])
 def test_a_checkpoint_that_is_overwritten_in_place_is_named(drill, words):
     verdict = drill(words, kill_at=8)
-    assert list(rows(verdict, Result.REMARK)) == ["kill during a save"]
-    assert "a kill during a save destroys checkpoint.pt" in verdict.reason
+    assert list(rows(verdict, Result.NOT_RESTORED)) == ["kill during a save"]
+    assert verdict.outcome is Outcome.WRONG
+    assert "os.replace(" in as_text(verdict, None)
     assert "checkpoint.pt (damaged)" in as_text(verdict, None)
 
 

@@ -49,7 +49,11 @@ def loader(indices: str | None, *parts: str, has_workers: bool = False):
 
 
 def held(*values: str, role: Role = Role.COPY, **fields):
-    return {"survey": lambda n: tuple(Held(name="A.x", role=role, value=one.format(n=n), **fields) for one in values)}
+    return {
+        "survey": lambda n: tuple(
+            Held(name="A.x", full_name="B.a.x", role=role, value=one.format(n=n), **fields) for one in values
+        )
+    }
 
 
 def result(*errors: float, **fields):
@@ -57,9 +61,13 @@ def result(*errors: float, **fields):
 
     def survey(n: int):
         numbers = tuple(n + error * (n > 3) for error in errors)
-        return (Held(name="w", role=Role.TRAINED, value=str(numbers), numbers=numbers, **fields),)
+        return (Held(name="w", full_name="w", role=Role.TRAINED, value=str(numbers), numbers=numbers, **fields),)
 
     return {"survey": survey}
+
+
+def beside(*surveys):
+    return {"survey": lambda n: tuple(one for survey in surveys for one in survey["survey"](n))}
 
 
 def start(steps, changes=None, *, only=None, optimizers=(1,), **fields) -> Start:
@@ -78,6 +86,8 @@ DRAWN = {"drawn": ("torch",), "random": lambda n: {"torch": f"r{n}"}}
 OTHER = {"drawn": ("torch",), "random": lambda n: {"torch": f"other{n}"}}
 AVERAGE = held("frozen", "c{n}")
 BUFFER = {"role": Role.BUFFER, "is_used": True}
+FROZEN, OTHER_FROZEN = held("f", is_used=True), held("?", is_used=True)
+MERGED = {"has_changed": True, "is_used": True, "epsilon": 1e-7}
 COUNTER = {"counters": lambda n: {"Mine.step": str(n)}}
 DROPOUT = {**DRAWN, "drawn": (), "spent": ("torch",)}
 LOADED = {"inputs": inputs("x{n}"), "deliveries": loader("i{n}", "x{n}", "y{n}", has_workers=True)}
@@ -107,8 +117,25 @@ TABLE = {
     "an average that rarely changes": (held("c", has_changed=True), held("?"), WRONG, "model copies not restored"),
     "a copy for an evaluation": (held("c"), held(), RIGHT, ""),
     "a snapshot of the weights": (held("c{n}", is_snapshot=True), held(), RIGHT, ""),
-    "a frozen model": (held("f", is_used=True), held("?", is_used=True), WRONG, "frozen weights not restored"),
-    "a buffer": (held("b{n}", **BUFFER), held("?", **BUFFER), WRONG, "buffers not restored A.x differs"),
+    "a frozen model with a small effect": (
+        beside(FROZEN, result(0)),
+        beside(OTHER_FROZEN, result(0.002)),
+        WRONG,
+        "B.a.x",
+    ),
+    "one without an effect": (beside(FROZEN, result(0)), beside(OTHER_FROZEN, result(0)), RIGHT, "remark B.a.x"),
+    "one with an unknown effect": (FROZEN, OTHER_FROZEN, UNKNOWN, "frozen weights unknown B.a.x"),
+    "one that has the trained weights": (FROZEN, held("?", is_used=True, is_snapshot=True), WRONG, "B.a.x"),
+    "one that is never called": (held("f"), held("?"), RIGHT, "frozen weights remark B.a.x"),
+    "one that is rounded": (
+        held("f", numbers=(1,), **MERGED),
+        held("?", numbers=(1 + 2e-7,), **MERGED),
+        RIGHT,
+        "remark",
+    ),
+    "a buffer": (held("b{n}", **BUFFER), held("?", **BUFFER), UNKNOWN, "buffers unknown B.a.x differs"),
+    "a meter": (beside(held("b{n}", **BUFFER), result(0)), beside(held("?", **BUFFER), result(0)), RIGHT, "remark"),
+    "statistics": (held("b", role=Role.STATISTICS, has_changed=True), held("?"), WRONG, "buffers not restored"),
     "a buffer after dropout": (held("b", earlier=("a",), **BUFFER), held("?", earlier=("a",), **BUFFER), RIGHT, ""),
     "a scheduler's counter": (COUNTER, {"counters": {"Mine.step": "0"}}, WRONG, "Mine.step is 0, and was 3"),
     "a scheduler's setting": ({"counters": {"Mine.first": "0"}}, {"counters": {"Mine.first": "2"}}, RIGHT, ""),
@@ -190,6 +217,9 @@ STARTS = {
     ),
     "an optimizer is left out": (start(FIRST, **TWO), start(REPEATED), WRONG, "optimizer 2 (Adam) in its turn"),
     "from step 0": (start(FIRST), start([1, 2, 3]), WRONG, "it begins at step 0 again"),
+    "one background save": (start(FIRST, saves_in_background=True), start([1, 2, 3]), UNKNOWN, "no end of a"),
+    "two of them": (start(FIRST, saves=(2, 4), saves_in_background=True), start([1, 2, 3]), WRONG, "at step 0"),
+    "it was still saving": (start(FIRST, is_saving=True), start([], **EXITED, status=1), UNKNOWN, "no end of a"),
     "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "the first start never had these"),
     "nothing was saved": (
         start(FIRST, saves=(), has_written=True),
@@ -293,8 +323,8 @@ def test_the_second_start_repeats_all_steps_since_the_last_save(saves, steps):
         (Goal(awaits_save=True, most_steps=30), {}, [], 30),
         (Goal(awaits_save=True, most_seconds=20), {}, [], 20),
         (Goal(awaits_save=True, awaits_epoch=True), {"epoch_ended_after": 14}, [10, 20], 23),
-        (Goal(steps=3, saved_weights=frozenset("w")), {"loaded_after": 6}, [], 9),
-        (Goal(steps=3, saved_weights=frozenset("w")), {}, [], 51),
+        (Goal(steps=3, saved_weights={"w": 3}), {"loaded_after": 6}, [], 9),
+        (Goal(steps=3, saved_weights={"w": 3}), {}, [], 51),
     ],
 )
 def test_when_the_job_is_killed(goal, progress, saves, last_step):
@@ -302,6 +332,11 @@ def test_when_the_job_is_killed(goal, progress, saves, last_step):
         return is_reached(goal, Progress(step=n, seconds=n, **progress), [save for save in saves if save < n])
 
     assert next(filter(is_last, range(1, 99))) == last_step
+
+
+@pytest.mark.parametrize(("saves", "expected"), [([10], False), ([10, 20], True)])
+def test_a_job_that_saves_in_the_background_trains_until_its_next_save(saves, expected):
+    assert is_reached(Goal(awaits_save=True), Progress(step=23), saves, is_in_background=True) is expected
 
 
 @pytest.mark.parametrize(("steps", "kept"), [([3, 4], 2), ([1, 3, 4], 2), ([8, 9, 3, 4], 2), ([1, 2, 3, 4], 4)])

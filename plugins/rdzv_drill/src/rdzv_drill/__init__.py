@@ -22,7 +22,7 @@ def drill_command(parser: ArgumentParser) -> Action:
     parser.usage = "%(prog)s [--kill-at STEP] [--quick] [--overwrite] [--timeout SECONDS] [--json] -- COMMAND ..."
     parser.epilog = (
         "The script writes its real checkpoints, so give it a new output folder. "
-        "Exit status: 0 if it resumes correctly, 1 if it does not, 2 if the drill cannot tell."
+        "Exit status: 0 if the resumes that it tried were correct, 1 if one was not, 2 if the drill cannot tell."
     )
     parser.add_argument(
         "--kill-at",
@@ -31,7 +31,7 @@ def drill_command(parser: ArgumentParser) -> Action:
         help="the optimizer step of the first kill (default: a few steps after the first checkpoint)",
     )
     parser.add_argument(
-        "--quick", action="store_true", help="start only twice: no second resume, kill during a save or epoch change"
+        "--quick", action="store_true", help="try only one resume: no second one, kill during a save or epoch change"
     )
     parser.add_argument(
         "--overwrite", action="store_true", help="let the job overwrite or delete checkpoints older than the drill"

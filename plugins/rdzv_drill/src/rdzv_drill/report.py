@@ -11,7 +11,6 @@ from pathlib import Path
 from rdzv_drill.judging.findings import Cost, Leftover, Outcome, Verdict
 
 HEADLINES = {
-    Outcome.RIGHT: "The script resumes correctly.",
     Outcome.WRONG: "The script does not resume correctly.",
     Outcome.UNKNOWN: "The drill cannot tell whether the script resumes correctly.",
 }
@@ -28,7 +27,7 @@ def as_text(verdict: Verdict, logs: Path | None) -> str:
     end = [
         *([_cost(verdict.cost)] if verdict.cost else []),
         *([f"The logs are in {logs}."] if logs else []),
-        f"{HEADLINES[verdict.outcome]} {verdict.reason}".rstrip(),
+        f"{HEADLINES.get(verdict.outcome, '')} {verdict.reason}".strip(),
     ]
     sections = output, rows, remedies, untried, left, end
     return "".join("\n" + "\n".join(lines) + "\n" for lines in sections if lines).rstrip()

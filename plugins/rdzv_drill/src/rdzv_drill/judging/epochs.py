@@ -11,17 +11,17 @@ from rdzv_drill.judging.pairing import Replay
 from rdzv_drill.probe.records import Update
 
 
-def begins_epoch(before: Update, update: Update) -> str | None:
-    """Return the loader that has served both updates, and has begun a new pass for the second."""
-    both = (name for name in update.batch.deliveries if name in before.batch.deliveries)
-    return next((name for name in both if update.batch.deliveries[name].is_new_epoch), None)
-
-
 def epoch_starts(updates: Sequence[Update]) -> Iterator[tuple[str, Update]]:
-    """Yield the loader and the first update of each epoch after the first, for one rank."""
+    """Yield the loader and the first update of each epoch after the first, for one rank.
+
+    A loader that reads ahead delivers nothing for the last step of an epoch, but that of an evaluation may.
+    """
+    ended: list[str] = []
     for before, update in pairwise(one for one in updates if one.batch.deliveries):
-        if loader := begins_epoch(before, update):
+        was, now = before.batch.deliveries, update.batch.deliveries
+        if loader := next((name for name in (*was, *ended) if name in now and now[name].is_new_epoch), None):
             yield loader, update
+        ended = [name for name in was if was[name].left == 0 and not was[name].is_new_epoch]
 
 
 def epoch_length(updates: Sequence[Update]) -> int | None:

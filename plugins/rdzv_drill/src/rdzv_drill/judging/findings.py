@@ -117,7 +117,13 @@ LOAD = _remedy(
     '  exec python train.py "$@"\n'
     "Use the wrapper for the real job too.",
 )
-ATOMIC = _remedy("checkpoints", "Save atomically: write a temporary file or folder, and then rename it.")
+ATOMIC = _remedy(
+    "checkpoints",
+    "Save atomically:\n"
+    '  torch.save(state, "checkpoint.tmp")\n'
+    '  os.replace("checkpoint.tmp", "checkpoint.pt")\n'
+    "Write several files into a new folder, and load only a folder that is complete.",
+)
 BUFFERS = _remedy("checkpoints", "Save and load the whole state_dict() of each module, which includes its buffers.")
 FROZEN = _remedy(
     "checkpoints", "Save and load frozen models too, or build them as in the first start, before the load."
@@ -140,4 +146,11 @@ RANDOM = _remedy("random-numbers", "To get the same random numbers, seed the gen
 HOW_TO_REPEAT = "It needs two repeated steps with equal data and random numbers. Seed the generators from the step."
 OTHER_TENSORS = Untried(what="buffers and averages", how="Call state_dict() and torch.save() on rank 0.")
 GRAPHS = Untried(what="CUDA graphs", how="The drill cannot see into a captured graph. Turn graphs off for the drill.")
-WORLD_SIZE = Untried(what="a different world size", how="Resume with fewer workers by hand, and compare the loss.")
+NEVER_TRIED = (
+    Untried(what="plain Python state", how="Check that you save values such as the best metric and the patience."),
+    Untried(
+        what="later phases", how="Set --kill-at after each change, such as an unfrozen layer or a longer file name."
+    ),
+    Untried(what="the end of the job", how="Let a resumed job finish, and check its last step and its final model."),
+    Untried(what="a different world size", how="Resume with fewer workers by hand, and compare the loss."),
+)

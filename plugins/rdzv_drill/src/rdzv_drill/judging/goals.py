@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-from rdzv_drill.judging.epochs import begins_epoch
+from rdzv_drill.judging.epochs import epoch_starts
 from rdzv_drill.judging.starts import Start
 from rdzv_drill.probe.records import Save, Update
 
 FEW_STEPS = 3
 """The kill comes this many steps after a checkpoint."""
 
-LONGEST_WARM_UP = 50
-"""Steps that a restarted job may make before it loads its checkpoint."""
+LONGEST_DELAY = 50
+"""Steps to wait for a restarted job to load its checkpoint, and for an optimizer that rarely steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,8 +23,11 @@ class Goal:
 
     steps: int = 0
     """It makes at least this many steps after its load."""
-    saved_weights: frozenset[str] = frozenset()
-    """The weights in the checkpoints of earlier starts. They show the load."""
+    saved_weights: Mapping[str, int] = field(default_factory=dict)
+    """The weights in earlier checkpoints, and the step that had them. In any other step, they show the load."""
+    without_load: Goal | None = None
+    """What to do instead if the job starts over."""
+    optimizers: int = 0
     awaits_save: bool = False
     awaits_epoch: bool = False
     """Only a save counts that follows the end of an epoch."""
@@ -46,19 +49,27 @@ class Progress:
     """How far the fastest rank of a start has come."""
 
     step: int = 0
+    turn: int = 0
+    began: float | None = None
     seconds: float = 0.0
     """Since the first step."""
     loaded_after: int | None = None
     epoch_ended_after: int | None = None
-    last: Update | None = None
+    last_steps: Mapping[int, int] = field(default_factory=dict)
+    """Of each optimizer."""
+    served: tuple[Update, ...] = ()
+    """The last updates that got a batch from a loader."""
 
     def after(self, update: Update, goal: Goal) -> Progress:
-        """Return the progress with the first update of the next step."""
-        new = replace(self, step=update.step, seconds=self.seconds + update.at - (self.last or update).at, last=update)
-        if self.loaded_after is None and update.state.weights in goal.saved_weights:
-            return replace(new, loaded_after=self.step, epoch_ended_after=None)
-        if self.epoch_ended_after is None and self.last and begins_epoch(self.last, update):
-            return replace(new, epoch_ended_after=self.step)
+        """Return the progress with the next update."""
+        step, began = update.step, self.began or update.at
+        served = (*self.served[-2:], update) if update.batch.deliveries else self.served
+        new = replace(self, step=step, turn=update.turn, began=began, seconds=update.at - began, served=served)
+        new = replace(new, last_steps={**self.last_steps, update.optimizer: step})
+        if self.loaded_after is None and goal.saved_weights.get(update.state.weights, step) != step:
+            return replace(new, loaded_after=step - 1, epoch_ended_after=None)
+        if self.epoch_ended_after is None and any(first is update for _, first in epoch_starts(served)):
+            return replace(new, epoch_ended_after=step - 1)
         return new
 
 
@@ -67,21 +78,30 @@ def repeating(history: Start) -> Goal:
     saves = set(history.saves)
     return Goal(
         steps=max(history.last_step - max(history.checkpoints, default=0), FEW_STEPS),
-        saved_weights=frozenset(one.state.weights for one in history.updates if one.step - 1 in saves),
+        saved_weights={one.state.weights: one.step for one in history.updates if one.step - 1 in saves},
+        optimizers=max((one.optimizer for one in history.updates), default=0),
         needs_optimizer=bool(history.full_saves),
     )
 
 
-def is_reached(goal: Goal, progress: Progress, saves: Sequence[int]) -> bool:
+def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_background: bool = False) -> bool:
     """Whether to kill the job now. ``saves`` has the steps of the saves that count, in order."""
     step = progress.step
     if step < (progress.loaded_after or 0) + goal.steps:
         return False
     if goal.saved_weights and progress.loaded_after is None:
-        return bool(saves) or step > LONGEST_WARM_UP
+        return bool(saves) or step > LONGEST_DELAY
     if not goal.awaits_save or step >= goal.most_steps or progress.seconds >= goal.most_seconds:
         return True
     earliest = progress.epoch_ended_after if goal.awaits_epoch else goal.steps if goal.interrupts_save else 0
-    if earliest is None or not (wanted := [save for save in saves if save >= earliest]):
+    wanted = [save for save in saves if earliest is not None and save >= earliest]
+    # The training loop may complete a background save as late as at the next one. An interruption gets a second chance.
+    if not (wanted := wanted[is_in_background or goal.interrupts_save :]):
         return False
     return step >= min(wanted[-1] + FEW_STEPS, wanted[0] + FEW_STEPS + 1)  # a job may save after each step
+
+
+def has_used_each_optimizer(goal: Goal, progress: Progress, saves: Sequence[int]) -> bool:
+    """Whether each optimizer has made an update since the last save. Only an update shows its state."""
+    steps = progress.last_steps.values()
+    return len(steps) >= goal.optimizers and min(steps) > max(saves, default=0)

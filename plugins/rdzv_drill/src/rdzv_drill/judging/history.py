@@ -32,6 +32,18 @@ def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Upd
     return load.step - 1 if load else 0
 
 
+def is_beyond(history: Start, start: Start) -> bool:
+    """Whether a start begins with no earlier weights or moments, and not with the batch after the last checkpoint."""
+    old = [one for one in history.of_one_rank() if one.optimizer == 1]
+    moments = {one.state.moments for one in old}
+    return not any(
+        any(one.state.weights == new.state.weights for one in old)
+        or {new.state.moments} < moments
+        or [one.step - 1 for one in old if one.batch.inputs == new.batch.inputs] == [history.checkpoints[-1]]
+        for new in start.of_one_rank()[:1]
+    )
+
+
 def joined(history: Start, start: Start, resumed_after: int) -> Start:
     """Return the history up to the checkpoint, continued by the start that has loaded it."""
     start = _shifted(start, resumed_after)

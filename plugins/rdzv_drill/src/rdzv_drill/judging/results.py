@@ -13,6 +13,7 @@ from statistics import median
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Result, check
 from rdzv_drill.judging.pairing import Replay
+from rdzv_drill.judging.tensors import is_rounded
 from rdzv_drill.probe.records import Held, Role, Update
 
 PART = "step result"
@@ -64,8 +65,12 @@ def is_repeatable(replay: Replay) -> bool:
     if not replay.pairs:
         return False
     step = replay.pairs[0][0].step
-    # What only this step draws outside the model belongs to an evaluation, or to the start of a loader.
-    drawn = {name for was, _ in replay.pairs if was.step == step + 1 for name in was.batch.drawn}
+    # What only some steps draw outside the model belongs to an evaluation, or to the start of a loader.
+    later = {was.step for was, _ in replay.pairs if was.step > step}
+    if replay.pairs[-1][0].optimizer < len(replay.loaded) and len(later) > 1:
+        later.remove(max(later))  # the kill came before the other optimizers
+    draws = {(was.step, name) for was, _ in replay.pairs if was.step in later for name in was.batch.drawn}
+    drawn = {name for _, name in draws if all((one, name) in draws for one in later)}
     return all(_is_alike(was, now, drawn) for was, now in replay.pairs if was.step == step)
 
 
@@ -80,21 +85,23 @@ def _is_alike(was: Update, now: Update, drawn: set[str]) -> bool:
     )
 
 
-def compare_result(replay: Replay) -> Iterator[Finding]:
+def compare_result(replay: Replay, exact: float = EXACT) -> Iterator[Finding]:
     """Most numbers must agree, not all: Adam turns the rounding error of a zero gradient into a full step."""
     if len(replay.surveys) < 2:
         return
     (before, _), (after, again) = replay.surveys
     before, after = _only_in(before, after), _only_in(after, before)
     for role, what in ((Role.TRAINED, "the weights"), (Role.COPY, "an average of the weights")):
-        if votes := [vote for one in _sample(role, after) for vote in _votes(one, before, again)]:
+        if votes := [vote for one in _sample(role, after) for vote in _votes(one, before, again, exact)]:
             detail = f"step {replay.pairs[0][0].step} changes {what} differently, although its inputs are the same"
             yield check(PART, 2 * sum(votes) >= len(votes), detail, findings.RESULT)
 
 
-def _votes(result: Held, before: Sequence[Held], again: Sequence[Held]) -> Iterator[bool]:
+def _votes(result: Held, before: Sequence[Held], again: Sequence[Held], exact: float) -> Iterator[bool]:
     """Yield for each number that the step has changed whether the repeated step agrees."""
-    share = EXACT if result.is_on_cpu and result.epsilon < 1e-6 else ROUGH
+    if result.is_used and is_rounded(result, before):  # a frozen weight, after a merge
+        return
+    share = exact if result.is_on_cpu and result.epsilon < 1e-6 else ROUGH
     for old, new, repeated in zip(_same_in(before, result), result.numbers, _same_in(again, result), strict=False):
         if old != new:
             yield abs(repeated - new) <= share * abs(new - old) + result.epsilon * abs(new)

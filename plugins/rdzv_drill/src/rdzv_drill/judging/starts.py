@@ -44,8 +44,9 @@ class Start:
     """The steps after which a checkpoint was saved, in order."""
     full_saves: tuple[int, ...] = ()
     """Those with the state of an optimizer."""
-    saves_in_place: bool = False
-    """A save has overwritten an earlier file."""
+    saves_in_background: bool = False
+    is_saving: bool = False
+    """It was still writing at the kill."""
     has_written: bool = False
     """It has written tensors during the training. They may be a checkpoint that the drill has not recognized."""
     interruption: Interruption | None = None
@@ -73,6 +74,11 @@ class Start:
     def checkpoints(self) -> tuple[int, ...]:
         """The saves to resume from. Beside full ones, the weights alone are an export."""
         return self.full_saves or self.saves
+
+    @property
+    def completed(self) -> tuple[int, ...]:
+        """The checkpoints whose end the drill has seen."""
+        return () if self.is_saving else self.checkpoints[: -1 if self.saves_in_background else None]
 
     @property
     def steps(self) -> int:

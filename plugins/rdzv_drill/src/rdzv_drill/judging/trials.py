@@ -10,9 +10,10 @@ from rdzv_drill.judging import findings, results
 from rdzv_drill.judging.epochs import epoch_length, epoch_starts
 from rdzv_drill.judging.findings import Finding, Outcome, Result, Untried, Verdict, worst_of_each_part
 from rdzv_drill.judging.goals import Goal, repeating
-from rdzv_drill.judging.history import joined, without_warm_up
+from rdzv_drill.judging.history import is_beyond, joined, without_warm_up
 from rdzv_drill.judging.starts import Ending, Start
 from rdzv_drill.judging.verdict import judge, obstacle
+from rdzv_drill.probe.records import Role
 
 SECOND_RESUME, KILL_IN_SAVE, NEW_EPOCH = TRIALS = "second resume", "kill during a save", "epoch change"
 
@@ -34,7 +35,7 @@ class Options:
 
 
 def run_trials(run: Run, options: Options) -> Verdict:
-    """Make up to five starts. The first one that does not pass ends the drill."""
+    """Start the job again and again. The first resume that does not pass ends the drill."""
     first = run(Goal(steps=options.kill_at) if options.kill_at else Goal(awaits_save=True))
     return obstacle(first) or _Trials(run, options, first).verdict()
 
@@ -52,36 +53,36 @@ class _Trials:
         self._rows: list[Finding] = []
 
     def verdict(self) -> Verdict:
-        self._try_all()
-        last, rows = self._verdicts[-1], worst_of_each_part(self._rows)
-        rows.sort(key=lambda row: row.part in TRIALS)
-        untried = self._untried() if last.outcome is Outcome.RIGHT else ()
-        return replace(last, findings=tuple(rows), cost=self._verdicts[0].cost, not_tried=untried)
-
-    def _try_all(self) -> None:
         trial = None
         for goal, prepared in self._course():
             if not self._restart(trial, goal):
-                return
+                break
             trial = prepared
+        last, rows = self._verdicts[-1], worst_of_each_part(self._rows)
+        has_started_over = not self._resumed_after and not (last.cost and last.cost.resumed_after)
+        if has_started_over and _is_resumable(self._last) and not _is_resumable(self._first):
+            return _Trials(self._run, self._options, self._last).verdict()
+        if last.outcome is Outcome.RIGHT:
+            *earlier, latest = map(str, sorted(set(self._resumed_after)))
+            which = f"resumes after steps {', '.join(earlier)} and" if earlier else "resume after step"
+            last = replace(last, reason=f"The {which} {latest} repeated correctly.", not_tried=self._untried())
+        rows.sort(key=lambda row: row.part in TRIALS)
+        return replace(last, findings=tuple(rows), cost=self._verdicts[0].cost)
 
     def _course(self) -> Iterator[tuple[Goal, str | None]]:
-        """Yield the goal of each restart, and the trial that its kill prepares.
-
-        The epoch comes last, because the job may end with it. But nothing can follow a kill that destroys the only
-        checkpoint.
-        """
+        """Yield the goal of each restart, and the trial that its kill prepares. The job may end with the epoch."""
+        goal = repeating(self._history) if self._options.is_quick else self._until_save()
+        if self._first.saves and not _is_resumable(self._first):
+            patient = Goal(awaits_save=True, needs_optimizer=True, most_seconds=self._options.timeout)
+            goal = replace(goal, without_load=patient)
+        yield goal, SECOND_RESUME
         if self._options.is_quick:
-            yield repeating(self._history), None
             return
-        yield self._until_save(), SECOND_RESUME
-        if is_epoch_first := self._last.saves_in_place and self._needs_epoch():
-            yield replace(self._until_save(), awaits_epoch=True), NEW_EPOCH
         yield replace(self._until_save(), interrupts_save=True), KILL_IN_SAVE
         if not self._last.interruption:
             return
         yield replace(self._until_save(), awaits_epoch=self._needs_epoch()), NEW_EPOCH
-        if not is_epoch_first and not self._has_tried(NEW_EPOCH) and self._has_new_epoch(self._history.checkpoints[-1]):
+        if self._new_epoch(self._history.checkpoints[-1]) > max(map(self._new_epoch, self._resumed_after)):
             yield repeating(self._history), None
 
     def _until_save(self) -> Goal:
@@ -92,6 +93,9 @@ class _Trials:
         """Make a start and judge it. Return whether it has passed, and has left something new to resume from."""
         before, start = self._last, without_warm_up(self._history, self._run(goal))
         verdict = judge(self._history, start, proven_steps=before.steps if before.interruption else 0)
+        is_blamed = verdict.outcome is Outcome.WRONG and not start.status
+        if before.interruption and is_blamed and is_beyond(self._history, start):
+            return False
         if trial and verdict.outcome is not Outcome.RIGHT:
             verdict = _failed(trial, verdict, before)
         self._last = start
@@ -110,37 +114,42 @@ class _Trials:
         passed = {
             SECOND_RESUME: resumed_after > self._resumed_after[0],
             KILL_IN_SAVE: trial == KILL_IN_SAVE,
-            NEW_EPOCH: self._has_new_epoch(resumed_after),
+            NEW_EPOCH: self._new_epoch(resumed_after) > 0,
         }
         ranks = tuple(self._first.by_rank())
         self._rows += [Finding(part=part, result=Result.RESTORED, ranks=ranks) for part in TRIALS if passed[part]]
 
-    def _has_new_epoch(self, checkpoint: int) -> bool:
-        """Whether an epoch has ended between the first resume and the checkpoint after this step."""
-        starts = epoch_starts(self._history.of_one_rank())
-        return any(self._resumed_after[0] <= update.step - 1 <= checkpoint for _, update in starts)
+    def _new_epoch(self, checkpoint: int) -> int:
+        """Return 0 if no epoch has ended since the first resume, 1 at the end of one, and 2 within a later one."""
+        ends = [update.step - 1 for _, update in epoch_starts(self._history.of_one_rank())]
+        return 1 + (checkpoint not in ends) if any(self._resumed_after[0] <= end <= checkpoint for end in ends) else 0
 
     def _needs_epoch(self) -> bool:
         """Whether no checkpoint follows the end of an epoch yet, and such an end is near."""
         checkpoint, length = self._history.checkpoints[-1], self._epoch_length
-        return bool(length and -checkpoint % length <= NEAR and not self._has_new_epoch(checkpoint))
-
-    def _has_tried(self, part: str) -> bool:
-        return any(row.part == part for row in self._rows)
+        return bool(length and -checkpoint % length <= NEAR and not self._new_epoch(checkpoint))
 
     def _untried(self) -> tuple[Untried, ...]:
-        untried = [Untried(what=trial, how=self._how_to_try(trial)) for trial in TRIALS if not self._has_tried(trial)]
-        if not self._has_tried(results.PART):
+        parts = [row.part for row in self._rows]
+        untried = [Untried(what=trial, how=self._how_to_try(trial)) for trial in TRIALS if trial not in parts]
+        if parts.count(results.PART) < len(self._resumed_after):
             untried.append(Untried(what=results.PART, how=findings.HOW_TO_REPEAT))
-        if not any(one.survey for one in self._first.updates if one.step == self._resumed_after[0] + 1):
+        survey = [held for one in self._first.updates if one.step == self._resumed_after[0] + 1 for held in one.survey]
+        if not survey:
             untried.append(findings.OTHER_TENSORS)
+        if names := [held.full_name for held in survey if held.role is Role.UNREADABLE]:
+            untried.append(Untried(what="unreadable tensors", how=f"Compare them by hand. One is {min(names)}."))
         if self._first.has_graph:
             untried.append(findings.GRAPHS)
-        return (*untried, findings.WORLD_SIZE)
+        return (*untried, *findings.NEVER_TRIED)
 
     def _how_to_try(self, trial: str) -> str:
         if self._options.is_quick:
             return "Run the drill without --quick."
+        if trial == KILL_IN_SAVE and self._last.interruption:
+            return (
+                "The job seems to have loaded the interrupted save, so it repeated no step. Compare the loss by hand."
+            )
         if trial == NEW_EPOCH and not self._epoch_length:
             return "No DataLoader shows where an epoch ends. Set --kill-at two steps after the end of one."
         if self._last.ending is Ending.EXITED and not self._last.status:
@@ -150,6 +159,11 @@ class _Trials:
         if trial == KILL_IN_SAVE and self._last.saves:
             return "The drill saw no file that it could interrupt. Save with torch.save() to a local path."
         return "The job did not save and load a further checkpoint in time. Save more often, or raise --timeout."
+
+
+def _is_resumable(start: Start) -> bool:
+    """Not so after only an export, or a save that may be incomplete. A job that then starts over gets a second try."""
+    return bool(start.full_saves and start.completed) and not obstacle(start)
 
 
 def _failed(trial: str, verdict: Verdict, before: Start) -> Verdict:
@@ -162,8 +176,6 @@ def _failed(trial: str, verdict: Verdict, before: Start) -> Verdict:
         row = replace(fault, part=trial, detail="only the earlier resumes were correct", remedy=None)
         return replace(verdict, findings=(*verdict.findings, row))
     name = basename(before.interruption.path)
-    row = replace(fault, part=trial, detail=f"with {name} incomplete: {fault.detail}", remedy=findings.ATOMIC)
-    if before.interruption.is_in_place:  # as in most scripts, PyTorch's own examples among them
-        reason = f"But a kill during a save destroys {name}, because the script overwrites it in place."
-        return Verdict(outcome=Outcome.RIGHT, reason=reason, findings=(replace(row, result=Result.REMARK),))
+    when = f"with {name} incomplete" if before.interruption.is_damaged else f"just before the new {name}"
+    row = replace(fault, part=trial, detail=f"{when}: {fault.detail}", remedy=findings.ATOMIC)
     return replace(verdict, findings=(row,))

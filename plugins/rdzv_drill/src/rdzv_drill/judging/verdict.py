@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.data import compare_data
 from rdzv_drill.judging.epochs import compare_epochs
 from rdzv_drill.judging.findings import Cost, Finding, Outcome, Result, Verdict, worst_of_each_part
 from rdzv_drill.judging.pairing import Replay, find_replays
-from rdzv_drill.judging.results import compare_decay, compare_movement, compare_result, is_repeatable
+from rdzv_drill.judging.results import EXACT, compare_decay, compare_movement, compare_result, is_repeatable
 from rdzv_drill.judging.starts import Ending, Start
 from rdzv_drill.judging.state import compare_random, compare_state
 from rdzv_drill.judging.tensors import compare_tensors
@@ -42,8 +43,8 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
         return _judge_fresh_start(first, second)
     rows = _compare(replays)
     cost = _cost(first, second, _first_repeated(replays))
-    if any(save > cost.resumed_after for save in first.checkpoints):
-        detail = f"it loads that of step {cost.resumed_after}, although it has saved after step {first.checkpoints[-1]}"
+    if any(save > cost.resumed_after for save in first.completed):
+        detail = f"it loads that of step {cost.resumed_after}, although it has saved after step {first.completed[-1]}"
         rows.append(Finding(part="checkpoint", result=Result.REMARK, detail=detail, ranks=tuple(old)))
     if wrong := [row.part for row in rows if row.result is Result.NOT_RESTORED]:
         reason = f"Not restored: {', '.join(wrong)}."
@@ -64,21 +65,26 @@ def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
     def rows_of(*comparisons: Callable[[Replay], Iterable[Finding]]) -> list[Finding]:
         return _merge({rank: [row for compare in comparisons for row in compare(one)] for rank, one in replays.items()})
 
-    def has_fault() -> bool:
+    def has_fault(rows: Iterable[Finding]) -> bool:
         return any(row.result is Result.NOT_RESTORED for row in rows)
 
-    rows = rows_of(compare_state, compare_tensors, compare_data, compare_epochs, compare_random)
-    if not has_fault():
-        rows += rows_of(compare_movement, compare_decay)
-    if not has_fault() and all(map(is_repeatable, replays.values())):
-        rows += rows_of(compare_result)
-    return rows
+    def all_state(has_effect: bool | None) -> list[Finding]:
+        tensors = partial(compare_tensors, has_effect=has_effect)
+        return rows_of(compare_state, tensors, compare_data, compare_epochs, compare_random)
+
+    if has_fault(all_state(has_effect=False)):
+        return all_state(has_effect=None)
+    if has_fault(moves := rows_of(compare_movement, compare_decay)) or not all(map(is_repeatable, replays.values())):
+        return all_state(has_effect=None) + moves
+    # A tensor that differs may have only a small effect, as a reference model has.
+    strict = rows_of(partial(compare_result, exact=EXACT / 100))
+    return all_state(has_effect=has_fault(strict) if strict else None) + rows_of(compare_result)
 
 
 def _judge_fresh_start(first: Start, second: Start) -> Verdict:
     """The second start has nothing that the first one has trained."""
     old, new = first.by_rank(), second.by_rank()
-    if not first.saves:
+    if not first.completed:
         return _unknown(_no_checkpoint(first))
     is_initial = all(new[rank][0].state.weights == old[rank][0].state.weights for rank in old)
     if is_initial and not _has_trained(first):
@@ -89,7 +95,7 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
     if not first.is_step_chosen and not first.full_saves:
         return _unknown(
             f"The job did not resume from its save after step {first.saves[-1]}, which has no optimizer state. "
-            "If that was only an export, set --kill-at a few steps after the first real checkpoint."
+            "No full checkpoint followed in time. Save the optimizer too, save sooner, or raise --timeout."
         )
     if is_initial:
         detail = f"it begins at step 0 again, although it has saved after step {first.saves[-1]}"
@@ -112,7 +118,7 @@ def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
     is_own_end = second.ending is Ending.EXITED and second.status is not None and 0 <= second.status < 126
     if not is_own_end or second.is_disturbed or not second.is_probed:
         return _unknown(reason, second)
-    if not first.saves and not rows:
+    if not first.completed and not rows:
         return _unknown(f"{reason} {_no_checkpoint(first)}", second)
     how = f"fails with status {second.status}" if second.status else "ends"
     when = f"after {second.steps} of the repeated steps" if second.steps else "before its first step"
@@ -128,8 +134,9 @@ def _unknown(reason: str, start: Start | None = None) -> Verdict:
 
 
 def _no_checkpoint(first: Start) -> str:
+    what = "no end of a background save" if first.saves else "no checkpoint"
     return (
-        f"The drill saw no checkpoint before the kill at step {first.last_step}. "
+        f"The drill saw {what} before the kill at step {first.last_step}. "
         "Leave out --kill-at, or let the script save sooner."
     )
 

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from typing import Any
 
-from .files import is_checkpoint, path_of
+from .files import is_checkpoint, is_named_for_tensors, path_of
 from .journal import Journal
 
 
@@ -19,20 +19,22 @@ class Guard:
     def check(self, path: str, *, is_save: bool = False) -> None:
         """Return only if the file may be destroyed. What a save replaces is a checkpoint, whatever its name."""
         with suppress(OSError, ValueError):
-            is_old = os.path.isfile(path) and os.stat(path).st_mtime_ns < self._before
-            if is_old and os.path.getsize(path) and (is_save or is_checkpoint(path)):
+            is_old = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns) < self._before
+            if is_old and ((is_save and os.path.getsize(path)) or is_checkpoint(path, self._before)):
                 self._journal.write("guarded", path)
                 self._journal.await_kill()
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """The hook for Python's audit events, which come before the action."""
         if event == "os.truncate" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
-            self.check(path_of(arguments[0]))
+            path = path_of(arguments[0])
+            if event != "open" or not arguments[2] & os.O_APPEND or is_named_for_tensors(path):
+                self.check(path)
         elif event == "os.remove":
             self.check(path_of(*arguments))
         elif event == "os.rename":
             self.check(path_of(*arguments[1::2]))
         elif event == "shutil.rmtree":  # check all files before the first one goes
-            for folder, _, names in os.walk(path_of(*arguments)):
-                for name in names:
+            for folder, folders, names in os.walk(path_of(*arguments)):
+                for name in names + [one for one in folders if os.path.islink(os.path.join(folder, one))]:
                     self.check(os.path.join(folder, name))

@@ -22,6 +22,7 @@ from .loaders import Epoch
 from .records import Save
 from .saves import Saves
 from .surveys import Surveys
+from .targets import Targets
 from .updates import Updates, is_capturing
 
 Function = Callable[..., Any]
@@ -31,11 +32,11 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
     """Watch this process from now on."""
     batches = Batches()
     updates = Updates(journal, batches)
-    to_interrupt = json.loads(os.environ[INTERRUPT])
+    to_interrupt, times = json.loads(os.environ[INTERRUPT])
     _watch_models(batches, updates.surveys)
     _watch_loaders(batches)
     _watch_optimizers(updates)
-    _watch_saves(Saves(journal, guard, updates, to_interrupt and Save(**to_interrupt)))
+    _watch_saves(Saves(journal, guard, updates, to_interrupt and Save(**to_interrupt), Targets(*times)))
     _watch_graphs(journal)
 
 
@@ -71,8 +72,9 @@ def _watch_models(batches: Batches, surveys: Surveys) -> None:
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
     def enter(module: Any, arguments: object) -> Any:
         with suppress(Exception):  # such as the tensors of vmap, which have no values
-            if _is_plain_call():
-                surveys.note_call(module)
+            surveys.note_use(module)
+            if not getattr(thread, "is_inside", False) and _is_plain_call():
+                surveys.note_call()
                 if module is None or next(module.parameters(), None) is not None:
                     return [batches.enter(arguments)]
         return None
@@ -83,7 +85,7 @@ def _watch_models(batches: Batches, surveys: Surveys) -> None:
             batches.leave(call, output)
 
     def observe(function: Function, module: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        if getattr(thread, "is_inside", False) or not (entered := enter(module, (*arguments, keywords))):
+        if not (entered := enter(module, (*arguments, keywords))):
             return function(*arguments, **keywords)
         thread.is_inside = True
         try:
@@ -182,7 +184,15 @@ def _watch_saves(saves: Saves) -> None:
         saves.safetensors_save(filename)
         return old(tensors, filename, *arguments, **keywords)
 
-    after_import("safetensors.torch", lambda: _wrap(sys.modules["safetensors.torch"], "save_file")(save_file))
+    def load_file(old: Function, /, filename: Any, *arguments: Any, **keywords: Any) -> Any:
+        saves.note_read(filename)
+        return old(filename, *arguments, **keywords)
+
+    def watch_safetensors() -> None:
+        for function in (save_file, load_file):
+            _wrap(sys.modules["safetensors.torch"], function.__name__)(function)
+
+    after_import("safetensors.torch", watch_safetensors)
     sys.addaudithook(saves.audit)
 
 

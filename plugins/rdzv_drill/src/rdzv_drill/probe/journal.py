@@ -15,7 +15,7 @@ GUARD_BEFORE = "RDZV_DRILL_GUARD_BEFORE"
 INTERRUPT = "RDZV_DRILL_INTERRUPT"
 
 GATE = ".gate"
-"""The suffix of a file beside the journal. Its size is the last step after which the job may continue."""
+"""The suffix of a file beside the journal. Its size is the last turn after which the job may continue."""
 
 
 def pause(waited: float) -> None:
@@ -39,10 +39,10 @@ class Journal:
 
         self._append(json.dumps([kind, value], default=vars))
 
-    def await_gate(self, step: int) -> None:
-        """Wait until the drill lets the job continue after this step. It may kill the job instead."""
+    def await_gate(self, turn: int) -> None:
+        """Wait until the drill lets the job continue after this update. It may kill the job instead."""
         began = time.monotonic()
-        while os.path.getsize(self._path + GATE) < step:
+        while os.path.getsize(self._path + GATE) < turn:
             pause(time.monotonic() - began)
 
     def await_kill(self) -> None:

@@ -55,9 +55,12 @@ class Role(str, Enum):
     TRAINED = "trained"
     COPY = "copy"
     """A weight that no optimizer trains: it is frozen, or an average."""
+    STATISTICS = "statistics"
+    """A buffer of a layer such as BatchNorm. No step reads it, but the trained model does."""
     BUFFER = "buffer"
     CACHE = "cache"
     """A buffer that its module keeps out of ``state_dict()``."""
+    UNREADABLE = "unreadable"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +69,9 @@ class Held:
 
     name: str
     """The same in each start, but not unique."""
+    full_name: str
     role: Role
-    value: str
+    value: str = ""
     earlier: tuple[str, ...] = ()
     """The values of a buffer at the save, and before the forward pass."""
     is_used: bool = False
@@ -119,6 +123,9 @@ class Update:
     batch: Batch
     at: float
     """The monotonic time of its end."""
+    turn: int = 0
+    """It grows with each update. All ranks begin a step with the same number."""
+    thread: int = 0
     is_skipped: bool = False
     """A gradient scaler has left it out."""
     survey: tuple[Held, ...] = ()
@@ -139,6 +146,4 @@ class Interruption:
 
     step: int
     path: str
-    is_damaged: bool = True
-    is_in_place: bool = False
-    """The script was overwriting an earlier file."""
+    is_damaged: bool

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .fingerprints import leaves, numbers_of, of_value
+from .fingerprints import leaves, numbers_of, of_value, sample_of
 from .heap import instances
 from .records import Held, Role
 from .states import States, parameters_of
@@ -55,10 +55,12 @@ class Surveys:
             self._steps_left, self._saved_at = STEPS, step
             self._read_buffers()
 
-    def note_call(self, module: Any) -> None:
-        """Call this before a forward pass, which may change buffers. A compiled function has no module."""
-        if self._steps_left and module is not None and id(module) not in self._called:
-            self._called.update(map(id, module.modules()))
+    def note_use(self, module: Any) -> None:
+        """The script or another module calls this module."""
+        self._called.add(id(module))
+
+    def note_call(self) -> None:
+        """Call this before a forward pass, which may change buffers."""
         if self.is_beginning and torch.is_grad_enabled() not in self._grad_modes:
             self._grad_modes.add(torch.is_grad_enabled())
             self._read_buffers()
@@ -67,10 +69,16 @@ class Surveys:
         """Take the fingerprints before an update."""
         if not self._steps_left:
             return
-        self._found = {}
-        for owner, name, tensor, role in self._tensors(optimizer):
+        objects = instances(lambda kind: _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor"))
+        self._found, paths = {}, _paths([one for one in objects if _is_module(type(one))])
+        for owner, key, tensor, role in self._tensors(optimizer, objects):
+            name = f"{type(owner).__name__}.{key}" if key else f"a tensor of shape {list(tensor.shape)}"
+            full_name = f"{paths[id(owner)]}.{key}" if id(owner) in paths else name
+            held = Held(name=name, full_name=full_name, role=Role.UNREADABLE)
             with suppress(Exception):  # such as lazy and fake tensors, which have no values
-                self._found[id(owner), name] = self._describe(owner, name, tensor, role)
+                if sample_of(tensor).numel() or not tensor.numel():
+                    held = self._describe(held, owner, key, tensor, role)
+            self._found[id(owner), key] = held
 
     def take(self) -> tuple[Held, ...]:
         """Return the survey of the step that ends; empty if it has none."""
@@ -88,17 +96,18 @@ class Surveys:
                 with suppress(Exception):
                     self._buffers[id(module), name].add(of_value(buffer))
 
-    def _tensors(self, optimizer: Any) -> Iterator[tuple[Any, str, Any, Role]]:
+    def _tensors(self, optimizer: Any, objects: list[Any]) -> Iterator[tuple[Any, str, Any, Role]]:
         """Yield the owner, the name, the tensor and its role."""
         weights = parameters_of(optimizer)
         yield from ((one, "", one, Role.TRAINED) for one in weights)
-        objects = instances(lambda kind: _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor"))
         loose = {id(one): one for one in objects if isinstance(one, torch.Tensor) and not self._states.is_trained(one)}
         for module in (one for one in objects if _is_module(type(one))):
             for name, buffer in _members(module, "_buffers"):
-                loose.pop(id(buffer), None)
-                is_saved = name not in vars(module).get("_non_persistent_buffers_set", ())
-                yield module, name, buffer, Role.BUFFER if is_saved else Role.CACHE
+                role = Role.CACHE if name in vars(module).get("_non_persistent_buffers_set", ()) else Role.BUFFER
+                role = Role.STATISTICS if "track_running_stats" in vars(module) else role
+                if role is not Role.BUFFER:  # other buffers may hold an average
+                    loose.pop(id(buffer), None)
+                yield module, name, buffer, role
             for name, parameter in _members(module, "_parameters"):
                 loose.pop(id(parameter), None)
                 if not self._states.is_trained(parameter):
@@ -107,10 +116,10 @@ class Surveys:
             loose.pop(id(other), None)
         yield from ((one, "", one, Role.COPY) for one in _averages_among(list(loose.values()), weights))
 
-    def _describe(self, owner: Any, name: str, tensor: Any, role: Role) -> Held:
+    def _describe(self, held: Held, owner: Any, name: str, tensor: Any, role: Role) -> Held:
         value, is_float = of_value(tensor), tensor.is_floating_point()
-        return Held(
-            name=f"{type(owner).__name__}.{name}" if name else f"a tensor of shape {list(tensor.shape)}",
+        return replace(
+            held,
             role=role,
             value=value,
             has_changed=self._first_values.setdefault(owner, {}).setdefault(name, value) != value,
@@ -123,6 +132,15 @@ class Surveys:
 
 def _is_module(kind: type) -> bool:
     return torch.nn.Module in kind.__mro__
+
+
+def _paths(modules: list[Any]) -> dict[int, str]:
+    """Return the name of each module within its outermost model, by id."""
+    paths, children = {}, {id(child) for module in modules for _, child in _members(module, "_modules")}
+    for model in (one for one in modules if id(one) not in children):
+        with suppress(Exception):  # it may be half built
+            paths.update({id(one): path for path, one in model.named_modules(prefix=type(model).__name__)})
+    return paths
 
 
 def _members(module: Any, table: str) -> list[tuple[str, Any]]:

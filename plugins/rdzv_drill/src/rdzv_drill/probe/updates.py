@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections import Counter
 from typing import Any
@@ -16,6 +17,8 @@ from .records import State, Update
 from .states import States, parameters_of
 from .surveys import Surveys
 
+TURNS_PER_STEP = 1024
+
 
 class Updates:
     """Of one process."""
@@ -25,6 +28,7 @@ class Updates:
         self._states = States()
         self.surveys = Surveys(self._states)
         self._counts: Counter[int] = Counter()
+        self._turn = 0
         self._begun: dict[int, State] = {}
         self.scaler: Any = None
         """The gradient scaler whose ``step()`` runs now."""
@@ -74,6 +78,7 @@ class Updates:
         with self._journal.catching():
             number = self._states.number_of(optimizer)
             self._counts[number] += 1
+            self._turn = max(self._turn + 1, self.step * TURNS_PER_STEP)
             rank, world = _place()
             update = Update(
                 pid=os.getpid(),
@@ -86,11 +91,13 @@ class Updates:
                 state=state,
                 batch=self._batches.take(),
                 at=time.monotonic(),
+                turn=self._turn,
+                thread=threading.get_native_id(),
                 is_skipped=is_skipped,
                 survey=self.surveys.take() if number == 1 else (),
             )
             self._journal.write("update", update)
-            self._journal.await_gate(self.step)
+            self._journal.await_gate(self._turn)
 
 
 def is_capturing() -> bool:

@@ -22,16 +22,18 @@ _KEEPER = (
 """It takes our path: with ``-c`` or ``-m`` alone, a file in the job's folder could hide a module."""
 
 
-def variables_for(journal: Path, *, guard_before: int, to_interrupt: Save | None, is_restart: bool) -> dict[str, str]:
-    """Return the environment variables that bring the probe into each Python."""
+def variables_for(
+    journal: Path, *, guard_before: int, to_interrupt: Save | None, previous: tuple[float, float] | None
+) -> dict[str, str]:
+    """Return the variables that bring the probe into each Python. ``previous`` says when the last start trained."""
     path = [str(Path(probe.__file__).with_name("site")), os.environ.get("PYTHONPATH")]
     return {
         "PYTHONPATH": os.pathsep.join(filter(None, path)),
         "PYTHONUNBUFFERED": "1",  # or the kill would drop the end of the log
         JOURNAL: str(journal),
         GUARD_BEFORE: str(guard_before),
-        INTERRUPT: json.dumps(to_interrupt, default=vars),
-        IS_RESTART: "1" if is_restart else "",
+        INTERRUPT: json.dumps([to_interrupt, previous or (0, 0)], default=vars),
+        IS_RESTART: "1" if previous else "",
     }
 
 

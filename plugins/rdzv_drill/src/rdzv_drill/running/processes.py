@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +31,11 @@ def has_torch(pid: int) -> bool:
 def bytes_written(pid: int) -> int:
     """Return what a process has written so far; 0 if the kernel does not say."""
     return int((_read(pid, "io").partition(b"wchar:")[2].split() or [b"0"])[0])
+
+
+def is_busy(thread: int) -> bool:
+    """Whether a thread lives, and does not wait for its next task."""
+    return bool(_read(thread, "cmdline")) and not re.search(rb"futex|poll|select|pipe|unix", _read(thread, "wchan"))
 
 
 def _read(pid: int, name: str) -> bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-from bisect import insort
 from pathlib import Path
 
 import msgspec
@@ -32,18 +31,29 @@ class JournalReader:
         self.probed: set[int] = set()
         """The processes that have the probe."""
         self.updates: list[Update] = []
-        self.steps: dict[int, int] = {}
-        """The last step of each rank."""
-        self.saves: list[int] = []
-        self.full_saves: list[int] = []
+        self.latest: dict[int, Update] = {}
+        """The last update of each rank."""
+        self._saves: set[Save] = set()
+        self.writers: set[int] = set()
+        """The threads that have written tensors during the training."""
         self.interruption: Interruption | None = None
-        self.saves_in_place = self.has_written = self.has_graph = False
+        self.has_graph = False
         self.guarded: list[str] = []
         self.troubles: list[str] = []
 
-    def open_gate(self, step: int) -> None:
-        """Let the job continue after this step."""
-        os.truncate(self._gate, step)
+    @property
+    def background_writers(self) -> set[int]:
+        """The writers that make no steps."""
+        return self.writers - {update.thread for update in self.latest.values()}
+
+    def saves(self, *, needs_optimizer: bool = False) -> tuple[int, ...]:
+        """Return the steps of the saves before any interruption, in order."""
+        steps = sorted({save.step for save in self._saves if save.has_optimizer >= needs_optimizer})
+        return tuple(step for step in steps if not self.interruption or step < self.interruption.step)
+
+    def open_gate(self, turn: int) -> None:
+        """Let the job continue after this update."""
+        os.truncate(self._gate, turn)
 
     def read_on(self) -> None:
         """Read the new lines that are complete."""
@@ -63,15 +73,13 @@ class JournalReader:
                 self.probed.add(msgspec.convert(value, int))
             case "update":
                 self.updates.append(update := msgspec.convert(value, Update))
-                self.steps[update.rank] = update.step
+                self.latest[update.rank] = update
             case "save":
-                insort(self.saves, (save := msgspec.convert(value, Save)).step)
-                if save.has_optimizer:
-                    insort(self.full_saves, save.step)
-            case "write" | "overwrite" if self.updates:
-                self.has_written = True
-                self.saves_in_place |= kind == "overwrite"
-                self._leftovers.note_write(str(value))
+                self._saves.add(msgspec.convert(value, Save))
+            case "write" if self.updates:
+                path, thread = msgspec.convert(value, tuple[str, int])
+                self.writers.add(thread)
+                self._leftovers.note_write(path)
             case "rename":
                 self._leftovers.note_rename(*msgspec.convert(value, tuple[str, str]))
             case "interruption":
