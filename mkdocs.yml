@@ -58,7 +58,6 @@ not_in_nav: |
 
 nav:
   - Manual:
-      - Contents: docs/README.md
       - Overview: README.md
       - docs/install.md
       - docs/tutorial.md

@@ -22,8 +22,6 @@ from project_files import project_files
 
 ROOT = Path(__file__).resolve().parents[1]
 SHOWN_AS_THEY_ARE = (".md", ".png", ".svg", ".css")
-MOVED = {"docs/README.md": "index.html", "README.md": "overview.html"}
-"""The front page is the list of all pages."""
 RELATIVE_TARGET = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+")
 FOREIGN_RESOURCE = re.compile(r"""<(?:link\b[^>]*\bhref|\w+\b[^>]*\bsrc)=["']((?:https?:)?//[^"']*)""")
 NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
@@ -45,7 +43,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         name = path.relative_to(ROOT).as_posix()
         page = name if path.suffix in SHOWN_AS_THEY_ARE else f"{name.lstrip('.')}.md"
         if site.get_file_from_path(page) is None:
-            file = File(page, str(ROOT), config.site_dir, use_directory_urls=False, dest_uri=MOVED.get(page))
+            file = File(page, str(ROOT), config.site_dir, use_directory_urls=False)
             site.append(file)
             if page != name:
                 file.inclusion = InclusionLevel.NOT_IN_NAV

@@ -216,13 +216,13 @@ def option_table(options: Sequence[Option]) -> str:
         default = option.default.words if isinstance(option.default, Derived) else option.show(option.default)
         notes = [option.sentence]
         if option.aliases:
-            notes.append("Also: " + ", ".join(f"`{alias}`" for alias in option.aliases) + ".")
+            notes.append("It is also called " + " or ".join(f"`{alias}`" for alias in option.aliases) + ".")
         if option.also_from:
             notes.append("If it is not set: " + ", ".join(f"`{name}`" for name in option.also_from) + ".")
         if option.secret:
             notes.append("Secret: never shown.")
         if option.needs_launcher:
-            notes.append("Needs a launcher.")
+            notes.append("Works only with torchrun or `elastic_launch`.")
         expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
         cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, " ".join(notes)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")

@@ -56,5 +56,5 @@ def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
 
 
 def test_the_front_page_lists_every_guide():
-    linked = set(re.findall(r"\]\((.*?)\)", (ROOT / "docs" / "README.md").read_text()))
-    assert {page.name for page in ROOT.glob("docs/*.md")} - linked == {"README.md"}
+    linked = set(re.findall(r"\]\(docs/(.*?)\)", README.partition("## The manual")[2]))
+    assert {page.name for page in ROOT.glob("docs/*.md")} <= linked

@@ -228,6 +228,7 @@ def test_the_readme_lists_the_options_as_they_are():
     assert option_table(ETCD_OPTIONS).strip() in README
 
 
+@pytest.mark.needs_torch
 def test_the_example_in_the_readme_runs():
     (example,) = re.findall(r"```python\n(.*?)```", README, flags=re.DOTALL)
     run(example)

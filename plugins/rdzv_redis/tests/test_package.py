@@ -130,6 +130,7 @@ def test_the_environment_is_heard(monkeypatch):
     assert "s3cret" not in repr(backend)
 
 
+@pytest.mark.needs_torch
 def test_the_example_in_the_readme_runs(monkeypatch, valkey):
     monkeypatch.setenv("RDZV_REDIS_BINARY", str(valkey.binary))
     example = (ROOT / "README.md").read_text().partition("```python\n")[2].partition("```")[0]

@@ -401,7 +401,7 @@ def test_the_table_tells_everything():
     row = next(line for line in table.splitlines() if line.startswith("| `join_timeout`"))
     assert "`RDZV_JOIN_TIMEOUT`" in row
     assert "| 600 s |" in row
-    assert "Also: `timeout`." in row
+    assert "It is also called `timeout`." in row
     assert "| half of `join_timeout` |" in table
     assert "If it is not set: `PET_NODE_RANK`, `SLURM_NODEID`." in table
     assert "Secret: never shown." in table
