@@ -125,14 +125,13 @@ def test_the_overview_says_what_the_job_waits_for():
     assert "60 s to save: waiting to join: host-new. Not saved yet: host-b." in look(run.hall.back_door).sentence
 
 
-@pytest.mark.parametrize(
-    ("restart", "hosts"), [(["rdzv_drain"], []), (PLANNED["a straggler"], []), (["c: give_notice 20"], [("host-c",)])]
-)
-def test_a_drain_is_neither_a_preemption_nor_a_loss(restart, hosts):
+@pytest.mark.parametrize("restart", [["rdzv_drain"], ["c: give_notice 20"]])
+def test_hooks_hear_of_a_drain_as_of_a_preemption_and_of_no_loss(restart):
     run = Run()
     run.do(*restart, "a b c: save", "c: leave", "a b: join", "wait 20")
     assert run.hall.register.round == 2
-    assert [event.hosts for event in run.nodes["a"].events if isinstance(event, NoticeGiven | MembersLost)] == hosts
+    told = [event for event in run.nodes["a"].events if isinstance(event, NoticeGiven | MembersLost)]
+    assert [(type(event), event.hosts) for event in told] == [(NoticeGiven, ("host-c",))]
 
 
 def test_the_table_has_one_row_for_a_drained_host_and_names_a_spare():

@@ -45,9 +45,11 @@ class RoundFaults:
             for record in reporting:
                 if notice := record.report.notice:
                     self._leavers[record.node_id] = f"{record.addr} leaves: {notice.reason}"
-        # All nodes may give notice, one after the other.
-        if register.notice is not None and (register.disturbed or not self._has_told_notice):
-            self._tell_leavers(view)
+        if register.notice is not None:
+            drained = (r.node_id for r in view.live_members if register.drain_reason(r.node_id, r.addr))
+            self._leavers |= dict.fromkeys(drained, register.notice.reason)
+            if register.disturbed or not self._has_told_notice:  # all nodes may give notice, one after the other
+                self._tell_leavers(view)
 
     def wrote(self, before: Register, register: Register, view: View, now: float) -> None:
         """This leader has written ``register``, which names the same round."""
@@ -55,8 +57,7 @@ class RoundFaults:
         if register.lost and not before.lost:
             self._tell_lost(register, view, view.gone, unnamed=register.lost if view.members is None else 0)
         is_for_newcomers = register.planned and register.restart_kind is Restart.ADMISSION
-        one_leaves = self._leavers or register.drained != before.drained
-        gives_notice = register.notice is not None and before.notice is None and not one_leaves
+        gives_notice = register.notice is not None and before.notice is None and not self._leavers
         if (is_for_newcomers or gives_notice) and not before.disturbed:
             self._tell(NodesWaiting, round=self.number, waiting=len(view.records) - len(view.live_members))
 
