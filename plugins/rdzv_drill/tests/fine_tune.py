@@ -45,6 +45,8 @@ class Model(nn.Module):
 torch.manual_seed(0)
 inputs, model, average = torch.randn(4 * EPOCH, 8), Model(), nn.Module()
 trained = nn.ModuleList([model.adapter, model.head])
+if has("tied"):
+    model.pooler.weight = model.head.weight
 if has("average"):
     for number, weight in enumerate(trained.parameters()):
         average.register_buffer(f"copy{number}", weight.detach().clone())
@@ -83,6 +85,9 @@ def save():
         point_to(f"step-{step - 10}.pt")
     if has("async-save"):
         saving = dcp.async_save(state(), checkpoint_id=name)
+    elif has("late-rename"):
+        torch.save(state(), f"draft-{step}")
+        writer.submit(lambda draft: time.sleep(0.7) or os.replace(draft, name), f"draft-{step}")
     elif has("thread"):
         saving = writer.submit(write, copy.deepcopy(state()), name)
     elif has("bad-renames") or has("bad-late-step"):
@@ -168,5 +173,5 @@ for batch in itertools.islice(batches(), STEPS if has("bad-end") else STEPS - st
         slow.lerp_(fast.detach(), 0.1)
     if step % 3 == 0:
         evaluate()
-    if step % (5 if has("often") else 10) == 0:
+    if step % 23 in (7, 19) if has("irregular") else step % (5 if has("often") else 10) == 0:
         save()

@@ -15,6 +15,7 @@ import psutil
 import pytest
 from rdzv_drill import drill_command
 from rdzv_drill.running.job import variables_for
+from rdzv_drill.running.leftovers import Leftovers
 from rdzv_drill.running.reading import last_output
 
 from tests.jobs.fork_server import begin_like_a_command
@@ -119,6 +120,14 @@ def test_the_output_ends_before_the_traceback_of_torchrun(tmp_path):
 def test_the_output_leaves_out_only_how_torchrun_stops_the_other_workers(tmp_path):
     (log := tmp_path / "log").write_text("W0101 Sending process 7 closing signal SIGTERM\nOSError: no closing signal")
     assert last_output(log) == ("OSError: no closing signal",)
+
+
+def test_a_file_is_damaged_until_the_job_writes_it_again(tmp_path):
+    (file := tmp_path / "state.json").touch()
+    (leftovers := Leftovers()).note_write(str(file), is_interrupted=True)
+    assert leftovers.existing()[0].is_damaged
+    file.write_text("{}")
+    assert not leftovers.existing()[0].is_damaged
 
 
 def test_a_restarted_worker_sees_a_restart_count(tmp_path):

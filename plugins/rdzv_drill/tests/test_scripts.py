@@ -252,8 +252,8 @@ def test_a_pass_lists_what_was_not_tried(drill, words, script, options, what, ho
         exhaustive("merge", "Model.base.weight differs"),
         exhaustive("unseeded pooler", "differs, but the drill saw no effect"),
         *(exhaustive(words, "") for words in ("export", "export full", "pointer", "muon average link")),
-        *(exhaustive(words, "") for words in ("muon rarely", "muon rarely often")),
-        *(exhaustive(words, "") for words in ("async-save", "thread", "thread pointer")),
+        *(exhaustive(words, "") for words in ("muon rarely", "muon rarely often", "tied pooler irregular")),
+        *(exhaustive(words, "") for words in ("async-save", "thread", "thread pointer", "thread late-rename")),
     ],
 )
 def test_a_correct_fine_tune_passes_all_trials(drill, words, remark):

@@ -133,6 +133,12 @@ TABLE = {
         RIGHT,
         "remark",
     ),
+    "the small effect of that rounding": (
+        beside(held("f", numbers=(1,), **MERGED), result(0)),
+        beside(held("?", numbers=(1 + 2e-7,), **MERGED), result(0.002)),
+        RIGHT,
+        "frozen weights remark",
+    ),
     "a buffer": (held("b{n}", **BUFFER), held("?", **BUFFER), UNKNOWN, "buffers unknown B.a.x differs"),
     "a meter": (beside(held("b{n}", **BUFFER), result(0)), beside(held("?", **BUFFER), result(0)), RIGHT, "remark"),
     "statistics": (held("b", role=Role.STATISTICS, has_changed=True), held("?"), WRONG, "buffers not restored"),

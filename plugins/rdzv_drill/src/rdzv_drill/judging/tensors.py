@@ -60,11 +60,13 @@ def _frozen(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None)
     for one in (one for one in was if one.role is Role.COPY and (one.name, one.value, one.is_used) in kept):
         others = loaded[one.name, True] + loaded[one.name, False] * (not one.is_used)
         if any(other.value == one.value for other in others):
-            yield from [Finding(part="frozen weights", result=Result.RESTORED)] * one.is_used
+            if one.is_used:
+                yield Finding(part="frozen weights", result=Result.RESTORED)
         elif others and (one.is_used or ("." in one.name and not one.has_changed)):
+            # A reference that was copied after the load needs no further evidence.
             is_trained_now = any(other.is_snapshot and other.full_name == one.full_name for other in others)
             effect = True if has_effect is None and is_trained_now else has_effect
-            is_suspect = one.is_used and (has_effect or not is_rounded(one, others))
+            is_suspect = one.is_used and (is_trained_now or not is_rounded(one, others))
             yield _difference("frozen weights", one, is_suspect and effect, findings.FROZEN)
 
 

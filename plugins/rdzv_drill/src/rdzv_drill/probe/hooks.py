@@ -180,6 +180,11 @@ def _watch_saves(saves: Saves) -> None:
     def _save(old: Function, /, obj: Any, f: Any, *arguments: Any, **keywords: Any) -> None:
         saves.torch_save(lambda: old(obj, f, *arguments, **keywords), obj, f)
 
+    @_wrap(threading.Thread, "start")
+    def _start(old: Function, thread: threading.Thread) -> None:
+        old(thread)
+        saves.note_thread(thread)
+
     def save_file(old: Function, /, tensors: Any, filename: Any, *arguments: Any, **keywords: Any) -> Any:
         saves.safetensors_save(filename)
         return old(tensors, filename, *arguments, **keywords)

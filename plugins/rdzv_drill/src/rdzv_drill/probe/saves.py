@@ -57,8 +57,8 @@ class Saves:
             self._guard.check(path, is_save=bool(self._asked))
         write()
         # pickle.dump() saves each tensor into a buffer, while its file waits.
-        is_waiting = os.path.isfile(self._draft) and not os.path.getsize(self._draft)
-        path = path or _path_behind(file) or self._draft * is_waiting
+        is_waiting = os.path.isfile(self._draft) and not os.path.getsize(self._draft) and not is_log(self._draft)
+        path = path or _path_behind(file) or (self._draft if is_waiting else "")
         if os.path.isfile(path) and self._is_due(path):
             self._interrupt(path, keep=0.5)
         self._note_write(path)
@@ -69,6 +69,11 @@ class Saves:
         if self._is_due(path, is_atomic=True):
             self._interrupt(path)
         self._note_write(path)
+
+    def note_thread(self, thread: threading.Thread) -> None:
+        """A thread that starts during a save may be the one to complete it."""
+        if self._current and not thread.daemon:
+            self._journal.write("write", ("", thread.native_id))
 
     def note_read(self, file: object) -> None:
         """The script reads a file. If it has just written it, a thread may be uploading the checkpoint."""
@@ -117,8 +122,8 @@ class Saves:
         return self._asked or (self._written if self._written and self._written.step == self._updates.step else None)
 
     def _note_write(self, path: str) -> None:
-        if path and (self._current or not is_log(path)):
-            self._draft = path
+        if self._asked or (path and (self._current or not is_log(path))):
+            self._draft = path or self._draft
             self._journal.write("write", (path, threading.get_native_id()))
         if save := self._asked:
             if save.has_optimizer and "best" in os.path.basename(path):  # an export; the checkpoint may follow

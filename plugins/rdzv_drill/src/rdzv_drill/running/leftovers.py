@@ -13,23 +13,24 @@ class Leftovers:
     """Of all starts."""
 
     def __init__(self) -> None:
-        self._is_interrupted: dict[str, bool] = {}
+        self._cut_to: dict[str, int | None] = {}
+        """Each file, with the size that an interruption has left. A later save may repair it unseen."""
 
     def note_write(self, path: str, *, is_interrupted: bool = False) -> None:
         """The job writes this file."""
-        self._is_interrupted[path] = is_interrupted
+        self._cut_to[path] = os.path.getsize(path) if is_interrupted and os.path.isfile(path) else None
 
     def note_rename(self, old: str, new: str) -> None:
         """The job renames a file or a folder."""
-        known = self._is_interrupted
+        known = self._cut_to
         for path in [old] if old in known else [path for path in known if path.startswith(old + os.sep)]:
             known[new + path.removeprefix(old)] = known.pop(path)
 
     def existing(self) -> tuple[Leftover, ...]:
         """Return the files that are still there."""
         return tuple(
-            Leftover(path=path, is_damaged=is_interrupted or _is_truncated(path))
-            for path, is_interrupted in sorted(self._is_interrupted.items())
+            Leftover(path=path, is_damaged=size == os.path.getsize(path) or _is_truncated(path))
+            for path, size in sorted(self._cut_to.items())
             if os.path.isfile(path)
         )
 
