@@ -12,6 +12,7 @@ import pytest
 from rdzv_redis import RedisServer
 
 from rdzv_core.command import main
+from rdzv_core.runs import look, open_run
 from rdzv_launcher.supervisor.logs import KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
 from tests.jobs.looking import history
@@ -98,6 +99,16 @@ def test_the_child_of_a_crashed_worker_completes_its_save(run):
     (job.folder / "save").touch()
     assert job.statuses() == {"a": 1}
     assert (job.folder / "model").exists()
+
+
+def test_ctrl_c_does_not_hide_a_crash_that_has_already_ended_the_job(run):
+    job, first, _ = run("ready(); wait_for('crash' if rank else 'never'); sys.exit(3)", "2", conf={"exit_timeout": 600})
+    (job.folder / "crash").touch()
+    says(job, first, "No next round is expected")
+    first.signal(signal.SIGINT)
+    job.statuses()
+    with open_run(job.endpoint, job.run_id, job.backend) as handler:
+        assert look(handler.backend).outcome == "failed"
 
 
 def test_a_save_outlasts_exit_timeout_while_it_writes(run):
@@ -336,6 +347,23 @@ def test_a_pause_between_failed_rounds_can_be_ended(run, endpoint, how, status):
     else:
         node.signal(signal.SIGTERM)
     assert job.statuses() == {"a": status}, job.story()
+
+
+@pytest.mark.parametrize(("asks_again", "lives"), [("False", 1), ("rank == 0", 2)], ids=["finishes", "gives up"])
+def test_a_job_that_ends_during_the_notice_for_a_new_node_runs_again_only_if_it_has_seen_it(run, asks_again, lives):
+    program = f"""
+from rdzv_core import worker
+worker.notice(); ready(); wait_for('exported')
+while {asks_again} and not life and not worker.notice():
+    time.sleep(0.02)
+"""
+    job, *members = run(program, "2:3", conf={"leave_notice": 600, "last_call_timeout": 0.2})
+    add(job)
+    for node in members:
+        says(job, node, "waiting to join")
+    (job.folder / "exported").touch()
+    job.expect_to_end_well("a", "b")
+    assert [node.lives() for node in members] == [lives] * 2
 
 
 def test_a_job_that_only_loses_nodes_gets_nowhere(run):

@@ -9,8 +9,9 @@ import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 
 from rdzv_command.parser import Action, add_store_arguments
+from rdzv_command.read_commands import look_with_namesakes
 from rdzv_core.options import Option
-from rdzv_core.runs import NodeOverview, look, open_run, visible
+from rdzv_core.runs import NodeOverview, open_run, visible
 from rdzv_core.text import clean, count_nodes, show_duration
 from rdzv_engine.for_command import drain, nodes_named, restart, undo_drain
 
@@ -31,12 +32,12 @@ def restart_command(parser: ArgumentParser) -> Action:
 
 def _restart(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look(handler.backend)
+        seen = look_with_namesakes(handler.backend)
         if seen.state != "running":
             raise ValueError(seen.sentence)
         _confirm(given, f"Restart the workers of run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
         seconds = restart(handler.backend, f"{_who()} ran `rdzv restart`", given.notice)
-    first = f"get {show_duration(seconds)} to save, and then " if seconds else ""
+    first = f"get up to {show_duration(seconds)} to save, and then " if seconds else ""
     _say(f"The workers of run '{given.run}' {first}restart in a new round.")
 
 
@@ -60,7 +61,7 @@ def _notice(text: str) -> float:
 
 def _drain(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look(handler.backend)
+        seen = look_with_namesakes(handler.backend)
         if seen.state not in ("running", "restarting", "lost") and not (seen.state == "stopped" and seen.nodes):
             raise ValueError(seen.sentence)
         given.node = _completed(given.node, seen.kept_out if given.undo else seen.nodes)
@@ -84,7 +85,7 @@ def _drain(given: Namespace) -> None:
     if all(node.state != "running" for node in theirs):
         effect = "It runs no workers, so none restart."
     elif seconds:
-        effect = f"All workers get {show_duration(seconds)} to save, and then restart without it."
+        effect = f"All workers get up to {show_duration(seconds)} to save, and then restart without it."
     else:
         effect = "The workers restart without it."
     _say(f"'{given.node}' leaves run '{given.run}', and is kept out until `rdzv drain --undo`. {effect}")
@@ -104,7 +105,7 @@ def close_command(parser: ArgumentParser) -> Action:
 
 def _close(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look(handler.backend)
+        seen = look_with_namesakes(handler.backend)
         if seen.state in ("unknown", "ended", "unfit") or (
             seen.state == "closed" and all(n.state != "waiting" for n in seen.nodes)
         ):
@@ -112,10 +113,11 @@ def _close(given: Namespace) -> None:
         _confirm(given, f"End run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
         handler.set_closed(f"closed by {_who()} with `rdzv close`")
         handler.leave("`rdzv close` has finished")
-    _say(
-        f"Run '{given.run}' is closed. Its workers get exit_timeout (20 s by default) to end by themselves, and are "
-        "then stopped."
-    )
+    if seen.alive:
+        effect = "Its workers get exit_timeout (20 s by default) to end by themselves, and are then stopped."
+    else:
+        effect = f"It had no live node. {seen.sentence}"
+    _say(f"Run '{given.run}' is closed. {effect}")
 
 
 def free_command(parser: ArgumentParser) -> Action:
@@ -126,7 +128,7 @@ def free_command(parser: ArgumentParser) -> Action:
 
 def _free(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look(handler.backend)
+        seen = look_with_namesakes(handler.backend)
         _confirm(given, f"Delete the stored data of run '{given.run}'? {seen.sentence}")
         handler.backend.forget()
     _say(f"Run '{given.run}' and its history are deleted.")

@@ -79,17 +79,21 @@ def show_command(parser: ArgumentParser) -> Action:
 
 def _show(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        history = cache(handler.backend.history)
-        seen = look(handler.backend, history=history)
+        seen = look_with_namesakes(handler.backend)
         if seen.state == "unknown":
             seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
-        if namesakes := _name_namesakes(_if_readable(history)):
-            seen = replace(seen, sentence=f"{seen.sentence} {namesakes}")
     if given.json:
         print_json({"run": given.run, **asdict(seen)})
     else:
         sys.stdout.write("\n".join(screen(given.run, seen)) + "\n")
     return int(seen.state in ("unknown", "unreadable"))
+
+
+def look_with_namesakes(backend: CoordinationBackend) -> Overview:
+    """Look at a run. The sentence also names the other runs that the user may have meant."""
+    history = cache(backend.history)
+    seen, namesakes = look(backend, history=history), _name_namesakes(_if_readable(history))
+    return replace(seen, sentence=f"{seen.sentence} {namesakes}") if namesakes else seen
 
 
 def _name_namesakes(entries: tuple[bytes, ...]) -> str:

@@ -53,6 +53,14 @@ def store(request, etcd35):
     store.close()
 
 
+def test_a_value_that_is_too_large_is_not_sent_again(etcd35, caplog):
+    with closing(by_v3(etcd35)) as store:
+        store.set("small", "value")
+        with pytest.raises(dist.DistNetworkError, match="too large"):
+            store.set("large", bytes(3_000_000))
+    assert "retries" not in caplog.text
+
+
 class TestLaws(ServerStoreLaws):
     @pytest.fixture(params=[Gateway, clients_of], ids=["v3", "v2"])
     def make_store(self, request, etcd35, run_id):

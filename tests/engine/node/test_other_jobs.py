@@ -170,8 +170,10 @@ HISTORIES = {  # the events, the scheduler job of the node that looks, and wheth
 
 
 @pytest.mark.parametrize(("events", "scheduler", "is_taken"), HISTORIES.values(), ids=HISTORIES)
-def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, is_taken):
+@pytest.mark.parametrize("stale_count", [0, 1])
+def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, is_taken, stale_count):
     hall = Hall()
+    hall.back_door.count = lambda: stale_count
     for event in events:
         SignedBackend(hall.back_door, RUN, "one").remember(encode_event(event), 100)
     assert [job.port for job in read_jobs(hall.back_door, Job(scheduler=scheduler))] == [1] * is_taken

@@ -318,7 +318,8 @@ class Session:
                 case Abandon():
                     self.follower.abandon()
                 case Leave():
-                    if message.kind == "interrupted" and self.follower.news.closed is not None:
+                    news = self.follower.news
+                    if message.kind == "interrupted" and (news.closed is not None or news.is_failing):
                         message = Leave(message.reason, message.timeout)  # it has not stopped the job
                     self.leaving = self.leaving or message
                     self.leave_by = now + message.timeout

@@ -26,7 +26,7 @@ LONGEST_SUSPENSION = 7 * 86_400.0
 def read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
     """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job.
 
-    A job counts without records too, because it may be suspended. Not so in the ``own`` scheduler job, which runs.
+    A job counts without records too, because it may be suspended. One of the ``own`` scheduler job cannot be.
     """
     with suppress(RendezvousStateError):  # a node that joins this run says what is wrong with it
         return _read_jobs(backend.unsigned if isinstance(backend, SignedBackend) else backend, own)
@@ -38,13 +38,12 @@ def _read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
     register = decode_register(without_signature(held[0])) if held else None
     if register is not None and register.closed is None and register.round_id and register.lost < register.world:
         jobs = [job_of(register)]
-    if not (count := backend.count()):
+    if (count := backend.count()) and (jobs or count > FEW):
+        return jobs or [Job()]
+    roster = backend.roster() if count else None
+    if roster is None or not roster.records:  # a count may include nodes that have expired
         silent = jobs if held else _remembered_jobs(backend)
         return [job for job in silent if not own.scheduler or job.scheduler != own.scheduler]
-    if jobs:
-        return jobs
-    if count > FEW or (roster := backend.roster()) is None:
-        return [Job()]
     entries = tuple(replace(entry, record=without_signature(entry.record)) for entry in roster.records)
     ended = register.life if register is not None and register.closed is not None else None
     staying = (record for record in readable_records(replace(roster, records=entries)) if ended in (None, record.after))

@@ -83,6 +83,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     saved: float = NEVER
     """It said that it has saved its work."""
     asks_for_notices: bool = False
+    got_notice: bool = False
     has_callback: bool = False
 
     has_joined: bool = False

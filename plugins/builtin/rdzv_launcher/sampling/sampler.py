@@ -127,6 +127,7 @@ class WorkerSampler:
             saved=slot.saved or NEVER,
             got_sigterm=bool(note.got_sigterm),
             asks_for_notices=bool(note.asks),
+            got_notice=bool(note.got_notice),
             has_callback=bool(note.has_callback),
         )
 

@@ -53,7 +53,7 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
 
 def leave_at_signal(handler: DynamicRendezvousHandler, reason: str, kind: LeaveKind) -> None:
     """Ask the node to leave. Safe in a signal handler."""
-    log_of(handler).is_interrupted |= kind == "interrupted" and handler.outcome is None
+    log_of(handler).is_interrupted |= kind == "interrupted" and handler.outcome is None and not handler.news.is_failing
     handler.post_leave(reason, kind=kind)
 
 

@@ -154,6 +154,13 @@ class WorkerProcesses:
         ended = self._failed or (self._workers if self.work is Work.FINISHED else ())
         return any(worker.status in _BY_SIGTERM or worker.sampler.signs.got_sigterm for worker in ended)
 
+    @property
+    def are_unaware(self) -> bool:
+        """Whether the workers ask for notices, and none has got one or has saved for one."""
+        signs = [worker.sampler.signs for worker in self._workers]
+        asks = any(each.asks_for_notices for each in signs)
+        return asks and not any(each.got_notice or each.saved > NEVER for each in signs)
+
     def fail_terminated(self) -> None:
         """All have exited with 0. Count those as failed that had got SIGTERM before."""
         for worker in self._workers:

@@ -85,7 +85,9 @@ def notice() -> Notice | None:
     if board is None:
         return None
     defer_sigterm(board)
-    return board.notice()
+    if (given := board.notice()) is not None and _slot() is not None:
+        _note()[notes.GOT_NOTICE] = 1.0
+    return given
 
 
 def saved(*, wait: bool = False) -> None:

@@ -15,7 +15,7 @@ from rdzv_launcher.worker.board import find_memory, share_memory
 
 VARIABLE = "RDZV_WORKER_REMARK"
 
-IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK, ASKS = range(5)
+IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK, ASKS, GOT_NOTICE = range(6)
 """The places in a slot; see :class:`Note`."""
 
 _WARNING, _SLOT = 2048, 64
@@ -35,6 +35,8 @@ class Note(NamedTuple):
     """One of our callbacks will report the steps."""
     asks: float = 0.0
     """The program has asked whether there is a notice."""
+    got_notice: float = 0.0
+    """It has asked while there was one."""
 
 
 class ResumeWarning(NamedTuple):
