@@ -101,12 +101,13 @@ class Surveys:
         weights = parameters_of(optimizer)
         yield from ((one, "", one, Role.TRAINED) for one in weights)
         loose = {id(one): one for one in objects if isinstance(one, torch.Tensor) and not self._states.is_trained(one)}
+        known = set()  # by address, because state_dict() returns other objects for the same memory
         for module in (one for one in objects if _is_module(type(one))):
             for name, buffer in _members(module, "_buffers"):
                 role = Role.CACHE if name in vars(module).get("_non_persistent_buffers_set", ()) else Role.BUFFER
                 role = Role.STATISTICS if "track_running_stats" in vars(module) else role
                 if role is not Role.BUFFER:  # other buffers may hold an average
-                    loose.pop(id(buffer), None)
+                    known.add(_address(buffer))
                 yield module, name, buffer, role
             for name, parameter in _members(module, "_parameters"):
                 loose.pop(id(parameter), None)
@@ -114,7 +115,8 @@ class Surveys:
                     yield module, name, parameter, Role.COPY
         for other in leaves([[one.grad, optimizer.state.get(one)] for one in weights]):
             loose.pop(id(other), None)
-        yield from ((one, "", one, Role.COPY) for one in _averages_among(list(loose.values()), weights))
+        others = [one for one in loose.values() if _address(one) not in known]
+        yield from ((one, "", one, Role.COPY) for one in _averages_among(others, weights))
 
     def _describe(self, held: Held, owner: Any, name: str, tensor: Any, role: Role) -> Held:
         value, is_float = of_value(tensor), tensor.is_floating_point()
@@ -128,6 +130,12 @@ class Surveys:
             epsilon=torch.finfo(tensor.dtype).eps if is_float else 0.0,
             is_on_cpu=tensor.is_cpu,
         )
+
+
+def _address(tensor: Any) -> int:
+    with suppress(RuntimeError):  # a sparse tensor has none
+        return (type(tensor) is torch.Tensor and tensor.data_ptr()) or id(tensor)
+    return id(tensor)
 
 
 def _is_module(kind: type) -> bool:
