@@ -7,7 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv_launcher.worker.lightning_loop import _end_epoch_without_batches
+from rdzv_launcher.worker.missing_values import tolerate_missing_values
+
+
+class Callback:
+    def on_evaluate(self, error):
+        raise error
 
 
 class DivergedError(RuntimeError):
@@ -16,14 +21,20 @@ class DivergedError(RuntimeError):
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, IndexError, AttributeError, StatisticsError, RuntimeError])
 def test_an_epoch_without_batches_may_miss_their_values(error):
-    with pytest.warns(UserWarning, match="The training continues"):
-        _end_epoch_without_batches(Mock(on_train_epoch_end=Mock(side_effect=error)))
+    callback = Callback()
+    with tolerate_missing_values([callback], "on_evaluate", "on_log"):
+        for _dataset in range(2):
+            with pytest.warns(UserWarning, match="The training continues"):
+                callback.on_evaluate(error)
+    with pytest.raises(error):
+        callback.on_evaluate(error)
 
 
 @pytest.mark.parametrize("error", [OSError, DivergedError, Exception])
 def test_its_other_errors_end_the_worker(error):
-    with pytest.raises(error, match=r"^its own"):
-        _end_epoch_without_batches(Mock(on_train_epoch_end=Mock(side_effect=error("its own"))))
+    callback = Callback()
+    with pytest.raises(error, match=r"^its own"), tolerate_missing_values([callback], "on_evaluate"):
+        callback.on_evaluate(error("its own"))
 
 
 @pytest.mark.needs_torch

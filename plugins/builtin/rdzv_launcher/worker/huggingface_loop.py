@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from rdzv_launcher.worker.interception import replace_once, skip_once
+from rdzv_launcher.worker.missing_values import tolerate_missing_values
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,14 +58,15 @@ def finish(trainer: Any, unfinished: Unfinished, call: Mapping[str, Any]) -> Non
     args, state = trainer.args, trainer.state
     for stopper, used in zip(_stoppers(trainer), unfinished.patience, strict=False):
         stopper.early_stopping_patience_counter = used  # by default, the trainer forgets it
-    if unfinished.owes_evaluation:
-        _evaluate(trainer, unfinished, call)
-    if state.global_step >= state.max_steps:
-        trainer.control.should_training_stop = True
-    if not unfinished.has_ended_epoch and (trainer.control.should_training_stop or state.epoch % 1 == 0):
-        trainer.control = trainer.callback_handler.on_epoch_end(args, state, trainer.control)
-        if trainer.control.should_evaluate and not unfinished.owes_evaluation:
+    with tolerate_missing_values(trainer.callback_handler.callbacks, "on_epoch_end", "on_evaluate", "on_log"):
+        if unfinished.owes_evaluation:
             _evaluate(trainer, unfinished, call)
+        if state.global_step >= state.max_steps:
+            trainer.control.should_training_stop = True
+        if not unfinished.has_ended_epoch and (trainer.control.should_training_stop or state.epoch % 1 == 0):
+            trainer.control = trainer.callback_handler.on_epoch_end(args, state, trainer.control)
+            if trainer.control.should_evaluate and not unfinished.owes_evaluation:
+                _evaluate(trainer, unfinished, call)
     if getattr(args, "eval_on_start", False):
         skip_once(trainer, "_evaluate")
     if trainer.control.should_training_stop:  # the trainer looks at it only after a step

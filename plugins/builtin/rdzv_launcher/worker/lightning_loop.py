@@ -7,15 +7,19 @@ validates.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from rdzv_launcher.worker.interception import replace_once, skip_once, withdraw_all
+from rdzv_launcher.worker.missing_values import tolerate_missing_values
 
-_OF_MISSING_VALUES = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError, ValueError)
-"""What code raises for an empty list, or a value that no step has set. torch raises a plain ``RuntimeError``."""
+_AROUND_VALIDATION = (
+    "on_validation_start",
+    "on_validation_epoch_start",
+    "on_validation_epoch_end",
+    "on_validation_end",
+)
 
 
 def can_finish(trainer: Any) -> bool:
@@ -71,27 +75,35 @@ def finish(trainer: Any, unfinished: Mapping[str, Any]) -> None:
         device = trainer.strategy.root_device
         trainer.callback_metrics.update({name: value.to(device) for name, value in unfinished["metrics"].items()})
         skip_once(loop, "_should_check_val_fx", unfinished["owes_validation"] and trainer.enable_validation)
+        replace_once(loop, "on_advance_end", validate)
         replace_once(fit, "on_advance_end", partial(end_epoch, trainer.global_step))
+
+    def validate(fetcher: Any) -> None:
+        with tolerate_missing_values(_hook_owners(trainer), *_AROUND_VALIDATION):
+            loop.on_advance_end(fetcher)
 
     def end_epoch(first_step: int) -> None:
         if trainer.global_step == first_step:
-            module = trainer.lightning_module
-            replace_once(module, "on_train_epoch_end", partial(_end_epoch_without_batches, module))
-        fit.on_advance_end()
+            _end_epoch_without_batches(trainer)
+        else:
+            fit.on_advance_end()
 
     replace_once(fit, "run", run)
     replace_once(loop, "advance", advance)
 
 
-def _end_epoch_without_batches(module: Any) -> None:
-    """Many modules average a list that their steps have filled. It is empty now, and would be at each later restart."""
+def _end_epoch_without_batches(trainer: Any) -> None:
+    """A plateau schedule may monitor a value that a hook cannot log now. Unless it is strict, Lightning only warns."""
+    schedules = [schedule for schedule in trainer.lr_scheduler_configs if schedule.strict]
+    for schedule in schedules:
+        schedule.strict = False
     try:
-        module.on_train_epoch_end()
-    except Exception as error:
-        if not isinstance(error, _OF_MISSING_VALUES) and type(error) is not RuntimeError:
-            raise
-        warnings.warn(
-            f"on_train_epoch_end() has raised {error!r} after a resume at the end of an epoch. The training continues. "
-            "If that method needs values from the steps, save them in on_save_checkpoint().",
-            stacklevel=1,
-        )
+        with tolerate_missing_values(_hook_owners(trainer), "on_train_epoch_end"):
+            trainer.fit_loop.on_advance_end()
+    finally:
+        for schedule in schedules:
+            schedule.strict = True
+
+
+def _hook_owners(trainer: Any) -> list[Any]:
+    return [trainer.lightning_module, *trainer.callbacks]
