@@ -203,18 +203,39 @@ def test_a_stopped_worker_is_continued_so_that_its_handler_runs(launch, puppet):
     assert worker.process.wait(20) == 0
 
 
-def test_sigkill_reaches_the_workers_that_are_left_and_spares_a_detached_upload(launch, puppet):
+def test_sigkill_reaches_the_workers_that_are_left_and_their_detached_servers(launch, puppet):
     node = launch(obeys := puppet(), stays := puppet())
-    daemon = stays.fork("first=os.setsid")
+    server = stays.fork("first=os.setsid")
     stays.do(IGNORES)
     node.workers.terminate()
     await_end(obeys.pid)
     assert node.has_processes()
+    stays.do("file = open('model', 'wb')")  # the worker's own save says nothing about its server
+    assert node.has_processes()
     assert node.workers.kill() == [1]
-    await_end(stays.pid)
+    await_end(stays.pid, server)
     assert not node.has_processes()
-    os.kill(daemon, signal.SIGSTOP)
-    await_state(daemon, "T")
+
+
+@pytest.mark.parametrize("sent", [0, 1 << 17], ids=["copy", "upload"])
+def test_sigkill_spares_a_detached_process_that_saves(launch, puppet, caplog, sent):
+    node = launch(worker := puppet())
+    server = worker.fork("first=os.setsid")
+    work = f"near.sendall(bytes({sent}))" if sent else "files.append(open('copy', 'wb'))"
+    worker.do(f"import socket; files, (near, far) = [], connect(); {IGNORES}")
+    worker.do(f"signal.signal(signal.SIGUSR1, lambda *_: ({work}, near.sendall(b'.'), near.recv(1), near.send(b'.')))")
+    saver = worker.fork("first=lambda: (os.setsid(), far.close())")
+    node.workers.terminate()
+    assert [node.has_processes(), node.has_processes()] == [True, True]
+    os.kill(saver, signal.SIGUSR1)
+    worker.do(f"far.recv({sent} + 1, socket.MSG_WAITALL); far.send(b'.'); far.recv(1)")  # all is acknowledged
+    assert node.has_processes()
+    node.workers.kill()
+    await_end(worker.pid, server)
+    assert not node.has_processes()
+    os.kill(saver, signal.SIGSTOP)
+    await_state(saver, "T")
+    assert f"so they are not killed: {saver}." in caplog.text
 
 
 def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, puppet):

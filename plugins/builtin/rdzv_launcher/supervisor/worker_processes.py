@@ -22,6 +22,7 @@ from rdzv_engine.for_launcher import Evidence, WorkerFailure
 from rdzv_launcher.private_torch import assumptions
 from rdzv_launcher.private_torch.agent import under_the_launcher
 from rdzv_launcher.proc import processes, saves
+from rdzv_launcher.proc.daemons import Daemons
 from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.orphans import Orphans, may_have_zombie
 from rdzv_launcher.proc.traffic import Connections
@@ -57,6 +58,7 @@ class _Worker:
     """Returns the exit status of the process that torch has started."""
     error_file: str
     stderr: Stderr
+    daemons: Daemons
     heir: int | None = None
     """If that was a wrapper, and its program goes on: the process to wait for now."""
     wrapper_status: int = 0
@@ -68,6 +70,10 @@ class _Worker:
     @property
     def family(self) -> Family:
         return self.sampler.family
+
+    def kill(self) -> None:
+        """A killed program cannot end its daemons, which may hold a port or a GPU. Only those that save are spared."""
+        self.family.send({*self.family.living} - {*self.daemons.saving}, signal.SIGKILL)
 
 
 class WorkerProcesses:
@@ -89,6 +95,7 @@ class WorkerProcesses:
                 poll=polls[worker.local_rank],
                 error_file=error_files.get(worker.local_rank, ""),
                 stderr=Stderr(worker.global_rank, stderrs.get(worker.local_rank, "")),
+                daemons=Daemons(samplers[worker.global_rank].family),
             )
             for worker in agent.get_worker_group().workers
             if worker.local_rank in polls
@@ -265,8 +272,9 @@ class WorkerProcesses:
         self._looked_at, connections = now, Connections()
         for worker in self._find_processes():
             if self._is_killing:  # one may have forked just before SIGKILL
-                worker.family.send(worker.family.attached, signal.SIGKILL)
+                worker.kill()
             else:
+                worker.daemons.look(now, connections)
                 worker.sampler.look_for_save(now, connections)
                 worker.sampler.look(now, connections, closely=not self._is_stopping)
         self._reap(now)
@@ -299,10 +307,13 @@ class WorkerProcesses:
             worker.family.send(worker.family.attached, signal.SIGTERM, signal.SIGCONT)  # a stopped one would not act
 
     def kill(self) -> list[int]:
-        """Send SIGKILL to the workers that have processes left, but not to their daemons. Return their ranks."""
+        """Send SIGKILL to the workers that have processes left. Return their ranks."""
         self._is_killing, left = True, self._find_processes()
         for worker in left:
-            worker.family.send(worker.family.attached, signal.SIGKILL)
+            worker.kill()
+            if spared := ", ".join(map(str, worker.daemons.saving)):
+                text = "Local rank %d has detached processes that were saving, so they are not killed: %s."
+                logger.warning(text, worker.local_rank, spared)
         return [worker.sampler.rank for worker in left]
 
     def abandon(self) -> list[int]:

@@ -1,0 +1,37 @@
+"""Tells the daemons of a worker apart while it is stopped: an upload must go on, and a server must free its port."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+
+from rdzv_launcher.proc.family import Family
+from rdzv_launcher.proc.saves import Saves
+from rdzv_launcher.proc.traffic import Connections
+
+
+class Daemons:
+    """The members of a family that have left the worker's session. Those of one session count as one program."""
+
+    def __init__(self, family: Family) -> None:
+        self._family = family
+        self._saves: defaultdict[int, Saves] = defaultdict(Saves)
+        """By session."""
+
+    def look(self, now: float, connections: Connections) -> None:
+        """Look whether those save that the family has found last."""
+        for session, pids in self._by_session().items():
+            if self._saves[session].is_due(now):
+                self._saves[session].look(pids, now, connections)
+
+    @property
+    def saving(self) -> list[int]:
+        """The processes of those that were seen to save or upload."""
+        sessions = self._by_session()
+        return [pid for session, pids in sessions.items() if self._saves[session].last > -math.inf for pid in pids]
+
+    def _by_session(self) -> dict[int, list[int]]:
+        sessions = defaultdict(list)
+        for pid in sorted({*self._family.living} - {*self._family.attached}):
+            sessions[self._family.members[pid].session].append(pid)
+        return sessions
