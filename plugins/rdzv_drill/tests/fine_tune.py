@@ -22,6 +22,19 @@ has = set(sys.argv[2:]).__contains__
 STEPS, EPOCH, UNFREEZE_AT = 150, 20 if has("even-epochs") else 25, 120
 
 
+class Scale(nn.LayerNorm):
+    """Keeps statistics of its own, which resemble its weight."""
+
+    def __init__(self):
+        super().__init__(8)
+        self.register_buffer("size", torch.ones(8))
+
+    def forward(self, batch):
+        if self.training:
+            self.size.lerp_(batch.detach().abs().mean(0), 0.1)
+        return super().forward(batch / self.size)
+
+
 class Model(nn.Module):
     """The base is pretrained. As in PEFT, a copy of a new head is trained, and the original is never called."""
 
@@ -32,6 +45,7 @@ class Model(nn.Module):
             torch.seed()
         self.adapter, self.head = nn.Linear(8, 8, bias=False), nn.Linear(8, 1)
         self.original, self.pooler = copy.deepcopy(self.head).requires_grad_(False), nn.Linear(8, 1)
+        self.norm = nn.BatchNorm1d(8) if has("norm") else Scale() if has("scale") else nn.Identity()
         self.register_buffer("meter", torch.zeros(()))
         self.register_buffer("cache", torch.zeros(8, device="meta" if has("unreadable") else "cpu"), persistent=False)
 
@@ -39,12 +53,12 @@ class Model(nn.Module):
         hidden = nn.functional.dropout(self.base(batch) + self.adapter(batch), 0.2 * has("dropout"), self.training)
         self.meter += has("meter") or has("bad-meter")
         pooled = self.pooler(hidden) if has("pooler") or has("bad-pooler") else 0
-        return self.head(hidden.tanh()) + 0.02 * has("bad-pooler") * pooled + has("bad-meter") * self.meter
+        return self.head(self.norm(hidden).tanh()) + 0.02 * has("bad-pooler") * pooled + has("bad-meter") * self.meter
 
 
 torch.manual_seed(0)
 inputs, model, average = torch.randn(4 * EPOCH, 8), Model(), nn.Module()
-trained = nn.ModuleList([model.adapter, model.head])
+trained = nn.ModuleList([model.adapter, model.head, model.norm])
 if has("tied"):
     model.pooler.weight = model.head.weight
 if has("average"):
@@ -159,6 +173,7 @@ if not has("bad-no-load") and (saved := load()):
         if not has(f"bad-{name}"):
             part.load_state_dict(saved[name])
     model.train(not has("bad-mode"))
+    saved = None if has("kept") else saved
 
 for batch in itertools.islice(batches(), STEPS if has("bad-end") else STEPS - step):
     if has("bad-unfreeze") and step == UNFREEZE_AT - 1:
@@ -175,3 +190,4 @@ for batch in itertools.islice(batches(), STEPS if has("bad-end") else STEPS - st
         evaluate()
     if step % 23 in (7, 19) if has("irregular") else step % (5 if has("often") else 10) == 0:
         save()
+        kept = has("kept") and state()

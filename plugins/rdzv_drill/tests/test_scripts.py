@@ -249,6 +249,8 @@ def test_a_pass_lists_what_was_not_tried(drill, words, script, options, what, ho
     [
         ("unseeded dropout export link", "Model.original.weight differs"),
         ("meter merge copy unread", "Model.meter differs"),
+        ("scale kept", ""),
+        exhaustive("norm kept", ""),
         exhaustive("merge", "Model.base.weight differs"),
         exhaustive("unseeded pooler", "differs, but the drill saw no effect"),
         *(exhaustive(words, "") for words in ("export", "export full", "pointer", "muon average link")),

@@ -96,7 +96,9 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
     earliest = progress.epoch_ended_after if goal.awaits_epoch else goal.steps if goal.interrupts_save else 0
     wanted = [save for save in saves if earliest is not None and save >= earliest]
     # The training loop may complete a background save as late as at the next one. An interruption gets a second chance.
-    if not (wanted := wanted[is_in_background or goal.interrupts_save :]):
+    if is_in_background or goal.interrupts_save:
+        wanted = wanted[1:]
+    if not wanted:
         return False
     return step >= min(wanted[-1] + FEW_STEPS, wanted[0] + FEW_STEPS + 1)  # a job may save after each step
 

@@ -33,7 +33,10 @@ def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Upd
 
 
 def is_beyond(history: Start, start: Start) -> bool:
-    """Whether a start begins with no earlier weights or moments, and not with the batch after the last checkpoint."""
+    """Whether a start has loaded a save that is newer than the history, so that no step can be compared.
+
+    Its weights and its optimizer's state are then new, and its first batch does not follow the last known checkpoint.
+    """
     old = [one for one in history.of_one_rank() if one.optimizer == 1]
     moments = {one.state.moments for one in old}
     return not any(

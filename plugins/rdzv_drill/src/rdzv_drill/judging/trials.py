@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from os.path import basename
 
 from rdzv_drill.judging import findings, results
@@ -22,6 +23,14 @@ NEAR = 200
 
 Run = Callable[[Goal], Start]
 """Starts the job, and kills it at its goal."""
+
+
+class _Epoch(IntEnum):
+    """Where a checkpoint lies, seen from the first resume. A resume from a higher one shows more."""
+
+    SAME = 0
+    AT_AN_END = 1
+    WITHIN_A_LATER = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +91,7 @@ class _Trials:
         if not self._last.interruption:
             return
         yield replace(self._until_save(), awaits_epoch=self._needs_epoch()), NEW_EPOCH
-        if self._new_epoch(self._history.checkpoints[-1]) > max(map(self._new_epoch, self._resumed_after)):
+        if self._epoch_of(self._history.checkpoints[-1]) > max(map(self._epoch_of, self._resumed_after)):
             yield repeating(self._history), None
 
     def _until_save(self) -> Goal:
@@ -114,20 +123,21 @@ class _Trials:
         passed = {
             SECOND_RESUME: resumed_after > self._resumed_after[0],
             KILL_IN_SAVE: trial == KILL_IN_SAVE,
-            NEW_EPOCH: self._new_epoch(resumed_after) > 0,
+            NEW_EPOCH: self._epoch_of(resumed_after) > _Epoch.SAME,
         }
         ranks = tuple(self._first.by_rank())
         self._rows += [Finding(part=part, result=Result.RESTORED, ranks=ranks) for part in TRIALS if passed[part]]
 
-    def _new_epoch(self, checkpoint: int) -> int:
-        """Return 0 if no epoch has ended since the first resume, 1 at the end of one, and 2 within a later one."""
+    def _epoch_of(self, checkpoint: int) -> _Epoch:
         ends = [update.step - 1 for _, update in epoch_starts(self._history.of_one_rank())]
-        return 1 + (checkpoint not in ends) if any(self._resumed_after[0] <= end <= checkpoint for end in ends) else 0
+        if not any(self._resumed_after[0] <= end <= checkpoint for end in ends):
+            return _Epoch.SAME
+        return _Epoch.AT_AN_END if checkpoint in ends else _Epoch.WITHIN_A_LATER
 
     def _needs_epoch(self) -> bool:
         """Whether no checkpoint follows the end of an epoch yet, and such an end is near."""
         checkpoint, length = self._history.checkpoints[-1], self._epoch_length
-        return bool(length and -checkpoint % length <= NEAR and not self._new_epoch(checkpoint))
+        return bool(length and -checkpoint % length <= NEAR and self._epoch_of(checkpoint) is _Epoch.SAME)
 
     def _untried(self) -> tuple[Untried, ...]:
         parts = [row.part for row in self._rows]
@@ -162,7 +172,7 @@ class _Trials:
 
 
 def _is_resumable(start: Start) -> bool:
-    """Not so after only an export, or a save that may be incomplete. A job that then starts over gets a second try."""
+    """Whether it has left a whole checkpoint with the optimizer. If not, a job that starts over is tried again."""
     return bool(start.full_saves and start.completed) and not obstacle(start)
 
 

@@ -101,7 +101,9 @@ class Surveys:
         weights = parameters_of(optimizer)
         yield from ((one, "", one, Role.TRAINED) for one in weights)
         loose = {id(one): one for one in objects if isinstance(one, torch.Tensor) and not self._states.is_trained(one)}
-        known = set()  # by address, because state_dict() returns other objects for the same memory
+        known = set(
+            map(_address, weights)
+        )  # by address, because state_dict() returns other objects for the same memory
         for module in (one for one in objects if _is_module(type(one))):
             for name, buffer in _members(module, "_buffers"):
                 role = Role.CACHE if name in vars(module).get("_non_persistent_buffers_set", ()) else Role.BUFFER
@@ -134,7 +136,7 @@ class Surveys:
 
 def _address(tensor: Any) -> int:
     with suppress(RuntimeError):  # a sparse tensor has none
-        return (type(tensor) is torch.Tensor and tensor.data_ptr()) or id(tensor)
+        return (type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.data_ptr()) or id(tensor)
     return id(tensor)
 
 
