@@ -61,16 +61,23 @@ def with_transformers(folder, launcher, *, patience=9, datasets=False, **more):
 
     class Later(transformers.TrainerCallback):
         def on_train_begin(self, *_, **__):
-            self.has_begun = True
+            self.has_begun, self.gathered = True, []
+
+        def on_step_end(self, *_, **__):
+            self.gathered.append(torch.ones(()))
 
         def on_evaluate(self, *_, **__):
-            assert self.has_begun
+            if not hasattr(self, "has_begun"):
+                raise SystemExit("an evaluation before on_train_begin")
+            if not trainer.args.eval_on_start:
+                torch.stack(self.gathered)
 
         def on_save(self, _args, state, *_, **__):
             launcher.reach("save", state.global_step)
 
         def on_epoch_end(self, _args, state, *_, **__):
             launcher.reach("epoch end", state.global_step)
+            torch.stack(self.gathered)
 
     arguments = transformers.TrainingArguments(
         str(folder),
@@ -128,6 +135,8 @@ def with_lightning(folder, launcher, *, patience=9, monitor="score", **more):
 
         def on_validation_end(self):
             launcher.reach("evaluated", (self.global_step, trainer.callback_metrics["score"].item()))
+            if not trainer.sanity_checking:
+                max(self.gathered)
 
         def on_save_checkpoint(self, _checkpoint):
             launcher.reach("save", self.global_step)

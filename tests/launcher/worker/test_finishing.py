@@ -38,6 +38,24 @@ def test_its_other_errors_end_the_worker(error):
 
 
 @pytest.mark.needs_torch
+def test_a_failed_save_is_no_missing_value_although_torch_raises_the_same_class(tmp_path):
+    torch = pytest.importorskip("torch")
+
+    class Exporter:
+        def on_log(self):
+            torch.stack([])
+
+        def on_epoch_end(self):
+            torch.save({}, tmp_path / "no folder" / "model.pt")
+
+    with tolerate_missing_values([callback := Exporter()], "on_log", "on_epoch_end"):
+        with pytest.warns(UserWarning, match="raised RuntimeError"):
+            callback.on_log()
+        with pytest.raises(RuntimeError, match="no folder"):
+            callback.on_epoch_end()
+
+
+@pytest.mark.needs_torch
 @pytest.mark.parametrize(("comes_after", "warned", "finishes"), [(1, 0, True), (60, 1, True), (999, 1, False)])
 def test_a_long_wait_for_the_callback_of_another_worker_is_reported(
     comes_after, warned, finishes, monkeypatch, recwarn

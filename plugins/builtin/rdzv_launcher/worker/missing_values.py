@@ -10,12 +10,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import product
+from traceback import walk_tb
 from typing import Any
 
 from rdzv_launcher.worker.interception import replace_once, withdraw_all
 
 _ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError, ValueError)
-"""What code raises for an empty list, or a value that no step has set. torch raises a plain ``RuntimeError``."""
+"""What code raises for an empty list, or a value that no step has set."""
 
 _LIBRARIES = ("lightning", "pytorch_lightning", "transformers", "rdzv_core", "rdzv_launcher")
 """Their own hooks write checkpoints, so their errors count."""
@@ -45,7 +46,7 @@ def _call(owner: Any, hook: str, /, *args: Any, **kwargs: Any) -> Any:
     try:
         return getattr(owner, hook)(*args, **kwargs)
     except Exception as error:
-        if not isinstance(error, _ERRORS) and type(error) is not RuntimeError:
+        if not _may_miss_value(error):
             raise
         warnings.warn(
             f"{hook}() has raised {error!r} after a resume, before the first new step. The training continues. "
@@ -55,3 +56,11 @@ def _call(owner: Any, hook: str, /, *args: Any, **kwargs: Any) -> Any:
         return None
     finally:
         _guard(owner, hook)  # each dataset of an evaluation has its own call
+
+
+def _may_miss_value(error: Exception) -> bool:
+    """``torch.stack([])`` raises a plain ``RuntimeError`` in its caller. A failed save or collective does in torch."""
+    if type(error) is not RuntimeError:
+        return isinstance(error, _ERRORS)
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
+    return not any(module.startswith(("torch.serialization", "torch.distributed.")) for module in modules)
