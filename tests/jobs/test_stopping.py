@@ -366,6 +366,15 @@ while {asks_again} and not life and not worker.notice():
     assert [node.lives() for node in members] == [lives] * 2
 
 
+def test_a_script_that_leaves_at_its_own_news_of_a_preemption_has_not_finished(run, tmp_path):
+    program = "from rdzv_core import worker; worker.notice(); ready(); life or wait_for('saved')"
+    job, node = run(program, "1", 1, {"leave_notice": 600, "notice_command": f"test -e {tmp_path}/preempted"})
+    (tmp_path / "preempted").touch()
+    says(job, node, "its notice_command says")
+    (job.folder / "saved").touch()
+    says(job, node, "so they have not finished")
+
+
 def test_a_job_that_only_loses_nodes_gets_nowhere(run):
     job, first, *others = run("ready(); wait_for('never')", "1:3", 3, {"max_rounds_without_progress": 2})
     for lives, lost in enumerate(others, 1):

@@ -469,6 +469,11 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         return _earlier(self._session.follower.workers.notice, self._own_notice)
 
     @property
+    def has_given_notice(self) -> bool:
+        """Whether :meth:`give_notice` was called on this node."""
+        return self._own_notice is not None
+
+    @property
     def round_is_current(self) -> bool:
         """Whether the round that this node last returned from continues, according to cached state."""
         return not self._runner.ended and self.news.closed is None and self.num_nodes_waiting() == 0
