@@ -6,7 +6,6 @@ import json
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from itertools import compress
 from textwrap import shorten
 
@@ -35,7 +34,7 @@ def screen(run: str, seen: Overview) -> list[str]:
 
 def _lines(run: str, seen: Overview, many: int) -> list[str]:
     lines = [f"Run '{visible(run)}': {seen.sentence}"]
-    nodes = _listed(seen)
+    nodes = seen.rows
     if not nodes:
         return lines
     urgent = sorted(nodes, key=lambda node: (not node.reason and node.state != "lost", node.state == "running"))
@@ -45,21 +44,6 @@ def _lines(run: str, seen: Overview, many: int) -> list[str]:
     if len(nodes) > len(shown):
         lines.append(f"and {len(nodes) - len(shown)} more")
     return lines
-
-
-def _listed(seen: Overview) -> list[NodeOverview]:
-    """The nodes, and then those that are kept out. A drained node may be among both, and gets one row."""
-    drains = {out.node_id or out.host: out for out in seen.kept_out if out.state == "drained"}
-    nodes, merged = [], set()
-    for node in seen.nodes:
-        if drain := drains.get(node.node_id) or drains.get(node.host):
-            merged.add(drain)
-            nodes.append(replace(node, state=drain.state, reason=drain.reason))
-        elif (seen.state, node.state, node.rank) == ("running", "waiting", None):
-            nodes.append(replace(node, state="spare"))
-        else:
-            nodes.append(node)
-    return [*nodes, *(out for out in seen.kept_out if out not in merged)]
 
 
 def _row(node: NodeOverview) -> tuple[str, ...]:

@@ -172,6 +172,14 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
     } <= {*get(dashboard, "/metrics")[1].splitlines()}
 
 
+def test_a_third_node_of_a_run_of_two_is_a_spare(dashboard, join):
+    for member in [join("job"), join("job")]:
+        member.result()
+    join("job")
+    page = next(page for page in watch(dashboard, "job") if len(page["nodes"]) == 3)
+    assert [state for _rank, _host, state, *_ in page["nodes"]] == ["running", "running", "spare"]
+
+
 @pytest.mark.parametrize(("damaged", "state"), [("history", "waiting"), ("get_state", "unreadable")])
 def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, monkeypatch, damaged: str, state: str):
     for run in ("bad", "good"):

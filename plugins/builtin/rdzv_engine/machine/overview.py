@@ -76,6 +76,21 @@ class Overview:
         """The number of live nodes."""
         return sum(node.state not in ("lost", "stopped") for node in self.nodes)
 
+    @property
+    def rows(self) -> list[NodeOverview]:
+        """For a table: the nodes, then those that are kept out, each once. A spare has the state ``spare``."""
+        drains = {out.node_id or out.host: out for out in self.kept_out if out.state == "drained"}
+        nodes, merged = [], set()
+        for node in self.nodes:
+            if drain := drains.get(node.node_id) or drains.get(node.host):
+                merged.add(drain)
+                nodes.append(replace(node, state=drain.state, reason=drain.reason))
+            elif (self.state, node.state, node.rank) == ("running", "waiting", None):
+                nodes.append(replace(node, state="spare"))
+            else:
+                nodes.append(node)
+        return [*nodes, *(out for out in self.kept_out if out not in merged)]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Past:

@@ -114,10 +114,7 @@ class _Request(BaseHTTPRequestHandler):
             "run": run,
             "state": seen.label,
             "sentence": seen.sentence,
-            "nodes": [
-                [node.rank, node.host, node.label, node.node_id, node.pid, node.reason]
-                for node in (*seen.nodes, *seen.kept_out)
-            ],
+            "nodes": [[node.rank, node.host, node.label, node.node_id, node.pid, node.reason] for node in seen.rows],
             "history": [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)],
             "account": account and {"sentence": account.sentence, "causes": account.table, "remarks": account.remarks},
         }
