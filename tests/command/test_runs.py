@@ -214,6 +214,13 @@ def test_a_host_of_a_stopped_run_can_be_drained(stopped: MemoryBackend, capsys: 
     assert (look(stopped).state, look(stopped).alive) == ("stopped", 0)
 
 
+def test_closing_a_run_without_nodes_names_the_other_job_and_promises_no_stop(stopped: MemoryBackend, capsys):
+    note_namesake(stopped, "a@29501", 600.0)
+    assert main(["close", "a", "--yes"]) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert ("these runs: a@29501" in said, "exit_timeout" in said) == (True, False)
+
+
 @pytest.mark.parametrize("command", ["show a", "history a", "list"])
 def test_a_command_reads_a_history_once(stopped: MemoryBackend, command: str):
     stopped.history = Mock(wraps=stopped.history)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.dist.outside import run
+from tests.dist.test_built_in import copy_tree
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.gpu.cases import CASES, STAND_IN, Case, Scene
 from tests.jobs.gpu.report import Result, anonymous, play, table
@@ -72,6 +74,17 @@ def test_without_gpus_the_command_says_so_and_fails():
     done = command(CUDA_VISIBLE_DEVICES="")
     assert (done.returncode, done.stdout) == (2, "")
     assert "Nothing was tested. This needs two GPUs" in done.stderr
+
+
+@pytest.mark.exhaustive
+@pytest.mark.needs_torch
+@pytest.mark.timeout(600)
+def test_the_volunteers_torch_is_used_beside_a_fresh_install(tmp_path):
+    copy_tree(tree := tmp_path / "clone")
+    run("sh", "scripts/own_torch.sh", sys.executable, tmp_path / "own", cwd=tree)
+    program = "import rdzv_folder, torch; print(rdzv_folder.__file__, torch.__file__, sep='\\n')"
+    ours, of_torch = run(tmp_path / "own/bin/python", "-c", program, cwd=tmp_path).splitlines()
+    assert (ours.startswith(str(tree)), of_torch.startswith(str(tmp_path))) == (True, False)
 
 
 def test_a_case_that_cannot_be_played_is_wrong(tmp_path):

@@ -26,7 +26,8 @@ LONGEST_SUSPENSION = 7 * 86_400.0
 def read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
     """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job.
 
-    A job counts without records too, because it may be suspended. One of the ``own`` scheduler job cannot be.
+    A job without records counts too, because it may be suspended. It does not if it has the same scheduler job as
+    ``own``: the scheduler has then requeued it.
     """
     with suppress(RendezvousStateError):  # a node that joins this run says what is wrong with it
         return _read_jobs(backend.unsigned if isinstance(backend, SignedBackend) else backend, own)
