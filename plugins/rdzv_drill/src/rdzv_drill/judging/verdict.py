@@ -17,7 +17,7 @@ from rdzv_drill.judging.state import compare_random, compare_state
 from rdzv_drill.judging.tensors import compare_tensors
 
 _UNSEEN = (
-    "The drill reaches Python through PYTHONPATH. So the command must keep the front of that variable, "
+    "The drill reaches Python through PYTHONPATH. So the command may only append to that variable, "
     "and must not use python -I, -E or -S, a container or another host."
 )
 
