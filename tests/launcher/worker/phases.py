@@ -112,7 +112,7 @@ def with_transformers(folder, launcher, *, patience=9, datasets=False, **more):
     }
 
 
-def with_lightning(folder, launcher, *, patience=9, monitor="score", **more):
+def with_lightning(folder, launcher, *, patience=9, monitor="score", is_end_slow=False, **more):
     class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
@@ -142,6 +142,8 @@ def with_lightning(folder, launcher, *, patience=9, monitor="score", **more):
             launcher.reach("save", self.global_step)
 
         def on_train_epoch_end(self):
+            if is_end_slow and launcher.has_notice:
+                launcher.restart()  # the time of the notice is over
             if self.gathered or trainer.enable_validation:  # without a validation, the epoch ends before the save
                 launcher.reach("epoch end", self.global_step)
             self.log("largest", float(max(self.gathered)))
@@ -170,7 +172,7 @@ def with_lightning(folder, launcher, *, patience=9, monitor="score", **more):
         "rate": trainer.optimizers[0].param_groups[0]["lr"],
         "weight": [module.layer.weight.item(), module.average.item()],
         "batches": launcher.all_of("step", "accumulation"),
-        "epochs": launcher.all_of("epoch end"),
+        "epochs": [] if is_end_slow else launcher.all_of("epoch end"),
     }
 
 

@@ -58,6 +58,7 @@ SCENES = {
     "lightning ends within an epoch": ({"val_check_interval": 2, "max_steps": 5}, ["step 5", "evaluation 5"]),
     "lightning watches the training": ({"monitor": "of_epoch"}, ["step 3", "evaluation 6", "step 9"]),
     "lightning never validates": ({"monitor": "of_epoch", "limit_val_batches": 0}, ["step 6", "step 8", "step 12"]),
+    "lightning runs out of time": ({"monitor": "of_epoch", "limit_val_batches": 0, "is_end_slow": True}, ["step 6"]),
 }
 
 
