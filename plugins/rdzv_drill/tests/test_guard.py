@@ -70,6 +70,18 @@ def test_pointers_links_and_small_files_are_guarded(name, flags, is_guarded, tmp
 
 
 @pytest.mark.parametrize(
+    ("name", "beside", "is_guarded"),
+    [("args.json", "model.pth", False), ("last_run.txt", "train.py", False), ("latest", "step-10.pt", True)],
+)
+def test_the_working_directory_is_no_checkpoint(name, beside, is_guarded, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for file in (name, beside):
+        Path(file).write_text("10")
+    Guard(journal := Mock(), math.inf).audit("open", (name, "", os.O_WRONLY))
+    assert journal.await_kill.called is is_guarded
+
+
+@pytest.mark.parametrize(
     "action",
     [
         "open('out/last.ckpt', 'wb')",

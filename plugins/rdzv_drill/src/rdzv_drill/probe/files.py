@@ -25,8 +25,11 @@ def is_named_for_tensors(path: str) -> bool:
     return bool(re.search(_TENSOR_SUFFIX, os.path.basename(path))) and not is_log(path)
 
 
-def is_checkpoint(path: str, before: float) -> bool:
-    """Whether a file or a link is part of a checkpoint from before this time, or points to one."""
+def is_checkpoint(path: str, before: float, project: str = "") -> bool:
+    """Whether a file or a link is part of a checkpoint from before this time, or points to one.
+
+    The folder ``project`` is no checkpoint, even if it holds weights.
+    """
     folder, name = os.path.split(path)
     if os.path.isdir(path) and not os.path.islink(path):
         return False
@@ -36,9 +39,12 @@ def is_checkpoint(path: str, before: float) -> bool:
         return False
     if 0 < os.path.getsize(path) < 256:
         with open(path, errors="replace") as file:
-            if re.search(_POINTER, name) or _has_weights(os.path.join(folder, file.read().strip()), before):
-                return True
-    return _has_weights(folder, before)
+            target = file.read().strip()
+        if target and _has_weights(os.path.join(folder, target), before):
+            return True
+        if re.search(_POINTER, name):
+            return folder != project or _has_weights(folder, before)
+    return folder != project and _has_weights(folder, before)
 
 
 @cache

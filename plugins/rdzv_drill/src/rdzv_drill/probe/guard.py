@@ -14,13 +14,13 @@ class Guard:
     """Protects the checkpoints that were last changed before a time, in nanoseconds. It needs no torch."""
 
     def __init__(self, journal: Journal, before: int) -> None:
-        self._journal, self._before = journal, before
+        self._journal, self._before, self._project = journal, before, os.getcwd()
 
     def check(self, path: str, *, is_save: bool = False) -> None:
         """Return only if the file may be destroyed. What a save replaces is a checkpoint, whatever its name."""
         with suppress(OSError, ValueError):
             is_old = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns) < self._before
-            if is_old and ((is_save and os.path.getsize(path)) or is_checkpoint(path, self._before)):
+            if is_old and ((is_save and os.path.getsize(path)) or is_checkpoint(path, self._before, self._project)):
                 self._journal.write("guarded", path)
                 self._journal.await_kill()
 
