@@ -126,7 +126,11 @@ class RendezvousConnectionError(RendezvousError):
     Attributes:
         maybe_applied: Whether a write may have reached the store. If so, read before you repeat it.
         permanent: Whether a retry cannot help.
+        is_final: Whether the backend refuses this very request although it accepts others, as for a value that is too
+            large. The error then also ends a wait for the run's first round, and a call of a store.
     """
+
+    is_final = False
 
     def __init__(
         self, message: str = "", *, maybe_applied: bool = False, permanent: bool = False, **about: Any

@@ -156,7 +156,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
             except dist.DistNetworkError as raised:
                 error, left = raised.__cause__, end - time.monotonic()
                 is_unsafe = getattr(error, "maybe_applied", False) and not is_repeatable
-                may_pass = self._has_worked and not getattr(error, "is_too_large", False)
+                may_pass = self._has_worked and not getattr(error, "is_final", False)
                 is_final = getattr(error, "permanent", True) and not may_pass
                 if is_final or is_unsafe or left <= 0 or not self._pause(0):
                     raise

@@ -172,6 +172,26 @@ def test_without_the_role_it_fails_at_once_with_the_remedy(namespace, client):
     assert caught.value.permanent
 
 
+def test_only_a_verb_that_has_never_worked_is_refused_for_good(server):
+    namespace = Namespace(server, ["get", "list", "watch", "create", "delete"])
+    with closing(namespace.backend("run", namespace.pod("a"))) as backend:
+        backend.announce("a", 1, b"", LONG)
+        with pytest.raises(RendezvousConnectionError, match="refuses 'patch'") as caught:
+            backend.keep_alive("a", 1, LONG)
+        assert caught.value.is_final
+        backend.get_state()
+        namespace.kubectl("delete", "rolebindings", "--all")
+
+        def is_an_outage() -> bool:
+            try:
+                backend.get_state()
+            except RendezvousConnectionError as error:
+                return error.permanent and not error.is_final
+            return False
+
+        eventually("the Role is gone", is_an_outage)
+
+
 def test_the_command_needs_no_endpoint_in_a_pod(namespace, client, server):
     client(run="my job").announce("a", 1, b"", LONG)
     environment = {

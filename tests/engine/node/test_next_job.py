@@ -16,11 +16,14 @@ from rdzv_engine.wire import encode_register
 from tests.engine.node.hall import RUN, Hall, Puppet
 
 
-def start(hall: Hall, commands: str, size: int = 2, *, typed=False, key="", timeout=600.0, **settings) -> list[Puppet]:
+def start(
+    hall: Hall, commands: str, size: int = 2, *, typed=False, key="", timeout=600.0, is_cut=False, **settings
+) -> list[Puppet]:
     """Start a node for each letter, which stands for its command. Each has the promise of its join as ``joined``."""
     nodes = []
     for command in commands:
-        node = hall.node(f"n{len(hall.nodes)}", size, size, **settings)
+        node = hall.node(f"n{len(hall.nodes)}", size, size, has_run_key=bool(key), **settings)
+        node.cut = is_cut
         origin = Job(port=1, program="train.py", arguments=command).origin if typed else ""
         node.describe(attrs={COMMAND_ATTRIBUTE: command * 8, ORIGIN_ATTRIBUTE: origin})
         if key:

@@ -108,6 +108,33 @@ def test_a_job_with_a_new_key_waits_for_the_slow_nodes_of_one_that_has_ended():
     assert rounds(new) == {1}
 
 
+@pytest.mark.parametrize("first", ["one", ""])
+def test_a_job_that_begins_while_the_store_is_away_does_not_end_one_that_returns_later(first):
+    hall, old = running(key=first)
+    cut(old)
+    hall.store.wipe(RUN)
+    new = start_in_outage(hall, key="two")
+    hall.advance(6)
+    cut(old, off=False)
+    hall.advance(60)
+    assert work(old) == {True}
+    assert all(isinstance(node.joined.exception(0), RendezvousStateError) for node in new)
+
+
+@pytest.mark.parametrize(("key", "seconds"), [("", 2), ("two", 12)])
+def test_only_a_job_with_a_key_waits_for_such_a_one(key, seconds):
+    new = start_in_outage(hall := Hall(), key=key)
+    hall.advance(seconds)
+    assert rounds(new) == {1}
+
+
+def start_in_outage(hall: Hall, key: str) -> list[Puppet]:
+    nodes = start(hall, "aa", key=key, is_cut=True)
+    hall.advance(3)
+    cut(nodes, off=False)
+    return nodes
+
+
 STRANGERS = {
     "another size": ({}, "a", {"size": 1}),
     "faster keep-alives": ({}, "aa", {"interval": 0.5}),
@@ -202,6 +229,23 @@ def test_a_refusal_is_final_at_the_start_and_an_outage_later(begins, lasts, meet
     hall.advance(20)
     assert any(isinstance(event, StoreLost) for event in node.events)
     assert rounds([node]) == {1} if meets else "The password is wrong" in str(node.joined.exception(0))
+
+
+@pytest.mark.parametrize("size", [1, 2], ids=["in a round", "before the first"])
+def test_a_missing_permission_ends_only_the_wait_for_the_first_round(size):
+    def forbid(_call):
+        error = RendezvousConnectionError("The Role lacks a verb.", permanent=True)
+        error.is_final = True
+        raise error
+
+    hall = Hall()
+    (node,) = start(hall, "a", size)
+    hall.advance(3)
+    accept, node.before, node.joined = node.before, forbid, node.join()
+    hall.advance(10)
+    node.before = accept
+    hall.advance(20)
+    assert rounds([node]) == {2} if size == 1 else "lacks a verb" in str(node.joined.exception(0))
 
 
 @pytest.mark.parametrize(

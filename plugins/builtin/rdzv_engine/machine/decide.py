@@ -247,7 +247,7 @@ def _loss(view: View) -> str | None:
     if register is None:
         if any(r.last_round > 0 or r.claim is not None for r in view.records):
             return "the register is empty, yet nodes have been in rounds"
-        return "the register is empty, yet it had a job" if view.seen_job else None
+        return "the register is empty, and may have had a job" if view.seen_job else None
     if register.round_id and view.members is None:
         return f"the members of round {register.round} ({register.round_id}) cannot be read"
     for record in view.records:

@@ -31,7 +31,7 @@ class View:
     may_be_next_job: bool = False
     """The leader has another command than the register's job, and has not seen that job live (rule 10)."""
     seen_job: Rules | None = None
-    """The rules of a job that the leader has seen in the register, and has not seen end (rule 13)."""
+    """The rules of a job that the leader has seen or may have missed, and has not seen end (rule 13)."""
     is_interrupted: bool = False
     """The leader leaves at Ctrl-C, and this is its last decision."""
 

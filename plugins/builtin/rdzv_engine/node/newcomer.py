@@ -45,11 +45,16 @@ class Newcomer:
         self.may_be_next_job = False
         """This node has another command than the job, and has not seen the job live."""
         self.seen_job: Rules | None = None
-        """The rules of the last register that this node has seen, if that was open."""
+        """The rules of the last register that it has seen, if that was open; its own if it may have missed one."""
         self.is_stranger = False
         """This node may not join the job, as long as that has nodes."""
         self.has_run: bool | None = None
         """Whether a round may have done this node's own work; None until it has seen one."""
+
+    def begins_in_outage(self) -> None:
+        """The store may return empty. A first round with another run key would then end a job that is still away."""
+        if self._settings.has_run_key:
+            self.seen_job = self._settings.rules
 
     def see(self, own: Record, register: Register | None) -> bool:
         """Take in the register. Returns True if the job has just proved to live by ending itself."""

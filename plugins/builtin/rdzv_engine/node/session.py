@@ -522,7 +522,9 @@ class Session:
             name, patience = "store_outage_timeout", self._settings.store_outage_timeout
         else:
             name, patience = "connect_timeout", self._settings.connect_timeout
-        is_final = error.permanent and not self._was_accepted
+            self.follower.newcomer.begins_in_outage()
+        has_had_round = self.replica.known is not None and bool(self.replica.known.round_id)
+        is_final = error.permanent and (not self._was_accepted or (error.is_final and not has_had_round))
         if is_news:
             self._tell_outage(error, 0.0 if is_final else patience - outage)
         if is_final:

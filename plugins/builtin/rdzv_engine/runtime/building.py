@@ -178,6 +178,7 @@ def _session_settings(
         closed_ttl=values["closed_ttl"],
         fail_when_drained=values["fail_when_drained"],
         poll_delay=max(0.0, values["store_poll_interval"] - POLL_INTERVAL),
+        has_run_key=bool(values["run_key"] or values["run_key_file"]),
     )
 
 

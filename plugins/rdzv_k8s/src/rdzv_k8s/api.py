@@ -77,6 +77,8 @@ class Api:
         self._paused_until = 0.0
         self._token: str | None = None
         self._token_due = 0.0
+        self._accepted: set[str] = set()
+        """The verbs that have worked. A server that is starting refuses them too, for a moment."""
 
     def call(self, verb: str, path: str, body: object = None) -> Answer | None:
         """Send a request. Return None if the object is missing, exists already, or fails a condition.
@@ -105,6 +107,7 @@ class Api:
                 break
         if answer.status >= 300 and (refusal := self._refusal(verb, answer)):
             raise refusal
+        self._accepted.add(verb)
         return answer if answer.status < 300 else None
 
     def decode(self, answer: Answer | None, kind: type[T]) -> T:
@@ -142,17 +145,20 @@ class Api:
         refusal = f"refuses '{verb}' with status {code}: {text}."
         if code == 403 and " quota: " in text:  # others may free some of it
             return self.error(f"{refusal} Raise the quota: a run needs a Lease for each pod, and about five more.")
+        lacks_verb = code == 403 and f"cannot {verb} resource" in text  # an admission policy refuses with 403 too
         if code == 401:
             refusal += " The token has expired, belongs to another cluster, or its pod was deleted."
-        elif code == 403 and f"cannot {verb} resource" in text:  # an admission policy refuses with 403 too
+        elif lacks_verb:
             account = self.target.credentials.account
             refusal += f" {account} needs a Role for leases in coordination.k8s.io: {', '.join(METHODS)}."
-        return self.error(
+        error = self.error(
             refusal,
             ForbiddenError if code == 403 else RendezvousConnectionError,
             maybe_applied=code >= 500 and METHODS[verb] != "GET",
             permanent=code < 500,
         )
+        error.is_final = lacks_verb and verb not in self._accepted
+        return error
 
     def _exchange(self, verb: str, path: str, body: bytes, deadline: float) -> Answer:
         self.requests += 1

@@ -55,6 +55,7 @@ class Refusal(EtcdError):
         self.advice = known.advice if known else ""
         text = f"{self.advice}. It said: {said}" if self.advice else said
         super().__init__(text, permanent=self.remedy is Remedy.REPAIR)
+        self.is_final = self.is_too_large
 
     @property
     def is_full(self) -> bool:
