@@ -222,7 +222,7 @@ def option_table(options: Sequence[Option]) -> str:
         if option.secret:
             notes.append("Secret: never shown.")
         if option.needs_launcher:
-            notes.append("Works only with torchrun or `elastic_launch`.")
+            notes.append("Only under torchrun.")
         expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
         cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, " ".join(notes)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
