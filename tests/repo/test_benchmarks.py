@@ -31,6 +31,7 @@ IN_SECONDS = {
     "rounds.handlers": "--nodes=2",
     "rounds.release": "--nodes=3 --rounds=2",
     "rounds.server_cpu": "--nodes=10 --runs=1",
+    "stores.etcd_growth": "--nodes=2 --minutes=0.01",
     "stores.etcd_v2_calls": "",
     "stores.folder": "--nodes=3 --seconds=1",
     "stores.many_runs": "--stores=folder --sizes=2 --repeat=1",
