@@ -23,8 +23,8 @@ class SessionSettings:
     closed_ttl: float = 60.0
     fail_when_drained: bool = False
     poll_delay: float = 0.0
-    has_run_key: bool = False
     """How much later than usual a node may see a change, because it polls the store less often."""
+    has_run_key: bool = False
 
     @property
     def keep(self) -> float:
