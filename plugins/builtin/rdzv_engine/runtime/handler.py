@@ -18,6 +18,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from msgspec import structs
+
 from rdzv_core._old.overrides import Extensible, gained
 from rdzv_core.api import (
     Candidate,
@@ -407,7 +409,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     @property
     def news(self) -> News:
         """A snapshot of the cached state of this node's round. For rdzv-core's own launcher."""
-        return self._session.follower.news
+        news = self._session.follower.news
+        return news if self._own_notice is None else structs.replace(news, has_own_notice=True)
 
     @gained("advanced")
     def report_end(self, step: int | None, failure: str = "", *, advanced: bool = False) -> None:
@@ -467,11 +470,6 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     def notice(self) -> Deadline | None:
         """Why the round restarts soon, and by which ``time.monotonic()``; None if no node has given notice."""
         return _earlier(self._session.follower.workers.notice, self._own_notice)
-
-    @property
-    def has_given_notice(self) -> bool:
-        """Whether :meth:`give_notice` was called on this node."""
-        return self._own_notice is not None
 
     @property
     def round_is_current(self) -> bool:

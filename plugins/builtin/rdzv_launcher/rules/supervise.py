@@ -93,8 +93,6 @@ class Facts(Struct, frozen=True, kw_only=True):
     """False if the workers were started with ranks that are only assumed."""
     has_notice: bool = False
     """This node or another has given notice."""
-    has_own_notice: bool = False
-    """This node has. Its workers may have heard of the preemption by themselves."""
     are_unaware: bool = False
     """The workers have last asked for a notice before this one came, as at the end of their training loop."""
     notice_ends_at: float = math.inf
@@ -230,8 +228,8 @@ def _judge(state: State, facts: Facts, limits: Limits) -> Step:
         is_final = is_charged and facts.restarts_left <= 0
         failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
         return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    # If a worker of another node has told them of the notice, that node gives up, and this one restarts with it.
-    is_preempted = facts.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
+    # A script may hear of its preemption without us. If it tells other nodes, they restart with this one.
+    is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
     is_undisturbed = facts.are_unaware and not is_preempted
     has_finished = facts.has_ranks and (is_undisturbed or not is_leaving)
     work = Work.FINISHED if has_finished else Work.GAVE_UP

@@ -153,7 +153,6 @@ class Supervision:
             restarts_left=restarts_left,
             has_ranks=self._store.has_ranks,
             has_notice=(notice := self._handler.notice) is not None,
-            has_own_notice=self._handler.has_given_notice,
             are_unaware=notice is not None and workers is not None and workers.are_unaware,
             notice_ends_at=math.inf if notice is None else notice.deadline,
             sigterm_at=self._sigterm_at(),
