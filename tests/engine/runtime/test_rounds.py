@@ -51,7 +51,7 @@ def test_a_newcomer_waits_for_the_scale_up_delay(party: Party):
     party.meet(member)
     joining = late.joins()
     party.seen(late)
-    party.until("it knows that it was passed over", lambda: "runs with 1 members" in late.handler.story[-1])
+    party.until("it knows that it was passed over", lambda: "runs with 1 members" in "".join(late.handler.story[-1:]))
     assert not party.seen(late).steady
     assert party.register.waiting == 0
     late.handler.leave("crashed")
