@@ -20,18 +20,17 @@ PLUGINS = Path(__file__).resolve().parent
 
 
 def prepare_metadata_for_build_wheel(metadata_directory: str, config_settings: Any = None) -> str:
-    """Write the metadata, with the folder of each plugin. One that is installed as editable stays."""
+    """Write the metadata, with the folder of each plugin."""
     name: str = build_meta.prepare_metadata_for_build_wheel(metadata_directory, config_settings)
-    origins = (path for one in _find_installed() for path in one.glob("direct_url.json"))
-    editable = [path.parent.name for path in origins if b'"editable"' in path.read_bytes()]
-    _point_to_folders(Path(metadata_directory, name, "METADATA"), _read_request(), *editable)
+    _point_to_folders(Path(metadata_directory, name, "METADATA"), _read_request())
     return name
 
 
 def prepare_metadata_for_build_editable(metadata_directory: str, config_settings: Any = None) -> str:
     """The same, but an installed plugin stays. It may be editable, and pip would replace it with a copy."""
     name: str = build_meta.prepare_metadata_for_build_editable(metadata_directory, config_settings)
-    installed = [path.name for path in _find_installed()]
+    sites = [*site.getsitepackages(), *([site.getusersitepackages()] if sys.prefix == sys.base_prefix else [])]
+    installed = [path.name for folder in sites for path in Path(folder).glob("rdzv_*.dist-info")]
     _point_to_folders(Path(metadata_directory, name, "METADATA"), _read_request(), *installed)
     return name
 
@@ -44,11 +43,6 @@ def build_wheel(wheel_directory: str, config_settings: Any = None, metadata_dire
 def build_editable(wheel_directory: str, config_settings: Any = None, metadata_directory: Any = None) -> Any:  # noqa: ARG001
     """Build without the changed metadata."""
     return build_meta.build_editable(wheel_directory, config_settings)
-
-
-def _find_installed() -> list[Path]:
-    sites = [*site.getsitepackages(), *([site.getusersitepackages()] if sys.prefix == sys.base_prefix else [])]
-    return [path for folder in sites for path in Path(folder).glob("rdzv_*.dist-info")]
 
 
 def _point_to_folders(metadata: Path, request: str, *installed: str) -> None:

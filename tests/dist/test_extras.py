@@ -98,7 +98,7 @@ def test_an_editable_plugin_stays(pip):
     assert "rdzv_redis" in planned(pip, "-e", ".[redis]")
     assert planned(pip, ".[redis]", "-e", "plugins/rdzv_redis")["rdzv_redis"]["dir_info"] == {"editable": True}
     pip("install", *OFFLINE, "-e", ".[redis]", "-e", "plugins/rdzv_redis")
-    assert "rdzv_redis" not in planned(pip, "-e", ".[redis]") | planned(pip, ".[redis]")
+    assert "rdzv_redis" not in planned(pip, "-e", ".[redis]")
 
 
 @pytest.mark.exhaustive
