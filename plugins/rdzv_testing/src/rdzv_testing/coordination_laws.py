@@ -922,7 +922,7 @@ class CoordinationConformance(RegisterConformance):
                     renewed = began
                     time.sleep(ttl / 6)
             except AssertionError:
-                if time.monotonic() - renewed < ttl:
+                if time.monotonic() - renewed < ttl / 2:  # KeyValueBackend renews once half of the time is over
                     raise
             else:
                 return
