@@ -40,11 +40,13 @@ def test_the_check_of_torch_leaves_the_sockets_of_the_program_alone(owned):
 
 @pytest.mark.needs_torch
 def test_the_sockets_of_a_store_stay_blocking(owned):
+    import torch
     from rdzv_c10d.client_socket import create_with_socket
 
+    has_only_libuv = torch.__version__ >= "2.16"  # libuv makes its listener non-blocking itself
     listener = listen("127.0.0.1", 0)
     descriptor, patience = listener.fileno(), timedelta(seconds=60)
-    store = serve_tcp_store("127.0.0.1", listener, timeout=patience, use_libuv=False)
+    store = serve_tcp_store("127.0.0.1", listener, timeout=patience, use_libuv=has_only_libuv)
     _client, found = create_with_socket(lambda: type(store)("127.0.0.1", store.port, timeout=patience))
-    assert os.get_blocking(descriptor)
+    assert os.get_blocking(descriptor) != has_only_libuv
     assert os.get_blocking(found._descriptor)
