@@ -71,7 +71,7 @@ wait
 
 
 def until(what, condition):
-    eventually(what, condition, within=120, every=0.5)
+    eventually(what, condition, within=300, every=0.5)  # with drain_bad_nodes, a hopeless job retries for two minutes
 
 
 class Cluster:
