@@ -122,7 +122,7 @@ def test_a_job_that_begins_while_the_store_is_away_does_not_end_one_that_returns
 
 
 @pytest.mark.parametrize(("key", "seconds"), [("", 2), ("two", 12)])
-def test_only_a_job_with_a_key_waits_for_such_a_one(key, seconds):
+def test_a_job_that_begins_in_an_outage_meets_soon_and_without_a_key_at_once(key, seconds):
     new = start_in_outage(hall := Hall(), key=key)
     hall.advance(seconds)
     assert rounds(new) == {1}

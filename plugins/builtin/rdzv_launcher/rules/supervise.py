@@ -228,7 +228,7 @@ def _judge(state: State, facts: Facts, limits: Limits) -> Step:
         is_final = is_charged and facts.restarts_left <= 0
         failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
         return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    # A script may hear of its preemption without us. If it tells other nodes, they restart with this one.
+    # A script may learn of its node's preemption from the cloud, and exit before it sees our notice.
     is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
     is_undisturbed = facts.are_unaware and not is_preempted
     has_finished = facts.has_ranks and (is_undisturbed or not is_leaving)

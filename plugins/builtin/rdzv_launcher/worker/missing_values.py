@@ -59,7 +59,7 @@ def _call(owner: Any, hook: str, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _may_miss_value(error: Exception) -> bool:
-    """``torch.stack([])`` raises a plain ``RuntimeError`` in its caller. A failed save or collective does in torch."""
+    """A plain ``RuntimeError`` may come from ``torch.stack([])``. It does not if a save or a collective raised it."""
     if type(error) is not RuntimeError:
         return isinstance(error, _ERRORS)
     modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))

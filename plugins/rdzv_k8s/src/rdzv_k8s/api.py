@@ -78,7 +78,7 @@ class Api:
         self._token: str | None = None
         self._token_due = 0.0
         self._accepted: set[str] = set()
-        """The verbs that have worked. A server that is starting refuses them too, for a moment."""
+        """The verbs that have worked. A refusal of one of these is not final: the server may be starting."""
 
     def call(self, verb: str, path: str, body: object = None) -> Answer | None:
         """Send a request. Return None if the object is missing, exists already, or fails a condition.

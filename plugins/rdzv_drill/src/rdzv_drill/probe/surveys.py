@@ -101,9 +101,8 @@ class Surveys:
         weights = parameters_of(optimizer)
         yield from ((one, "", one, Role.TRAINED) for one in weights)
         loose = {id(one): one for one in objects if isinstance(one, torch.Tensor) and not self._states.is_trained(one)}
-        known = set(
-            map(_address, weights)
-        )  # by address, because state_dict() returns other objects for the same memory
+        # By address, because state_dict() returns other objects for the same memory.
+        known = set(map(_address, weights))
         for module in (one for one in objects if _is_module(type(one))):
             for name, buffer in _members(module, "_buffers"):
                 role = Role.CACHE if name in vars(module).get("_non_persistent_buffers_set", ()) else Role.BUFFER
