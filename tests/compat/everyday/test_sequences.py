@@ -23,31 +23,6 @@ ALLOWED = [
         ours="a free one",
         reason="Each round of several nodes has its own master.",
     ),
-    Allowed(
-        version="c75d88c",
-        sequences="suspended other_key|override",
-        facts="woken",
-        reason="One run has one job, and a job with another master has its own run.",
-    ),
-    Allowed(
-        version="c75d88c",
-        sequences="other_key",
-        facts=r"next\.start",
-        ours="runs",
-        reason="A job without nodes does not keep one with another key out.",
-    ),
-    Allowed(
-        version="c75d88c",
-        sequences="ctrl_c",
-        facts=r"first\.ended\..*\.(state|nodes.*)|next\..*account\.0\.(causes|lost_seconds|\w+_complete).*",
-        reason="Ctrl-C stops a job. It loses neither nodes nor time.",
-    ),
-    Allowed(
-        version="c75d88c",
-        sequences="ctrl_c|sigterm|sigkill other_arguments|other_program|other_size",
-        facts=r"next\..*history\.json\.run_closed\..*",
-        reason="A job that had stopped does not fail when the next one takes its run id.",
-    ),
 ]
 
 pytestmark = [pytest.mark.xdist_group("everyday"), *MARKS]

@@ -24,7 +24,7 @@ __all__ = [
     "create_static_handler",
 ]
 
-__version__ = "0.1.15"
+__version__ = "0.1.16"
 
 _HOMES = {
     "C10D_OPTIONS": "options",

@@ -31,7 +31,7 @@ __all__ = [
     "create_v2_handler",
 ]
 
-__version__ = "0.1.15"
+__version__ = "0.1.16"
 
 
 _HOMES = {

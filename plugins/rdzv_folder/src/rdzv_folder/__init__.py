@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 __all__ = ["create_handler"]
 
-__version__ = "0.1.15"
+__version__ = "0.1.16"
 
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:

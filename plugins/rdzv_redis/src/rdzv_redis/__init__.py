@@ -29,7 +29,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.15"
+__version__ = "0.1.16"
 
 
 _HOMES = {
