@@ -11,10 +11,11 @@ A stanza is a title and indented lines. Lines set the scene, each until another 
     unreadable / readable               the pages of the round cannot, can be read
     round 3: a, b once excused          its members have a fixed size and no restarts; one has left after SIGTERM
     live: a left=3, b done              the roster, in order of arrival
-    live: a rejoins, b final stopped    launchers of today: done; failed with no restart left, and all is reported
+    live: a rejoins, b final stopped    a launcher is done; one has failed with no restart left, and reported all
     round 1: a, b notice=60             a member has given notice
     live: a saved, b leaves=60          its workers have saved; it gives notice
     live: a vouches=1                   it has heard that rank 1 lives, but cannot reach the store
+    live: a minor=0                     a node of an earlier format; all others have today's
     withdrawn: c                        tombstones
     seen done: c                        the leader has seen these report that they have finished
     unfit / fit                         the leader may not, may take silence for death
@@ -32,13 +33,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rdzv_engine.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, Claim, Record
+from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, MINOR, ONCE_ATTRIBUTE, Claim, Record
 from rdzv_engine.machine.register import ONLY_ONCE, Bootstrap, Closed, Exclusion, Outlook, Register
 from rdzv_engine.machine.report import Evidence, Notice, Report
 from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.machine.standing import View
 
-FLAGS = {"steady", "done", "new", "rejoins", "failed", "victim", "final", "stopped", "once"}
+FLAGS = {"steady", "done", "rejoins", "failed", "victim", "final", "stopped", "once"}
 FLAGS |= {"rollcall", "closed", "excused", "planned", "restart", "saved"}
 LEADER = "leader"
 AT = "2026-11-30 12:00:00 UTC"
@@ -206,7 +207,7 @@ def record(text: str, default: Rules) -> Record:
         after=changes.get("after", ""),
         steady="steady" in changes,
         done="done" in changes or (report.rejoins and "left" not in changes),
-        minor=int(changes.get("minor", 3 if has_report or "new" in changes else 0)),
+        minor=int(changes.get("minor", MINOR)),
         attrs={attribute: changes[name] for name, attribute in attributes.items() if name in changes},
         report=report if has_report else Report(),
         min_nodes=wants.min_nodes,
@@ -230,6 +231,8 @@ def told(decision: Decision, before: Register | None) -> str:
         return f"round {after.round}: {', '.join(decision.seats)}{marked} | {after.reason}"
     if before is not None and after.rollcall and not before.rollcall:
         return f"rollcall{again}: {after.reason}"
+    if before is not None and before.done and not after.done:
+        return f"list of the finished removed: {decision.why}"
     if before is not None and after.done != before.done:
         return f"listed as finished{again}: bits {after.done}"
     if after.notice is not None and not after.disturbed:
