@@ -173,28 +173,17 @@ chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGST
 verdicts: trainers ## Not in CI: accuracy of bad-host detection on healthy and faulty jobs (30 minutes)
 	$(RUN) -m benchmarks.hangs.verdicts $(ARGS)
 
-bench: venv conda ## Benchmark the cost and latency of a round, compared with torch; and import times
+bench: venv ## Benchmark the cost and latency of a round, compared with torch; and import times
 	$(RUN) -m benchmarks.rounds.handlers
-	$(RUN) -m benchmarks.rounds.release
 	$(RUN) -m benchmarks.rounds.crowd --nodes 100 1000 10000
 	$(RUN) -m benchmarks.rounds.crowd --nodes 1000 --forks
-	$(RUN) -m benchmarks.rounds.server_cpu
 	$(RUN) -m benchmarks.rounds.beside_torch
 	$(RUN) -m benchmarks.overhead.imports
-	$(RUN) -m benchmarks.overhead.launch
 	$(RUN) -m benchmarks.overhead.busy_host
 	$(RUN) -m benchmarks.recovery.next_step
 	$(RUN) -m benchmarks.recovery.repeated_steps
-	$(RUN) -m benchmarks.hangs.progress
-	$(RUN) -m benchmarks.hangs.counting
-	$(RUN) -m benchmarks.overhead.drill
-	$(RUN) -m benchmarks.recovery.endings
-	$(RUN) -m benchmarks.recovery.faults
 	$(RUN) -m benchmarks.recovery.bursts
-	$(RUN) -m benchmarks.stores.failover
 	$(RUN) -m benchmarks.stores.folder
-	$(RUN) -m benchmarks.rounds.k8s
-	$(RUN) -m benchmarks.stores.polling
 
 servers:
 	@sh scripts/servers.sh

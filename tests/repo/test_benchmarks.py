@@ -17,44 +17,30 @@ from rdzv_core.kit.servers import spawn
 
 ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
-    "hangs.counting": "--runs=1 --seconds=1",
-    "hangs.progress": "--runs=1",
     "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
-    "overhead.drill": "--gigabytes=0.01",
     "overhead.imports": "--runs=1",
-    "overhead.launch": "--runs=1",
     "recovery.bursts": "--schedules=1",
-    "recovery.endings": "--runs=1 --backends=redis --cases first_start again one_killed",
     "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
     "rounds.handlers": "--nodes=2",
-    "rounds.release": "--nodes=3 --rounds=2",
-    "rounds.server_cpu": "--nodes=10 --runs=1",
     "stores.etcd_growth": "--nodes=2 --minutes=0.01",
     "stores.etcd_v2_calls": "",
     "stores.folder": "--nodes=3 --seconds=1",
     "stores.many_runs": "--stores=folder --sizes=2 --repeat=1",
-    "stores.polling": "--polls=0.5 --seconds=1 --restarts=1",
     "stores.redis_client": "",
     "stores.restart": "--nodes=2 --processes=1 --seconds=1",
     "stores.slow_store": "--nodes=2 --stores=redis --delays=0.1 --chart={folder}/chart.svg",
 }
 LONGER = {
     "hangs.verdicts": "--programs=ddp --scenarios 'bad sample'",
-    "recovery.faults": "--backends=redis",
-    "recovery.first_node": "--runs=1 --stores=redis",
     "recovery.power": "--runs=1 --settings=default",
     "recovery.repeated_steps": "--events=3",
-    "rounds.k8s": "--nodes=2 --repeat=1",
-    "stores.failover": "--runs=1",
 }
 """CI only asks these for their help. `make test-exhaustive` runs them."""
 SMALLEST = IN_SECONDS | LONGER
 NEEDS = {
-    "recovery.first_node": [pytest.mark.needs_namespaces],
     "recovery.power": [pytest.mark.needs_namespaces],
-    "rounds.k8s": [pytest.mark.needs_conda("kubernetes")],
 }
 
 
