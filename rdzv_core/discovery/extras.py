@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
+
+if TYPE_CHECKING:
+    from importlib_metadata import Distribution
 
 CORE = "rdzv-core"
 _REQUIREMENT = re.compile(r"""(?P<name>[\w.-]+).*\bextra\s*==\s*["'](?P<extra>[\w.-]+)["']""")
@@ -32,20 +36,19 @@ class Installation:
         """Read the core's metadata."""
         import importlib_metadata
 
-        # A checkout on the path has metadata too, without an installer.
-        found = sorted(importlib_metadata.distributions(name=CORE), key=lambda one: not one.read_text("INSTALLER"))
-        if not found:
+        core = _find_core()
+        if core is None:
             return cls()
         extras: dict[str, list[str]] = {}
-        for requirement in filter(None, map(_REQUIREMENT.match, found[0].requires or ())):
+        for requirement in filter(None, map(_REQUIREMENT.match, core.requires or ())):
             extras.setdefault(requirement["extra"], []).append(requirement["name"])
         plugins = {extra: name for extra, (name, *more) in extras.items() if name.startswith("rdzv-") and not more}
         return cls(
-            version=found[0].version,
+            version=core.version,
             plugins=plugins,
             present=frozenset(name for name in plugins.values() if any(importlib_metadata.distributions(name=name))),
-            origin=json.loads(found[0].read_text("direct_url.json") or "{}"),
-            installer=(found[0].read_text("INSTALLER") or "pip").strip(),
+            origin=json.loads(core.read_text("direct_url.json") or "{}"),
+            installer=(core.read_text("INSTALLER") or "pip").strip(),
         )
 
     def extra_for(self, name: str) -> str | None:
@@ -54,37 +57,67 @@ class Installation:
         return next((word for word in words if word in self.plugins), None)
 
     def command(self, extra: str) -> str:
-        """Return the command that installs the plugin of ``extra`` from where the core came."""
+        """Return the command that installs the plugin of ``extra`` from where the core came.
+
+        It never lets the installer look for one of our names on a package index, where they are not ours.
+        """
         install = "uv pip install" if self.installer == "uv" else "pip install"
         plugin = self.plugins.get(extra, f"rdzv-{extra}")
-        name, folder = plugin.removeprefix("rdzv-"), f"plugins/{plugin.replace('-', '_')}"
-        url = self.origin.get("url")
-        if url is None:
-            return f'{install} "{CORE}[{name}]"'
-        if vcs := self.origin.get("vcs_info"):
-            return f'{install} "{vcs["vcs"]}+{url}@{vcs["commit_id"]}#subdirectory={folder}"'
-        place = unquote(urlsplit(url).path).rstrip("/") if url.startswith("file:") else url
-        if "dir_info" in self.origin:
-            if self.origin["dir_info"].get("editable"):
-                return f"{install} --editable {shlex.quote(f'{place}/{folder}')}"
-            return f"{install} {shlex.quote(f'{place}[{name}]')}"
-        beside, _, file = place.rpartition("/")
-        if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist
-            return f"{install} --find-links {shlex.quote(beside)} {plugin}"
-        return f'{install} "{plugin} @ {url}#subdirectory={folder}"'  # an archive of the repository
+        return f"{install} {self._arguments_for(plugin)}"
 
     def hint(self, name: str) -> str:
         """Return a sentence that says how to install what offers ``name``; empty if no missing plugin does."""
         extra = self.extra_for(name)
         if extra is None or self.plugins[extra] in self.present:
             return ""
-        unknown = "" if self.origin else f" (add --find-links FOLDER if {CORE} came from a folder of wheels)"
-        return f"To get it{unknown}: {self.command(extra)}"
+        if self._find_source() is None:
+            return f"To get it, with the wheels of the plugin and its dependencies in FOLDER: {self.command(extra)}"
+        return f"To get it: {self.command(extra)}"
+
+    def _find_source(self) -> str | None:
+        """Return the path or URL that the core came from; None if that is unknown, or has no plugins."""
+        url: str | None = self.origin.get("url")
+        if url is None or not url.startswith("file:"):
+            return url
+
+        path = unquote(urlsplit(url).path).rstrip("/")
+        is_unpacked_sdist = os.path.exists(f"{path}/PKG-INFO")
+        return None if is_unpacked_sdist else path
+
+    def _arguments_for(self, plugin: str) -> str:
+        extra = plugin.removeprefix("rdzv-")
+        package = plugin.replace("-", "_")
+        source = self._find_source()
+        if source is None:
+            return f'--no-index --find-links FOLDER "{CORE}[{extra}]"'
+
+        url = self.origin["url"]
+        if vcs := self.origin.get("vcs_info"):
+            return f'"{vcs["vcs"]}+{url}@{vcs["commit_id"]}#subdirectory=plugins/{package}"'
+
+        folder, _, file = source.rpartition("/")
+        is_clone = "dir_info" in self.origin
+        if not is_clone and re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist
+            return shlex.join(["--find-links", folder, f"{folder}/{file.replace('rdzv_core', package)}"])
+
+        # A clone or an archive of a branch may have changed, and its plugin then requires a newer core. So name both.
+        if not is_clone:
+            return f'"{CORE} @ {url}" "{plugin} @ {url}#subdirectory=plugins/{package}"'
+        if self.origin["dir_info"].get("editable"):
+            return shlex.join(["--editable", source, "--editable", f"{source}/plugins/{package}"])
+        return shlex.quote(f"{source}[{extra}]")
 
 
 @cache
 def name_release() -> str:
     """Return ``rdzv-core`` with the installed version, for the first line of a log."""
+    core = _find_core()
+    return f"{CORE} {core.version if core else '(not installed)'}"
+
+
+def _find_core() -> Distribution | None:
     import importlib_metadata
 
-    return f"{CORE} {next((found.version for found in importlib_metadata.distributions(name=CORE)), '(not installed)')}"
+    # A checkout on the path may have the metadata of an old build, which names no installer.
+    found = importlib_metadata.distributions(name=CORE)
+    return max(found, key=lambda one: bool(one.read_text("INSTALLER")), default=None)

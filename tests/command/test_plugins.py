@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
+import rdzv_core
 from rdzv_core.command import main
 from rdzv_core.discovery import Discovery
-from rdzv_core.discovery.extras import Installation
+from rdzv_core.discovery.extras import Installation, name_release
 from tests.repo.public import FILES
 
 ROOT = Path(__file__).parents[2]
@@ -71,25 +72,26 @@ def test_a_missing_command_says_what_to_install(command: str, plugin: str, capsy
     monkeypatch.setattr(Installation, "read", lambda: alone)
     monkeypatch.setattr(Discovery, "names", lambda *_: ())
     assert main([command]) == 1
-    assert capsys.readouterr().err.endswith(f'a folder of wheels): pip install "rdzv-core[{plugin}]"\n')
+    advice = f'in FOLDER: pip install --no-index --find-links FOLDER "rdzv-core[{plugin}]"\n'
+    assert capsys.readouterr().err.endswith(advice)
 
 
 @pytest.mark.parametrize(
     ("origin", "arguments"),
     [
         ({"url": "file:///a%20b", "dir_info": {}}, "'/a b[etcd]'"),
-        ({"url": "file:///a", "dir_info": {"editable": True}}, "--editable /a/plugins/rdzv_etcd"),
+        ({"url": "file:///a", "dir_info": {"editable": True}}, "--editable /a --editable /a/plugins/rdzv_etcd"),
         (
             {"url": "file:///a", "vcs_info": {"vcs": "git", "commit_id": "c0"}},
             '"git+file:///a@c0#subdirectory=plugins/rdzv_etcd"',
         ),
         (
             {"url": "file:///a%20b/rdzv_core-0.1.0-py3-none-any.whl", "archive_info": {}},
-            "--find-links '/a b' rdzv-etcd",
+            "--find-links '/a b' '/a b/rdzv_etcd-0.1.0-py3-none-any.whl'",
         ),
         (
             {"url": "file:///main.zip", "archive_info": {}},
-            '"rdzv-etcd @ file:///main.zip#subdirectory=plugins/rdzv_etcd"',
+            '"rdzv-core @ file:///main.zip" "rdzv-etcd @ file:///main.zip#subdirectory=plugins/rdzv_etcd"',
         ),
     ],
 )
@@ -97,6 +99,19 @@ def test_a_plugin_comes_from_where_the_core_came(origin: dict, arguments: str):
     core = Installation(plugins=Installation.read().plugins, origin=origin)
     assert core.hint("rdzv-etcd-v2") == f"To get it: pip install {arguments}"
     assert replace(core, installer="uv").command("etcd") == f"uv pip install {arguments}"
+
+
+def test_an_unpacked_sdist_has_no_plugins_to_install(tmp_path):
+    (tmp_path / "PKG-INFO").touch()
+    core = Installation(plugins=Installation.read().plugins, origin={"url": tmp_path.as_uri(), "dir_info": {}})
+    assert core.command("etcd") == 'pip install --no-index --find-links FOLDER "rdzv-core[etcd]"'
+
+
+def test_the_metadata_of_an_old_build_in_a_clone_does_not_name_the_release(tmp_path, monkeypatch):
+    (tmp_path / "rdzv_core.egg-info").mkdir()
+    (tmp_path / "rdzv_core.egg-info/PKG-INFO").write_text("Name: rdzv-core\nVersion: 0.1.0\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert name_release.__wrapped__() == f"rdzv-core {rdzv_core.__version__}"
 
 
 def test_no_name_of_a_plugin_is_in_the_core():
