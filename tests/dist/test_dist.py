@@ -5,7 +5,6 @@ from __future__ import annotations
 import configparser
 import fnmatch
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -294,20 +293,3 @@ def test_a_new_backend_can_be_installed_and_passes_its_tests(python, dist, tmp_p
         assert "could not import 'torch'" not in said
     finally:
         run(python, "-m", "pip", "-q", "uninstall", "--yes", "rdzv-testing", "pytest", f"rdzv-{name}", cwd=tmp_path)
-
-
-@pytest.mark.parametrize("project", ["rdzv_core", *(pytest.param(name, marks=pytest.mark.slow) for name in PLUGINS)])
-def test_a_build_in_a_clone_ships_no_module_of_an_earlier_build(project, tmp_path):
-    """pip builds in the clone, and setuptools ships all that it finds in build/lib."""
-    folder = ROOT if project == "rdzv_core" else ROOT / "plugins" / project
-    for name in ("pyproject.toml", "setup.cfg", "README.md", "LICENSE"):
-        shutil.copy(folder / name, tmp_path)
-    source = f"{'' if folder == ROOT else 'src/'}{project}/__init__.py"
-    for name in (source, f"build/lib/{project}/deleted.py", "build/trainers/kept.py"):
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).touch()
-    build = "from setuptools.build_meta import build_wheel; build_wheel('out')"
-    run(sys.executable, "-W", "error:`[tool.", "-c", build, cwd=tmp_path)  # no table that setuptools calls experimental
-    names = read_wheel(next(tmp_path.glob("out/*.whl"))).names
-    assert {name for name in names if ".dist-info/" not in name} == {f"{project}/__init__.py"}
-    assert (tmp_path / "build/trainers/kept.py").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -29,34 +30,74 @@ pip_extras.prepare_metadata_for_build_wheel(".")
 """
 
 
+FILES = {
+    "extra.txt": "clone[redis]  # and not plugins/rdzv_redis",
+    "extra.pip": "clone[redis]",
+    "plugin.pip": "\ufeff-e link\r\n",
+    "nested/outer.txt": "-r inner",
+    "nested/inner": '-e "plugins/rdzv_redis"',
+    "constraints": "rdzv-redis @ git+URL",
+    "pip.log": "Collecting rdzv-redis@ file:///clone/plugins/rdzv_redis",
+    "fork/pyproject.toml": 'name = "rdzv-redis"',
+    "core-only/pyproject.toml": 'dependencies = ["rdzv-core[redis] @ file:///clone", "rdzv-redis"]',
+    "both/pyproject.toml": 'dependencies = ["rdzv-core[redis] @ file:///clone", "rdzv-redis @ git+URL"]',
+    "both-in-a-file/requirements.txt": "rdzv-core[redis] @ file:///clone\nrdzv-redis[speed]@git+URL",
+    "pyproject.toml": 'dependency-groups.train = ["rdzv-core[redis] @ file:///clone", "rdzv-redis @ git+URL"]',
+}
+"""What lies in pip's working directory, beside the clone."""
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize(
     ("words", "gets_folder"),
     [
-        (".[redis]", True),
+        ("clone[redis]", True),
+        ("-e clone[redis] --force-reinstall", True),
         ("/rdzv-redis/rdzv-redis-2/clone[redis]", True),
-        (".[redis] -e plugins/rdzv_etcd", True),
+        ("clone[redis] -e plugins/rdzv_etcd", True),
+        ("clone[redis] rdzv-redis", True),
+        ("clone[redis] --log pip.log", True),
+        ("clone[redis] -r utf-16.txt", True),
         ("-r extra.txt", True),
-        (".[redis] -e plugins/rdzv_redis/", False),
-        (".[redis] ./link", False),
-        (".[redis] ./plugins/rdzv_redis[server]", False),
-        (".[redis] dist/rdzv_redis-0.1.0-py3-none-any.whl", False),
-        (".[redis] 'rdzv-redis @ git+URL'", False),
-        (".[redis] git+URL#subdirectory=plugins/rdzv_redis", False),
-        (".[redis] --requirement=outer.txt", False),
-        ("./another-project", False),
+        ("-r extra.pip", True),
+        ("-r pipe", True),
+        ("./core-only", True),
+        ("./core-only[dev]", True),
+        ("trainer-1-py3-none-any.whl", True),
+        ("clone[redis] -e plugins/rdzv_redis/", False),
+        ("clone[redis] ./link", False),
+        ("clone[redis] --editable=fork", False),
+        ("clone[redis] ./plugins/rdzv_redis[server]", False),
+        ("clone[redis] dist/rdzv_redis-0.1.0-py3-none-any.whl", False),
+        ("clone[redis] 'rdzv-redis @ git+URL'", False),
+        ("clone[redis] git+URL#subdirectory=plugins/rdzv_redis", False),
+        ("clone[redis] git+URL#egg=rdzv-redis", False),
+        ("clone[redis] --requirement=nested/outer.txt", False),
+        ("clone[redis] -Ur plugin.pip", False),
+        ("clone[redis] -cconstraints", False),
+        ("./both", False),
+        ("-e ./both[dev]", False),
+        ("./both-in-a-file requests[socks]", False),
+        ("'trainer[dev] @ file://HERE/both'", False),
+        ("--group train", False),
     ],
 )
 def test_a_plugin_gets_its_folder_unless_the_user_gives_another_source(tmp_path, words, gets_folder):
+    for name, text in FILES.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text, "utf-8")
+    (tmp_path / "utf-16.txt").write_text("numpy\n", "utf-16")
+    (tmp_path / "clone").symlink_to(ROOT)
+    (tmp_path / "link").symlink_to(ROOT / "plugins/rdzv_redis")
+    os.mkfifo(tmp_path / "pipe")
+
     line = 'Requires-Dist: rdzv-redis{}; extra == "redis"\n'
     (tmp_path / "METADATA").write_text(line.format("==0.1.*"))
-    (tmp_path / "extra.txt").write_text(".[redis]  # brings rdzv-redis\n")
-    (tmp_path / "outer.txt").write_text("-r inner.txt\n")
-    (tmp_path / "inner.txt").write_text("-e plugins/rdzv_redis\n")
-    (tmp_path / "link").symlink_to("plugins/rdzv_redis")
     (tmp_path / "ask.py").write_text(ASK_BACKEND)
-    run("sh", "-ec", '"$0" -S ask.py; true', sys.executable, *shlex.split(words), cwd=tmp_path)
-    source = f" @ {(ROOT / 'plugins/rdzv_redis').resolve().as_uri()} " if gets_folder else "==0.1.*"
+    command = [word.replace("HERE", str(tmp_path)) for word in shlex.split(words)]
+    run("sh", "-ec", '"$0" -S ask.py; true', sys.executable, *command, cwd=tmp_path)
+
+    source = f" @ {(ROOT / 'plugins/rdzv_redis').as_uri()} " if gets_folder else "==0.1.*"
     assert (tmp_path / "METADATA").read_text() == line.format(source)
 
 
@@ -93,12 +134,36 @@ def test_the_wheel_that_pip_builds_has_no_path(pip, tmp_path):
     assert set(re.findall(r"Requires-Dist: rdzv-\w+(..)", text)) == {"=="}
 
 
+@pytest.mark.slow
+def test_an_editable_core_takes_the_plugin_from_the_download_again(pip):
+    pip("install", *OFFLINE, "--no-compile", "-e", ".[redis]")
+    assert planned(pip, "--upgrade", "-e", ".[redis]")["rdzv_redis"]["url"].endswith("download/plugins/rdzv_redis")
+
+
 @pytest.mark.exhaustive
-def test_an_editable_plugin_stays(pip):
-    assert "rdzv_redis" in planned(pip, "-e", ".[redis]")
+def test_a_plugin_is_editable_if_the_command_says_so(pip):
     assert planned(pip, ".[redis]", "-e", "plugins/rdzv_redis")["rdzv_redis"]["dir_info"] == {"editable": True}
-    pip("install", *OFFLINE, "-e", ".[redis]", "-e", "plugins/rdzv_redis")
-    assert "rdzv_redis" not in planned(pip, "-e", ".[redis]")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "plugin",
+    [
+        "rdzv-redis @ URL/plugins/rdzv_redis",
+        pytest.param("rdzv-redis @ URL#subdirectory=plugins/rdzv_redis", marks=pytest.mark.exhaustive),
+        pytest.param("rdzv-redis", marks=pytest.mark.exhaustive),
+    ],
+)
+@pytest.mark.parametrize("extra", ["[dev]", pytest.param("", marks=pytest.mark.exhaustive)])
+def test_another_project_can_require_the_download_through_a_link(pip, plugin, extra, tmp_path):
+    link, trainer = tmp_path / "link", tmp_path / "trainer"
+    link.symlink_to("a download")
+    dependencies = [line.replace("URL", link.as_uri()) for line in ("rdzv-core[redis] @ URL", plugin)]
+    trainer.mkdir()
+    (trainer / "pyproject.toml").write_text(
+        f'[project]\nname = "trainer"\nversion = "1"\ndependencies = {dependencies}\noptional-dependencies.dev = []'
+    )
+    assert planned(pip, f"{trainer}{extra}")["rdzv_redis"]["url"].startswith(link.as_uri())
 
 
 @pytest.mark.exhaustive
