@@ -18,7 +18,8 @@ BACKEND := redis
 RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
-QUICK := -m "not slow and not alone and not exhaustive and not chaos"
+NOT_ON_DEMAND := not exhaustive and not chaos
+QUICK := -m "not slow and not alone and not before_release and $(NOT_ON_DEMAND)"
 PURE := tests/repo tests/engine/machine tests/engine/node tests/engine/wire tests/launcher
 VERSION := 2.6.0
 RUNS := 10
@@ -36,7 +37,7 @@ unexport PIP_USER PIP_TARGET PIP_PREFIX
 .DEFAULT_GOAL := usual
 .PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-hiredis test-cluster test-gpu test-nccl chaos verdicts bench servers conda trainers docs dist clean test-slow \
-	test-newest programs hang-libraries simulate-meanwhile FORCE
+	test-newest test-release test-before-release programs hang-libraries simulate-meanwhile FORCE
 
 list_targets = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
@@ -84,10 +85,16 @@ test: lint servers ## Lint and the quick tests (a few minutes)
 
 test-all: venv servers ## The rest of what CI runs, after `make test`
 	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
-	$(MAKE) -j2 simulate-meanwhile test-slow
+	$(MAKE) -j2 test-slow simulate-meanwhile SEEDS='--schedules 1000'
 
 test-slow: docs conda trainers programs test-hiredis
-	$(PYTEST) $(SPREAD) -m "slow and not exhaustive and not chaos" $(ARGS)
+	$(PYTEST) $(SPREAD) -m "slow and not before_release and $(NOT_ON_DEMAND)" $(ARGS)
+
+test-release: venv servers ## Not in CI: the further tests that each release must pass
+	$(MAKE) -j2 test-before-release simulate-meanwhile SEEDS='--first 1000 --schedules 9000'
+
+test-before-release: conda trainers programs
+	$(PYTEST) $(SPREAD) -m "before_release and $(NOT_ON_DEMAND)" $(ARGS)
 
 test-hiredis: venv servers ## Tests of rdzv-redis with the parser hiredis, installed into build/: part of `make test-all`
 	@test -d build/hiredis || $(RUN) -m pip install -q -c requirements/constraints.txt --target build/hiredis hiredis
@@ -96,7 +103,7 @@ test-hiredis: venv servers ## Tests of rdzv-redis with the parser hiredis, insta
 		$(patsubst %,plugins/rdzv_redis/tests/test_%.py,backend failures hostile pushes slow)
 
 simulate-meanwhile: # on the CPU time that installs and waiting tests leave
-	nice -n 19 $(MAKE) simulate ARGS=
+	nice -n 19 $(MAKE) simulate ARGS='$(SEEDS)'
 
 test-lowest: venv servers ## The tests of `make test` with the oldest supported dependencies, installed into build/
 	@sh scripts/libraries.sh $(VENV) build/lowest lowest-direct
@@ -106,10 +113,10 @@ test-newest: venv servers ## The tests of `make test` with the newest dependenci
 	@sh scripts/libraries.sh $(VENV) build/newest highest
 	PYTHONPATH='$(CURDIR)/build/newest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
-test-compat: venv servers conda trainers ## Programs, plugins and nodes of the earlier releases: part of `make test-all`
+test-compat: venv servers conda trainers ## Programs, plugins and nodes of the earlier releases; CI has a part of them
 	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
 
-test-hosts: venv servers ## Jobs on four hosts, made of network namespaces: part of `make test-all`, needs root
+test-hosts: venv servers ## Jobs on four hosts, made of network namespaces; needs root; CI has a part of them
 	$(PYTEST) tests/jobs/test_hosts.py $(ARGS)
 
 test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
@@ -147,7 +154,7 @@ hang-libraries: programs ## Not in CI: also install wandb and torchdata into bui
 		$(RUN) -m pip install -q --no-deps --target build/hangs -r requirements/hangs.txt && \
 		cp requirements/hangs.txt build/hangs/; }
 
-test-trainers: trainers ## All jobs with these and with TorchX; `make test-all` has those of the callbacks
+test-trainers: trainers ## All jobs with these and with TorchX; CI has a part of them
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
 	$(PYTEST) $(SPREAD) tests/launcher/worker/test_resumes.py plugins/rdzv_drill/tests/test_recipes.py \

@@ -17,6 +17,10 @@ jobs:
   slow-tests:
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        verb: [test-all, test-release]
     permissions:
       contents: read
     steps:
@@ -29,7 +33,7 @@ jobs:
           python-version: "3.11"
       # As root, for the jobs in network namespaces. The image has the conda that installs further servers.
       - run: sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - run: sudo env "PATH=$PATH:$CONDA/bin" make test-all PYTHON=python TORCH=yes ARGS=--require-needs
+      - run: sudo env "PATH=$PATH:$CONDA/bin" make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
 
   build:
     runs-on: ubuntu-latest

@@ -27,6 +27,7 @@ from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import FEWER_AT_FIRST, MARK, TTL, Job, Node
 from tests.jobs.looking import history, rounds, wait_for_world, work_in_one_round
 from tests.jobs.test_reached import FORGETS
+from tests.tiers import before_release
 
 pytestmark = MARKS
 
@@ -160,7 +161,7 @@ def test_both_releases_read_what_the_other_writes_to_a_level_1_register(start, j
 
 
 @pytest.mark.parametrize("store", ["c10d", "c10d in a file", exhaustive("redis"), exhaustive("etcd")])
-@pytest.mark.parametrize("commit", [*RELEASES[:2], *map(exhaustive, RELEASES[2:-1]), LATEST])
+@pytest.mark.parametrize("commit", [RELEASES[0], before_release(RELEASES[1]), *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_a_job_starts_again_on_what_killed_nodes_of_a_release_left(start, job, commit):
     job.worker = "alone"
     old = start(job, commit)
@@ -193,7 +194,7 @@ def test_the_command_shows_and_restarts_a_run_of_the_other_release(start, releas
 
 
 @pytest.mark.parametrize("store", ["redis", exhaustive("etcd")])
-@pytest.mark.parametrize("commit", [BEFORE_ACCOUNTS, LATEST])
+@pytest.mark.parametrize("commit", [before_release(BEFORE_ACCOUNTS), LATEST])
 def test_the_history_of_a_release_opens_whole_and_adds_up(start, release, job, commit):
     """Its job has a failure, a loss and a success."""
     job.worker, job.conf = "obedient", {**job.conf, "keep_alive_interval": 5, "last_call_timeout": 60}
@@ -242,7 +243,7 @@ def test_a_job_runs_with_earlier_plugins_on_the_core_of_today(start, job, commit
 
 
 @pytest.mark.parametrize("store", ["redis"])
-@pytest.mark.parametrize("commit", [RELEASES[1], *map(exhaustive, RELEASES[2:-1]), LATEST])
+@pytest.mark.parametrize("commit", [before_release(RELEASES[1]), *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_an_earlier_dashboard_has_its_commands_on_the_core_of_today(start, release, job, commit):
     job.worker = "alone"
     node = start(job, TODAY)

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.releases import MARKS, RELEASES, run
+from tests.compat.releases import LATEST, MARKS, RELEASES, run
 from tests.jobs.launcher import TRAINERS, python_path
+from tests.tiers import before_release
 
 pytestmark = MARKS
 
@@ -16,13 +17,14 @@ PICKLES = Path(__file__).with_name("pickles.py")
 PROMISED = RELEASES[RELEASES.index("57c7267") :]
 
 
-@pytest.mark.parametrize("commit", PROMISED)
+@pytest.mark.parametrize("commit", [*map(before_release, PROMISED[:-1]), LATEST])
 def test_events_and_other_values_have_all_their_fields(release, commit, tmp_path):
     written = run(release(commit).python, PICKLES, "write", "values", cwd=tmp_path)
     assert {"Account", "Notice", "RendezvousTimeoutError", "RoundStalled"} <= set(written.split())
     assert run(sys.executable, PICKLES, "read", "values", cwd=tmp_path) == ""
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_trainers
 def test_callbacks_have_all_their_attributes_and_see_patches(release, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", python_path(TRAINERS))

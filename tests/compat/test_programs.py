@@ -14,10 +14,13 @@ import pytest
 from rdzv_testing.compat import RENAMED_LAWS
 
 from rdzv_core._old.overrides import gained_by
-from tests.compat.releases import FIRST, MARKS, RELEASES, run
+from tests.compat.releases import FIRST, LATEST, MARKS, RELEASES, run
+from tests.tiers import before_release
 
 pytestmark = MARKS
 
+EACH_RELEASE = [FIRST, *map(before_release, RELEASES[1:-1]), LATEST]
+"""To install a release takes most of a test's time."""
 DESCRIBE = Path(__file__).with_name("describe.py")
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
 NOT_PROMISED = re.compile(
@@ -72,7 +75,7 @@ def today(tmp_path_factory) -> dict:
     return json.loads(run(sys.executable, DESCRIBE, cwd=tmp_path_factory.mktemp("today")))
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_each_public_name_is_still_there_and_takes_the_same_arguments(release, commit, today, tmp_path):
     offered = json.loads(run(release(commit).python, DESCRIBE, cwd=tmp_path))
     assert {"rdzv_core:create_handler", "rdzv-core[redis]", "python -m rdzv_redis.server"} <= offered.keys()
@@ -135,7 +138,7 @@ def test_a_backend_that_a_release_wrote_passes_its_tests(release, commit, level,
     assert " passed" in run(*PYTEST, cwd=project)
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", EACH_RELEASE)
 def test_the_core_has_each_name_that_earlier_plugins_import(release, commit):
     paths = release(commit).sources.glob("plugins/*/src/**/*.py")
     nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text())))

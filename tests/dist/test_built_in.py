@@ -42,6 +42,7 @@ def alone(tmp_path_factory) -> tuple[Path, Path]:
     return tree, python
 
 
+@pytest.mark.before_release
 def test_the_tests_of_the_core_pass_without_the_built_in_plugins(alone):
     tree, python = alone
     said = run(python, "-m", "pytest", "-q", "tests/core", "-m", "not slow and not alone and not exhaustive", cwd=tree)

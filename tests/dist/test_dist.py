@@ -152,14 +152,14 @@ def test_the_redis_plugin_is_found_under_every_group(wheels):
     assert any(name.endswith(".lua") for name in wheels["rdzv_redis"].names)
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_installing_with_redis_brings_the_plugin_and_not_torch(python):
     installed = {line.partition("==")[0].lower() for line in run(python, "-m", "pip", "freeze").split()}
     assert {"rdzv-core", "rdzv-redis"} <= installed
     assert not installed & {"torch", "numpy", "pytest", "hypothesis"}
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_the_registry_lists_redis_where_only_wheels_are_installed(python, tmp_path):
     program = (
         "import sys, rdzv_core; assert 'site-packages' in rdzv_core.__file__, rdzv_core.__file__;"
@@ -171,7 +171,7 @@ def test_the_registry_lists_redis_where_only_wheels_are_installed(python, tmp_pa
     assert not {"torch", "redis", "rdzv_redis"} & set(modules.split()), "listing names imports no plugin"
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_etcd_installs_beside_it_and_v3_needs_no_python_etcd(python, dist, tmp_path):
     """python-etcd comes along for v2; where it is taken away again, v3 works and v2 says what is missing."""
     run(python, "-m", "pip", "-q", "install", "--find-links", dist, "rdzv-core[etcd]==0.1.*", cwd=tmp_path)
@@ -193,7 +193,7 @@ def test_etcd_installs_beside_it_and_v3_needs_no_python_etcd(python, dist, tmp_p
         run(python, "-m", "pip", "-q", "uninstall", "--yes", "rdzv-etcd", cwd=tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_the_extra_k8s_brings_all_that_its_handler_needs(python, dist, tmp_path):
     make = (
         "from rdzv_core import RendezvousParameters as P, get_rendezvous_handler as get;"
@@ -211,7 +211,7 @@ def test_the_extra_k8s_brings_all_that_its_handler_needs(python, dist, tmp_path)
         run(python, "-m", "pip", "-q", "uninstall", "--yes", "rdzv-k8s", cwd=tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_every_entry_point_leads_to_something(python, tmp_path):
     program = (
         "from importlib.metadata import entry_points;"
@@ -238,7 +238,7 @@ def beside_torch(python: Path, torch_alone: Path) -> Iterator[None]:
     link.unlink()
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.usefixtures("beside_torch")
 @pytest.mark.parametrize(
@@ -278,7 +278,7 @@ def test_torchrun_finds_what_an_extra_installed(python, dist, torch_alone, tmp_p
     assert sorted(said.split("\n"))[-2:] == ["rank 0 of 2", "rank 1 of 2"]
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.usefixtures("beside_torch")
 @pytest.mark.parametrize("level", [1, 2])

@@ -29,7 +29,7 @@ def code_by_heading(page: str) -> dict[str, list[str]]:
 
 WAYS = {heading: "".join(code) for heading, code in code_by_heading("docs/install.md").items() if code}
 ONE_LINE = WAYS.pop("From git, with uv")
-IN_CI = {("From git", "pip", "nothing"), ("Without network access", "uv pip", "nothing")}
+BEFORE_RELEASE = {("From git", "pip", "nothing"), ("Without network access", "uv pip", "nothing")}
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_other_pages_install_in_one_of_these_ways(page):
 @pytest.mark.parametrize(
     ("way", "pip", "over"),
     [
-        pytest.param(*case, marks=pytest.mark.slow if case in IN_CI else pytest.mark.exhaustive)
+        pytest.param(*case, marks=pytest.mark.before_release if case in BEFORE_RELEASE else pytest.mark.exhaustive)
         for case in product(WAYS, ("pip", "uv pip"), ("nothing", LATEST))
     ],
 )
@@ -97,7 +97,7 @@ def test_two_launchers_meet_after_each_way_to_install(shell, way, pip, over, tmp
         assert on_two_nodes(shell, f"torchrun {options} --no-python printenv RANK") == ["0\n", "1\n"]
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_history
 @pytest.mark.needs_torch
 def test_two_launchers_meet_after_the_one_line_for_uv(shell, tmp_path):

@@ -20,7 +20,7 @@ def test_the_commands_that_are_not_typed_here_have_their_own_tests():
     assert others == "$ make demo TORCH=yes\n$ make test\n"
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_history
 @pytest.mark.needs_torch
 @pytest.mark.timeout(900)

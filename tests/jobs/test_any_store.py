@@ -11,8 +11,12 @@ import pytest
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, MakeJob
 from tests.jobs.looking import first_but_the_host, host, leader, others, rounds, three_at_work, wait_for_world
 from tests.jobs.old_torch import FAILURE_COMES_LAST
+from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
+only_redis_in_ci = pytest.mark.parametrize(
+    "job_over_any_store", ["redis", before_release("etcd-v3"), before_release("rdzv-c10d")], indirect=True
+)
 
 
 @pytest.fixture
@@ -69,6 +73,7 @@ def test_survivors_of_a_killed_launcher_re_form(make, end, found_by):
     job.expect_to_end_well(*survivors)
 
 
+@only_redis_in_ci
 def test_a_launcher_that_is_stopped_for_half_a_ttl_disturbs_nobody(make, end):
     job = three_at_work(make, worker="alone", conf={**CONF, "keep_alive_interval": 5}, arguments=[f"--until={end}"])
     stopped = first_but_the_host(job)
@@ -81,6 +86,7 @@ def test_a_launcher_that_is_stopped_for_half_a_ttl_disturbs_nobody(make, end):
     assert [len(rounds(node)) for node in job.nodes.values()] == [1, 1, 1]
 
 
+@only_redis_in_ci
 def test_a_spare_is_promoted_when_a_member_dies_and_ends_well_if_never_needed(make, end):
     """Two come too many; one of them is needed, and it is the one that came first.
 
@@ -104,6 +110,7 @@ def test_a_spare_is_promoted_when_a_member_dies_and_ends_well_if_never_needed(ma
     assert "Traceback" not in job.nodes["never-needed"].log()
 
 
+@only_redis_in_ci
 def test_a_job_without_restarts_grows(make, end):
     """Its workers would fail if one launcher stopped its own before the other."""
     job = make("2:3", max_restarts=0, conf=FEWER_AT_FIRST, arguments=[f"--until={end}"])
@@ -131,6 +138,7 @@ def test_nodes_that_were_all_killed_meet_again_at_once(make, end):
     again.expect_to_end_well()
 
 
+@only_redis_in_ci
 def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
     """As with ``until torchrun ...; do sleep 1; done`` on two nodes, whose script fails five times."""
     job = make("2", worker="alone")
@@ -156,6 +164,7 @@ def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
 
 
 @FAILURE_COMES_LAST
+@only_redis_in_ci
 def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_with_the_reason(make):
     job = make("3", worker="alone", conf={**CONF, "exit_timeout": 1})
     for name in "abc":
@@ -170,6 +179,7 @@ def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_wit
         assert node.log().splitlines()[-1] == error
 
 
+@only_redis_in_ci
 def test_an_error_that_ends_the_launcher_is_told_once(make):
     job = make("2", conf={**CONF, "join_timeout": 1})
     node = job.start("a")

@@ -11,6 +11,7 @@ import pytest
 
 from tests.jobs.launcher import CONF, Job, MakeJob, Node
 from tests.jobs.looking import history, host, last_to_say, rdzv, rounds, steps_in, wait_for_world
+from tests.tiers import before_release
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -18,7 +19,7 @@ pytestmark = [
     pytest.mark.timeout(240),
     pytest.mark.parametrize(
         "job_over_any_store",
-        ["redis", "rdzv-c10d", pytest.param("etcd-v3", marks=pytest.mark.exhaustive)],
+        ["redis", before_release("rdzv-c10d"), pytest.param("etcd-v3", marks=pytest.mark.exhaustive)],
         indirect=True,
     ),
 ]

@@ -75,6 +75,7 @@ def test_with_a_list_of_endpoints_the_next_one_is_hosted_when_the_first_is_lost(
     job.expect_to_end_well(*survivors)
 
 
+@pytest.mark.before_release
 def test_a_job_that_loses_its_store_for_good_is_told_which_host_it_was(c10d_job, end):
     with C10dServer() as server:
         conf = {**CONF, "is_host": "false", "store_outage_timeout": 3, "call_timeout": 1}

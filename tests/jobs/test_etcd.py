@@ -51,6 +51,7 @@ def test_a_paused_node_is_missed_comes_back_learns_it_and_joins_anew(etcd_job, e
 # --- a cluster of three ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.before_release
 def test_training_goes_on_over_the_death_of_etcds_leader_and_a_lost_quorum(etcd_job, end):
     """No worker is restarted, nobody is taken for dead, and afterwards a late joiner is taken in, once."""
     with Cluster() as cluster:

@@ -16,6 +16,7 @@ from rdzv_testing.suite import eventually
 from tests.jobs.launcher import WORKERS, run_torchrun
 from tests.jobs.looking import history, rdzv
 from tests.jobs.test_bad_nodes import STEADY, start
+from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -59,9 +60,9 @@ def logs(job):
     ("deed", "wait", "place"),
     [
         ("waits_for_its_loader", "wait_as_nccl", "in __next__"),
-        ("logs_in_a_thread", "wait_in_a_chain", "in logs_in_a_thread"),
+        before_release("logs_in_a_thread", "wait_in_a_chain", "in logs_in_a_thread"),
         ("keeps_the_lock", "wait_by_polling", "in keeps_the_lock"),
-        ("polls", "wait_for_a_message", "in polls"),
+        before_release("polls", "wait_for_a_message", "in polls"),
         exhaustive("sleeps", "wait_as_gloo", "in sleeps"),
         exhaustive("stops", "wait_as_nccl", "stopped by a signal"),
     ],
@@ -75,7 +76,9 @@ def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
     assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == (deed == "waits_for_its_loader")
 
 
-@pytest.mark.parametrize(("deed", "sign"), [("evaluates", "runs Python code"), ("spins_like_cuda", "computes|runs")])
+@pytest.mark.parametrize(
+    ("deed", "sign"), [("evaluates", "runs Python code"), before_release("spins_like_cuda", "computes|runs")]
+)
 def test_an_endless_loop_is_reported_with_its_sign_and_ends_at_the_hard_limit(run, deed, sign):
     job = run(deed, conf={**STEADY, "hang_timeout": TIMEOUT, "stall_timeout": 3 * TIMEOUT})
     job.expect_to_end_well()
@@ -141,6 +144,7 @@ def launch_program(tmp_path, conf, program, *options):
     return launch(tmp_path, "job", conf, *options, str(tmp_path / "train.py"), workers=2, GLOO_SOCKET_IFNAME="lo")
 
 
+@pytest.mark.before_release
 def test_a_job_that_always_hangs_ends(tmp_path):
     """Rank 1 waits as in Lightning's ``prepare_data()``."""
     program = """
@@ -238,7 +242,9 @@ def test_the_program_sees_what_it_would_see_without_the_option(tmp_path):
     assert seen == [[seen[0][0], False], [seen[0][0], True]]
 
 
-@pytest.mark.parametrize("way", ["shell", "warm", exhaustive("script"), exhaustive("module"), exhaustive("spawn")])
+@pytest.mark.parametrize(
+    "way", ["shell", before_release("warm"), exhaustive("script"), exhaustive("module"), exhaustive("spawn")]
+)
 def test_a_hang_ends_however_the_program_is_started(tmp_path, way):
     program = [str(WORKERS / "stock.py"), "evaluates", "sleeps", f"--folder={tmp_path}"]
     helpers = "python -c 'raise KeyError'; python -c 'import time; time.sleep(600)' &"
@@ -282,6 +288,7 @@ def test_a_torch_without_counters_is_an_error(monkeypatch):
     assert refusal.startswith("Option 'hang_timeout' cannot work. rdzv-core does not recognize the counters")
 
 
+@pytest.mark.before_release
 def test_a_wrapper_that_hides_the_program_gets_a_warning(tmp_path):
     waits = f"until grep -q 'no effect' {tmp_path / 'job'}; do sleep 0.2; done"
     status, log = launch(tmp_path, "job", "hang_timeout=1", "--no-python", "sh", "-c", waits)

@@ -58,6 +58,7 @@ def test_a_spare_is_checked_when_it_gets_a_rank_and_a_signal_ends_the_check(make
     assert not spare.lives()
 
 
+@pytest.mark.before_release
 def test_pairs_single_out_the_node_whose_network_is_broken(make, end):
     job = make(
         "2:4", worker="alone", arguments=[f"--until={end}"], environment={**PAIRS, "RDZV_HEALTH_PAIRS": "always"}

@@ -15,6 +15,7 @@ from rdzv_core.kit.store_tls import _COUNT_KEYS
 from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob
 from tests.jobs.looking import rounds, wait_for_world
+from tests.tiers import before_release
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -85,7 +86,7 @@ def test_hosts_notice_a_killed_launcher_at_once(over_redis, lan, end, killed):
     job.expect_to_end_well(*survivors)
 
 
-@pytest.mark.parametrize("store", ["over_redis", "over_etcd", "over_c10d"])
+@pytest.mark.parametrize("store", ["over_redis", before_release("over_etcd"), before_release("over_c10d")])
 def test_a_host_whose_cable_was_pulled_is_missed_and_comes_back(store, request, lan, end):
     job = request.getfixturevalue(store)("2:3", worker="alone", max_restarts=3, arguments=[f"--until={end}"])
     start(job, *gpus(lan))
@@ -138,7 +139,7 @@ def test_a_firewall_needs_to_let_only_the_documented_ports_through(over_redis, l
     job.expect_to_end_well("gpu-a", "gpu-b")
 
 
-@pytest.mark.parametrize("store", ["over_redis", "over_etcd", "over_c10d"])
+@pytest.mark.parametrize("store", ["over_redis", before_release("over_etcd"), before_release("over_c10d")])
 def test_a_firewall_that_forgets_connections_costs_only_new_ones(store, request, lan, end):
     conf = {**CONF, "keep_alive_interval": 3}  # an unanswered call to etcd takes 3 s
     job = request.getfixturevalue(store)("2:3", worker="alone", conf=conf, arguments=[f"--until={end}"])
@@ -219,6 +220,7 @@ def test_the_host_of_the_store_may_call_itself_localhost(over_c10d, lan):
     assert "all other nodes need --rdzv-endpoint=10.77.0.1:29400" in job.nodes[first.name].log()
 
 
+@pytest.mark.before_release
 def test_two_doctors_find_the_port_that_a_firewall_closes(lan):
     first, second, _ = gpus(lan)
     ip("rule", "add", "ipproto", "tcp", "dport", "29502", "unreachable", within=second.namespace)

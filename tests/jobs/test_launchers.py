@@ -23,6 +23,7 @@ from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
 from tests.jobs.looking import rounds, steps_in, wait_for_world
 from tests.jobs.old_torch import NEEDS_COUNTERS, is_torch_before
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
+from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -81,11 +82,11 @@ STATIC, DYNAMIC = "torchrun --nnodes=2 --node_rank", "torchrun --nnodes=2 --rdzv
     [
         (STATIC, "redis"),
         (STATIC, "c10d"),
-        (DYNAMIC, "redis"),
+        before_release(DYNAMIC, "redis"),
         pytest.param(DYNAMIC, "c10d", marks=pytest.mark.exhaustive),
         pytest.param(STATIC, "etcd", marks=pytest.mark.exhaustive),
         pytest.param(DYNAMIC, "folder", marks=pytest.mark.exhaustive),
-        pytest.param("accelerate launch", "redis", marks=WITH_TRAINERS),
+        pytest.param("accelerate launch", "redis", marks=[*WITH_TRAINERS, pytest.mark.before_release]),
         pytest.param("accelerate launch", "folder", marks=[*WITH_TRAINERS, pytest.mark.exhaustive]),
         pytest.param("fabric run", "redis", marks=[*WITH_TRAINERS, pytest.mark.exhaustive]),
     ],
@@ -226,6 +227,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.before_release
 @NEEDS_COUNTERS
 def test_two_jobs_of_one_node_end_their_hangs_side_by_side(job):
     job.environment |= {"RDZV_OVERRIDE": "redis://127.0.0.1:1", "RDZV_HANG_TIMEOUT": "3", "GLOO_SOCKET_IFNAME": "lo"}
@@ -386,7 +388,9 @@ worker.saved(wait=True)
 """
 
 
-@pytest.mark.parametrize("way", ["to the parent", "to all", "to all, and ignored by the parent", "by a file"])
+@pytest.mark.parametrize(
+    "way", ["to the parent", *map(before_release, ["to all", "to all, and ignored by the parent", "by a file"])]
+)
 def test_a_notice_reaches_a_torchrun_that_is_a_child(job, way):
     job.environment |= {"RDZV_LEAVE_NOTICE": "120"}
     program, notice = [str(WORKERS / "snippet.py"), SAVES_AT_NOTICE], job.folder / "notice"

@@ -95,6 +95,7 @@ def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, pack
     assert job.statuses("b") == {"b": 143}
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "release", ["today", pytest.param("0.1.14", marks=[pytest.mark.exhaustive, pytest.mark.needs_history])]
 )
@@ -116,6 +117,7 @@ def test_the_collectives_of_the_callback_block_no_workers_that_differ(train, tra
     job.wait(lambda: all(steps_in(node, 0) > 11 for node in job.nodes.values()), "two evaluations")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("package", "trait"),
     [

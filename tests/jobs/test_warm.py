@@ -16,6 +16,7 @@ import pytest
 from rdzv_redis import RedisServer
 
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
+from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
 
@@ -74,7 +75,7 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
         assert [node.log().count(line) for line in shown] == [2, 2, 2, 0]
 
 
-@pytest.mark.parametrize("variables", [{}, WARM], ids=["cold", "warm"])
+@pytest.mark.parametrize("variables", [{}, before_release(WARM)], ids=["cold", "warm"])
 def test_under_nohup_the_launcher_and_its_workers_outlive_sighup_in_each_round(make: MakeJob, variables):
     job = make("1")
     options = ["--max-restarts=1", "--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
@@ -127,6 +128,7 @@ def test_a_standby_lists_the_names_of_its_first_round(make: MakeJob, variables: 
     assert "Local rank 0 starts warm" in first.log()
 
 
+@pytest.mark.before_release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["fork", pytest.param("spawn", marks=pytest.mark.exhaustive)])
 def test_a_data_loader_and_the_error_file_are_as_in_a_cold_worker(make: MakeJob, tmp_path: Path, monkeypatch, way: str):

@@ -37,7 +37,7 @@ LONGER = {
     "recovery.power": "--runs=1 --settings=default",
     "recovery.repeated_steps": "--events=3",
 }
-"""CI only asks these for their help. `make test-exhaustive` runs them."""
+"""`make test-release` only asks these for their help. `make test-exhaustive` runs them."""
 SMALLEST = IN_SECONDS | LONGER
 NEEDS = {
     "recovery.power": [pytest.mark.needs_namespaces],
@@ -73,7 +73,9 @@ def test_commands_name_benchmarks_that_exist():
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=[pytest.mark.exhaustive if name in LONGER else pytest.mark.slow, *NEEDS.get(name, ())])
+        pytest.param(
+            name, marks=[pytest.mark.exhaustive if name in LONGER else pytest.mark.before_release, *NEEDS.get(name, ())]
+        )
         for name in SMALLEST
     ],
 )
@@ -86,7 +88,7 @@ def test_a_benchmark_runs_at_its_smallest_size(name, tmp_path):
         assert re.search(r"\d", said)
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.parametrize("name", LONGER)
 def test_a_longer_benchmark_shows_its_options(name, tmp_path):
@@ -97,7 +99,8 @@ def test_a_longer_benchmark_shows_its_options(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.needs_torch
-def test_the_modules_that_benchmarks_share_can_be_imported():
-    """Some are loaded only for an option."""
-    names = ", ".join(path.stem for path in ROOT.glob("benchmarks/support/*.py"))
-    subprocess.run([sys.executable, "-c", f"from benchmarks.support import {names}"], cwd=ROOT, check=True, timeout=100)
+def test_each_benchmark_and_each_shared_module_can_be_imported():
+    """CI runs no benchmark, but notices one that uses a name which has gone."""
+    shared = [f"support.{path.stem}" for path in ROOT.glob("benchmarks/support/*.py")]
+    modules = ", ".join(f"benchmarks.{name}" for name in (*SMALLEST, *shared))
+    subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=ROOT, check=True, timeout=100)

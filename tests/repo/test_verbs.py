@@ -7,6 +7,7 @@ import re
 import shlex
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -19,8 +20,35 @@ ROOT = Path(__file__).parents[2]
 
 def test_a_release_is_published_only_after_the_slow_tests():
     jobs = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
-    before = [step.get("run", "") for name in jobs["publish"]["needs"] for step in jobs[name].get("steps", ())]
-    assert any("make test-all " in command for command in before)
+    assert "slow-tests" in jobs["publish"]["needs"]
+    assert jobs["slow-tests"]["strategy"]["matrix"]["verb"] == ["test-all", "test-release"]
+    assert "make ${{ matrix.verb }} " in jobs["slow-tests"]["steps"][-1]["run"]
+
+
+def plan(target: str) -> str:
+    """Return the commands that a target would run."""
+    return subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True)
+
+
+@pytest.mark.parametrize(
+    ("marks", "targets"),
+    [
+        (set(), ["test"]),
+        ({"slow"}, ["test-all"]),
+        ({"alone"}, ["test-all"]),
+        ({"before_release"}, ["test-release"]),
+        ({"slow", "before_release"}, ["test-release"]),
+        ({"before_release", "exhaustive"}, []),
+        ({"slow", "chaos"}, []),
+    ],
+)
+def test_a_test_runs_in_one_tier(marks, targets):
+    def selects(target: str) -> bool:
+        commands = re.findall(r"^\.venv/bin/python -m pytest (.*)", plan(target), flags=re.MULTILINE)
+        expressions = [words[words.index("-m") + 1] for words in map(shlex.split, commands)]
+        return any(eval(expression, {}, defaultdict(bool, dict.fromkeys(marks, True))) for expression in expressions)
+
+    assert [target for target in ("test", "test-all", "test-release") if selects(target)] == targets
 
 
 ON_A_RUNNER = {"needs_git", "needs_torch", "needs_etcd_server", "needs_redis_server"}
@@ -36,8 +64,7 @@ def test_a_target_of_a_workflow_brings_what_its_tests_need(target, more, pytestc
     needs = {*re.findall(r"^needs_\w+", "\n".join(pytestconfig.getini("markers")), flags=re.MULTILINE)}
     lacking = needs - ON_A_RUNNER - more - {f"needs_{name}" for name in before}
 
-    planned = subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True)
-    words = shlex.split(planned.replace("\\\n", " ").rpartition(" -m pytest ")[2])
+    words = shlex.split(plan(target).replace("\\\n", " ").rpartition(" -m pytest ")[2])
     words[words.index("-m") + 1] += f" and ({' or '.join(lacking)})"
     listing = [sys.executable, "-m", "pytest", *words, "--require-needs", "--collect-only", "-q"]
     assert subprocess.call(listing, cwd=ROOT) == pytest.ExitCode.NO_TESTS_COLLECTED

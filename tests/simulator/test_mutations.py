@@ -9,7 +9,7 @@ from tests.simulator.mutations import MUTATIONS
 from tests.simulator.world import play
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_repair_that_is_taken_out_breaks_an_invariant(name: str):
     mutation = MUTATIONS[name]

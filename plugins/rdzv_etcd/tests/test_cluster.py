@@ -85,6 +85,7 @@ def test_a_leader_killed_between_rounds_removes_no_node_and_the_next_round_compl
     round_of(meet(handlers))
 
 
+@pytest.mark.before_release
 def test_a_temporary_loss_of_the_quorum_removes_no_node(cluster, nodes):
     """No write works for several TTLs. No node counts as dead, and a round that starts meanwhile completes once."""
     handlers = nodes(3, 3, 4, store_outage_timeout=60)

@@ -102,6 +102,7 @@ def test_pods_that_are_lost_after_their_work_are_not_replaced_after_the_end(job)
     job.ends_with(0)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("recipe", each_recipe(in_ci=True))
 def test_a_run_that_is_closed_by_hand_stays_ended(job):
     job.trains()

@@ -15,6 +15,8 @@ import pytest
 from rdzv_warm import process
 from rdzv_warm.process import Command, StandbyProcess
 
+from tests.tiers import before_release
+
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.needs_programs, pytest.mark.timeout(900)]
 
 BUILD = Path(__file__).parents[3] / "build"
@@ -133,6 +135,8 @@ print(json.dumps({
 }))
 """
 
+IN_CI = "FSDP with checkpoints"
+
 NO_PAUSES = "import sys\nif p := sys.modules.get('rdzv_warm.standby.priority'):\n    p.PAUSE_FACTOR = 0"
 """Otherwise a standby gives way to the other tests for minutes."""
 
@@ -172,7 +176,7 @@ def compare(imports: str) -> tuple[float, str]:
     return 1 - (warm_seconds - ahead) / cold_seconds, where
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", [name if name == IN_CI else before_release(name) for name in PROGRAMS])
 def test_nine_tenths_of_the_imports_run_ahead_and_give_the_same_worker(name, tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(process, "ANSWER_SECONDS", 100)

@@ -66,7 +66,7 @@ def cover_all_pairs(candidates: list[Sequence], begin_with: list[Sequence]) -> l
     return chosen
 
 
-ALWAYS_IN_CI = [
+IN_CI = [
     Sequence("sigkill", "other_arguments", "at_once", "two_nodes", "override", "redis"),
     Sequence("ctrl_c", "other_arguments", "at_once", "two_nodes", "option", "folder"),
     Sequence("sigterm", "same_command", "after_ttl", "two_nodes", "override", "etcd_v2"),
@@ -74,7 +74,8 @@ ALWAYS_IN_CI = [
     Sequence("suspended", "other_arguments", "after_ttl", "two_nodes", "override", "redis"),
     Sequence("sigkill", "same_command", "at_once", "two_nodes", "override", "etcd_v3", "other_key"),
     Sequence("ctrl_c", "same_command", "at_once", "one_node", "option", "redis"),
+    Sequence("sigterm", "same_command", "at_once", "one_node", "option", "redis"),  # a requeue
 ]
 ALL = [each for each in map(Sequence._make, product(*AXES.values())) if each.is_possible]
-REQUEUE = Sequence("sigterm", "same_command", "at_once", "one_node", "option", "redis")
-IN_CI = [*cover_all_pairs(ALL, begin_with=ALWAYS_IN_CI), REQUEUE]
+WITH_ALL_PAIRS = cover_all_pairs(ALL, begin_with=IN_CI)
+"""`make test-release` plays those that CI does not."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.compat.everyday.differences import Allowed
-from tests.compat.everyday.table import ALL, IN_CI, TORCH, Sequence
+from tests.compat.everyday.table import ALL, IN_CI, TORCH, WITH_ALL_PAIRS, Sequence
 from tests.compat.releases import MARKS
 
 ALLOWED = [
@@ -26,12 +26,17 @@ ALLOWED = [
 ]
 
 pytestmark = [pytest.mark.xdist_group("everyday"), *MARKS]
-needs_kubernetes = pytest.mark.needs_conda("kubernetes")
 
 
 def with_marks(sequence: Sequence) -> object:
-    marks = [] if sequence in IN_CI else [pytest.mark.exhaustive]
-    return pytest.param(sequence, id=str(sequence), marks=[*marks, needs_kubernetes] if "k8s" in sequence else marks)
+    marks = []
+    if sequence not in WITH_ALL_PAIRS:
+        marks.append(pytest.mark.exhaustive)
+    elif sequence not in IN_CI:
+        marks.append(pytest.mark.before_release)
+    if "k8s" in sequence:
+        marks.append(pytest.mark.needs_conda("kubernetes"))
+    return pytest.param(sequence, id=str(sequence), marks=marks)
 
 
 @pytest.mark.parametrize("sequence", [with_marks(sequence) for sequence in ALL])
@@ -41,9 +46,8 @@ def test_a_script_sees_what_it_saw_before(differences_in, sequence):
         pytest.fail("\n".join(faults), pytrace=False)
 
 
-@needs_kubernetes
 @pytest.mark.timeout(0)  # its sequence may be the last to be played; each of their waits has a deadline
 @pytest.mark.parametrize("allowed", ALLOWED, ids=range(len(ALLOWED)))
 def test_each_allowed_difference_still_occurs(differences_in, allowed):
     found = (each for sequence in IN_CI if allowed.applies_to(sequence) for each in differences_in(sequence))
-    assert any(map(allowed.explains, found)), "Delete this entry, or add a sequence that shows it to ALWAYS_IN_CI."
+    assert any(map(allowed.explains, found)), "Delete this entry, or add a sequence that shows it to IN_CI."

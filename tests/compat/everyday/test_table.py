@@ -8,13 +8,13 @@ from itertools import combinations, product
 import pytest
 
 from tests.compat.everyday.differences import Allowed, changes, compare
-from tests.compat.everyday.table import AXES, IN_CI, Sequence
+from tests.compat.everyday.table import AXES, WITH_ALL_PAIRS, Sequence
 
 
-def test_ci_has_each_pair_of_values():
+def test_each_pair_of_values_is_played_before_a_release():
     pairs = {pair for axes in combinations(AXES.values(), 2) for pair in product(*axes)}
     pairs -= {("suspended", "at_once"), ("suspended", "c10d")}
-    assert {pair for sequence in IN_CI for pair in combinations(sequence, 2)} == pairs
+    assert {pair for sequence in WITH_ALL_PAIRS for pair in combinations(sequence, 2)} == pairs
 
 
 @pytest.mark.parametrize(

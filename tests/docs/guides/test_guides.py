@@ -7,11 +7,14 @@ import re
 import pytest
 
 from tests.docs.guides.reader import blocks
+from tests.tiers import before_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600)]
 
 
-@pytest.mark.parametrize("heading", ["A preemption", "A host that keeps failing", "A slow host", "Warm workers"])
+@pytest.mark.parametrize(
+    "heading", ["A preemption", *map(before_release, ["A host that keeps failing", "A slow host", "Warm workers"])]
+)
 def test_a_fault_to_try(reader, heading):
     reader.folder /= "examples/faults"
     reader.follow("examples/faults/README.md", heading)
@@ -21,6 +24,7 @@ def test_the_page_on_hangs(reader):
     reader.follow("docs/hangs.md")
 
 
+@pytest.mark.before_release
 def test_the_first_job_survives_its_kill_with_the_same_model(reader):
     """Only the script's sleep differs from the page: it ends when the node is back, so that no test takes 5 minutes."""
     page, script = "docs/tutorial.md", reader.folder / "train.py"

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600
 PAGE = "docs/resumable.md"
 
 
+@pytest.mark.before_release
 def test_the_whole_script_ends_with_the_same_loss_in_any_world(reader):
     reader.follow(PAGE, "The recipes")
     calm, resumed = re.findall(r"step 60: loss (\S+)", "\n".join(reader.terminal("Terminal").lines()))

@@ -16,6 +16,7 @@ from tests.jobs.fork_server import ForkServer
 from tests.jobs.gpu.cases import CASES, STAND_IN, Case, Scene
 from tests.jobs.gpu.report import Result, anonymous, play, table
 from tests.jobs.test_warm import NO_PAUSES
+from tests.tiers import before_release
 
 DETAILS = {
     "kill-with-handler": "SIGKILL ended it",
@@ -24,6 +25,8 @@ DETAILS = {
     "nccl-timeout": "rank 0 was killed by SIGABRT (Watchdog caught collective operation timeout",
 }
 """What the report must say of the stand-in. A real card may differ in these and still be right."""
+PLAYABLE = [case for case in CASES[1:] if STAND_IN in case.runs_on]
+IN_CI = {"kill-with-handler", "nccl-timeout"}
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +43,9 @@ def command(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("case", [case for case in CASES[1:] if STAND_IN in case.runs_on], ids=lambda case: case.name)
+@pytest.mark.parametrize(
+    "case", [case if case.name in IN_CI else before_release(case) for case in PLAYABLE], ids=lambda case: case.name
+)
 def test_a_case_is_right(case, tmp_path, fork_server):
     scene = Scene(tmp_path / "job", fork_server, on=STAND_IN)
     if case.name == "warm-workers":
@@ -55,7 +60,7 @@ def test_a_case_is_right(case, tmp_path, fork_server):
 
 
 def test_each_detail_belongs_to_a_case():
-    assert DETAILS.keys() <= {case.name for case in CASES[1:]}
+    assert DETAILS.keys() | IN_CI <= {case.name for case in PLAYABLE}
 
 
 @pytest.mark.slow
