@@ -167,7 +167,7 @@ def test_shutdown_of_a_joiner_does_not_close_the_run_of_others(party: Party):
 
 def test_shutdown_after_a_join_that_failed_does_not_close(party: Party):
     """It was in round 1, but what it knows of the run it knows no longer."""
-    guests = [party.guest(2, 2) for _ in range(2)]
+    guests = [party.guest(2, 2, store_outage_timeout=1.0) for _ in range(2)]
     party.meet(*guests)
     guests[1].line.cut = guests[1].line.permanent = True
     with pytest.raises(RendezvousConnectionError, match="The cable is cut"):

@@ -13,7 +13,7 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import SIGNATURE_LENGTH
-from tests.engine.runtime.party import PATIENT, Party
+from tests.engine.runtime.party import BRISK, PATIENT, Party
 
 LONG = 1000.0
 
@@ -28,8 +28,11 @@ def store() -> MemoryStore:
 
 
 def test_nodes_with_the_key_meet_and_a_stranger_stays_alone(party: Party, caplog: pytest.LogCaptureFixture):
-    with_key = {"run_key": "s3cret", "last_call_timeout": 0.1}
-    first, stranger, second = party.guest(2, 3, **with_key), party.guest(2, 3), party.guest(2, 3, **with_key)
+    """The stranger is refused only after a TTL."""
+    with_key = {"options": BRISK, "run_key": "s3cret", "last_call_timeout": 0.1}
+    first = party.guest(2, 3, **with_key)
+    stranger = party.guest(2, 3, options=BRISK)
+    second = party.guest(2, 3, **with_key)
     joins = [first.joins()]
     eventually("the first leads", lambda: "LeaderChanged" in first.kinds())
     waits = stranger.joins()
