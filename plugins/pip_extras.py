@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 from setuptools import build_meta
 from setuptools.build_meta import *  # noqa: F403 - the hooks that do not change
@@ -18,23 +20,21 @@ PLUGINS = Path(__file__).parent  # links stay unresolved: to pip, another spelli
 
 PIPS_OWN_FOLDER = re.compile(r"/pip-(install|req-build|wheel|download|lock)-\w{8}/")
 REQUIREMENTS_FILE = re.compile(r"^\s*(?:-[qvU]*[rc]|--requirement|--constraint)[=\s]*(.*\S)", re.MULTILINE)
-PROJECT_FOLDER = re.compile(r"^(?:.*file://|\s*-e|\s*--editable)?[=\s]*([^\[\s][^\[\n]*)", re.MULTILINE)
-PROJECT_FILES = ("pyproject.toml", "setup.cfg", "setup.py", "requirements.txt")
-SOURCES_OF_A_PLUGIN = (
-    r"\b{name}\s*(\[.*?\])?\s*@",  # rdzv-redis @ URL
-    r"(plugins/|egg=){name}\b",  # a path or a URL of its folder
-    r"\b{name}-\d[^/\s]*\.(whl|tar\.gz)",  # a built file
-    r'\bname = "{name}"',  # its pyproject.toml, in a folder of any name
-)
+
+# How a user names a source for a plugin.
+WITH_URL = r"\b{plugin}\s*(\[.*?\])?\s*@"  # rdzv-redis @ URL
+AS_FOLDER = r"[/=]{plugin}(?![\w.-]|/\w)"  # ./plugins/rdzv_redis, or a URL that ends like it
+AS_FILE = r"\b{plugin}-\d[^/\s]*\.(whl|tar\.gz)"  # dist/rdzv_redis-0.1.0.tar.gz
+AS_PROJECT = r'\bname = "{plugin}"'  # the plugin's own pyproject.toml, in a folder of any name
 
 
 def prepare_metadata_for_build_wheel(metadata_directory: str, config_settings: Any = None) -> str:
     """Write the metadata, with the folder of each plugin."""
-    name: str = build_meta.prepare_metadata_for_build_wheel(metadata_directory, config_settings)
+    dist_info: str = build_meta.prepare_metadata_for_build_wheel(metadata_directory, config_settings)
     # A clone that pip has fetched from a URL is gone after the install.
     if not PIPS_OWN_FOLDER.search(PLUGINS.as_posix()):
-        _point_to_folders(Path(metadata_directory, name, "METADATA"))
-    return name
+        _point_to_folders(Path(metadata_directory, dist_info, "METADATA"))
+    return dist_info
 
 
 prepare_metadata_for_build_editable = prepare_metadata_for_build_wheel
@@ -52,42 +52,50 @@ def build_editable(wheel_directory: str, config_settings: Any = None, metadata_d
 
 def _point_to_folders(metadata: Path) -> None:
     """Give each plugin its folder, unless the user names a source for it. pip refuses two sources of one package."""
-    request = _read_request()
+    pip = Path("/proc", str(os.getppid()))  # pip starts this backend as its child
+    request = _include_files(_read_lines(pip / "cmdline"), pip / "cwd")
+    projects = "".join(_read_project(pip / "cwd" / path) for path in _find_paths(request))
+
     text = metadata.read_text("utf-8")
     for folder in PLUGINS.glob("rdzv_*"):
-        name = folder.name.replace("_", "[-_]")
-        has_source = any(re.search(source.format(name=name), request) for source in SOURCES_OF_A_PLUGIN)
-        if not has_source:
-            text = re.sub(rf"(Requires-Dist: {name})==[^;]*", rf"\1 @ {folder.as_uri()} ", text)
+        plugin = folder.name.replace("_", "[-_]")
+        is_in_request = re.search(f"{WITH_URL}|{AS_FOLDER}|{AS_FILE}".format(plugin=plugin), request)
+        is_in_project = re.search(f"{WITH_URL}|{AS_PROJECT}".format(plugin=plugin), projects)
+        if not (is_in_request or is_in_project):
+            text = re.sub(rf"(Requires-Dist: {plugin})==[^;]*", rf"\1 @ {folder.as_uri()} ", text)
     metadata.write_text(text, "utf-8")
 
 
-def _read_request() -> str:
-    """Return pip's command with a word on each line, its requirements files, and the projects that these name."""
-    pip = Path("/proc", str(os.getppid()))
-    command = _read(pip / "cmdline")
-    command = re.sub("--group.*", ".", command)  # a group of the project in the working directory
-    request = _include_files(command, pip / "cwd")
-
-    for name in PROJECT_FOLDER.findall(request):
-        project = pip / "cwd" / name.strip()
-        is_our_clone = os.path.isfile(project / "plugins/pip_extras.py")  # its own files name each plugin
-        if not is_our_clone:
-            request += "".join(_read(project / file) for file in PROJECT_FILES)
+def _include_files(request: str, folder: Path) -> str:
+    """Append each file that follows ``-r`` or ``-c``."""
+    for path in REQUIREMENTS_FILE.findall(request):
+        file = folder / path
+        request += _include_files(_read_lines(file), file.parent)
     return request
 
 
-def _include_files(text: str, folder: Path) -> str:
-    """Append each file that follows ``-r`` or ``-c``."""
-    for name in REQUIREMENTS_FILE.findall(text):
-        file = folder / name
-        text += _include_files(_read(file), file.parent)
-    return text
+def _find_paths(request: str) -> Iterator[str]:
+    """Yield what may be the folder of a project, as in ``-e ./trainer[dev]`` or ``trainer @ file:///trainer``."""
+    for line in request.splitlines():
+        requirement = re.sub(r"^(.*file://(localhost)?|-e|--editable)[=\s]*", "", line.strip())
+        path = re.split(r"[\[;]", requirement)[0].strip()
+        if path.startswith("--group"):
+            yield "."  # pip reads the group from the project in its working directory
+        elif path:
+            yield unquote(path)
 
 
-def _read(file: Path) -> str:
-    """Return the lines of a file, without comments. A pipe could block, so it counts as empty."""
+def _read_project(folder: Path) -> str:
+    """Return the files that declare a project's dependencies."""
+    text = "".join(_read_lines(folder / file) for file in ("pyproject.toml", "setup.cfg", "setup.py"))
+    named_files = re.findall(r"[\w./-]+\.txt", text)
+    return text + "".join(_read_lines(folder / file) for file in named_files)
+
+
+def _read_lines(file: Path) -> str:
+    """Return a file's text without comments; empty unless it is a regular file, because a pipe could block."""
     if not (os.path.isfile(file) and os.access(file, os.R_OK)):
         return ""
-    text = file.read_text("utf-8-sig", "surrogateescape").replace("\0", "\n")
+    text = file.read_text("utf-8-sig", "surrogateescape")
+    text = text.replace("\0", "\n")  # /proc ends each word of a command with NUL
     return re.sub(r"(^|\s)#.*", "", text) + "\n"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 if TYPE_CHECKING:
-    from importlib_metadata import Distribution
+    from importlib_metadata import IDistribution
 
 CORE = "rdzv-core"
 _REQUIREMENT = re.compile(r"""(?P<name>[\w.-]+).*\bextra\s*==\s*["'](?P<extra>[\w.-]+)["']""")
@@ -59,7 +59,8 @@ class Installation:
     def command(self, extra: str) -> str:
         """Return the command that installs the plugin of ``extra`` from where the core came.
 
-        It never lets the installer look for one of our names on a package index, where they are not ours.
+        It names a source for the core too. Otherwise the installer could look on a package index, where our names
+        are not ours.
         """
         install = "uv pip install" if self.installer == "uv" else "pip install"
         plugin = self.plugins.get(extra, f"rdzv-{extra}")
@@ -91,21 +92,19 @@ class Installation:
         if source is None:
             return f'--no-index --find-links FOLDER "{CORE}[{extra}]"'
 
-        url = self.origin["url"]
-        if vcs := self.origin.get("vcs_info"):
-            return f'"{vcs["vcs"]}+{url}@{vcs["commit_id"]}#subdirectory=plugins/{package}"'
+        if "dir_info" in self.origin:  # a clone
+            if self.origin["dir_info"].get("editable"):
+                return shlex.join(["--editable", source, "--editable", f"{source}/plugins/{package}"])
+            return shlex.quote(f"{source}[{extra}]")
 
         folder, _, file = source.rpartition("/")
-        is_clone = "dir_info" in self.origin
-        if not is_clone and re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist
-            return shlex.join(["--find-links", folder, f"{folder}/{file.replace('rdzv_core', package)}"])
+        if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist
+            return shlex.join(["--find-links", folder, source, f"{folder}/{file.replace('rdzv_core', package)}"])
 
-        # A clone or an archive of a branch may have changed, and its plugin then requires a newer core. So name both.
-        if not is_clone:
-            return f'"{CORE} @ {url}" "{plugin} @ {url}#subdirectory=plugins/{package}"'
-        if self.origin["dir_info"].get("editable"):
-            return shlex.join(["--editable", source, "--editable", f"{source}/plugins/{package}"])
-        return shlex.quote(f"{source}[{extra}]")
+        repository = self.origin["url"]  # or an archive of it
+        if vcs := self.origin.get("vcs_info"):
+            repository = f"{vcs['vcs']}+{repository}@{vcs['commit_id']}"
+        return f'"{CORE} @ {repository}" "{plugin} @ {repository}#subdirectory=plugins/{package}"'
 
 
 @cache
@@ -115,7 +114,7 @@ def name_release() -> str:
     return f"{CORE} {core.version if core else '(not installed)'}"
 
 
-def _find_core() -> Distribution | None:
+def _find_core() -> IDistribution | None:
     import importlib_metadata
 
     # A checkout on the path may have the metadata of an old build, which names no installer.
