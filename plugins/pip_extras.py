@@ -21,8 +21,8 @@ PLUGINS = Path(__file__).parent  # links stay unresolved: to pip, another spelli
 PIPS_OWN_FOLDER = re.compile(r"/pip-(install|req-build|wheel|download|lock)-\w{8}/")
 REQUIREMENTS_FILE = re.compile(r"^\s*(?:-[qvU]*[rc]|--requirement|--constraint)[=\s]*(.*\S)", re.MULTILINE)
 
-# How a user names a source for a plugin.
-WITH_URL = r"\b{plugin}\s*(\[.*?\])?\s*@"  # rdzv-redis @ URL
+# How a user names another source for a plugin.
+WITH_URL = r"""\b{plugin}\s*(\[.*?\])?\s*@(?!\s*{our_url}[\s"'])"""  # rdzv-redis @ URL, unless that is ours
 AS_FOLDER = r"[/=]{plugin}(?![\w.-]|/\w)"  # ./plugins/rdzv_redis, or a URL that ends like it
 AS_FILE = r"\b{plugin}-\d[^/\s]*\.(whl|tar\.gz)"  # dist/rdzv_redis-0.1.0.tar.gz
 AS_PROJECT = r'\bname = "{plugin}"'  # the plugin's own pyproject.toml, in a folder of any name
@@ -59,8 +59,9 @@ def _point_to_folders(metadata: Path) -> None:
     text = metadata.read_text("utf-8")
     for folder in PLUGINS.glob("rdzv_*"):
         plugin = folder.name.replace("_", "[-_]")
-        is_in_request = re.search(f"{WITH_URL}|{AS_FOLDER}|{AS_FILE}".format(plugin=plugin), request)
-        is_in_project = re.search(f"{WITH_URL}|{AS_PROJECT}".format(plugin=plugin), projects)
+        names = {"plugin": plugin, "our_url": re.escape(folder.as_uri())}
+        is_in_request = re.search(f"{WITH_URL}|{AS_FOLDER}|{AS_FILE}".format(**names), request)
+        is_in_project = re.search(f"{WITH_URL}|{AS_PROJECT}".format(**names), projects)
         if not (is_in_request or is_in_project):
             text = re.sub(rf"(Requires-Dist: {plugin})==[^;]*", rf"\1 @ {folder.as_uri()} ", text)
     metadata.write_text(text, "utf-8")

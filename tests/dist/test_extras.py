@@ -30,6 +30,7 @@ pip_extras.prepare_metadata_for_build_wheel(".")
 """
 
 
+OUR_URL = (ROOT / "plugins/rdzv_redis").as_uri()
 FILES = {
     "extra.txt": "clone[redis]  # and not plugins/rdzv_redis",
     "extra.pip": "clone[redis]",
@@ -41,6 +42,8 @@ FILES = {
     "fork/pyproject.toml": 'name = "rdzv-redis"',
     "core-only/pyproject.toml": 'dependencies = ["rdzv-core[redis] @ file:///clone", "rdzv-redis"]',
     "core-only/requirements.txt": "rdzv-redis @ git+URL",  # which the project does not read
+    "same/pyproject.toml": f'optional-dependencies.dev = ["rdzv-redis[server] @ {OUR_URL}"]',
+    "slash/pyproject.toml": f'dependencies = ["rdzv-redis @ {OUR_URL}/"]',
     "for-uv/pyproject.toml": 'tool.uv.sources.rdzv-redis = { path = "../clone/plugins/rdzv_redis" }',
     "both/pyproject.toml": 'dependencies = ["rdzv-core[redis] @ file:///clone", "rdzv-redis @ git+URL"]',
     "in a file/setup.py": 'setup(install_requires=open("needs/base.txt").read())',
@@ -66,6 +69,7 @@ FILES = {
         ("-r pipe", True),
         ("./core-only", True),
         ("./core-only[dev]", True),
+        ("./same", True),
         ("clone[redis] ./for-uv", True),
         ("trainer-1-py3-none-any.whl", True),
         ("clone[redis] -e plugins/rdzv_redis/", False),
@@ -81,6 +85,7 @@ FILES = {
         ("clone[redis] -Ur plugin.pip", False),
         ("clone[redis] -cconstraints", False),
         ("./both", False),
+        ("./slash", False),
         ("-e ./both[dev]", False),
         ("'./in a file' requests[socks]", False),
         ("file://localhostHERE/in%20a%20file", False),
@@ -104,7 +109,7 @@ def test_a_plugin_gets_its_folder_unless_the_user_gives_another_source(tmp_path,
     command = [word.replace("HERE", str(tmp_path)) for word in shlex.split(words)]
     run("sh", "-ec", '"$0" -S ask.py; true', sys.executable, *command, cwd=tmp_path)
 
-    source = f" @ {(ROOT / 'plugins/rdzv_redis').as_uri()} " if gets_folder else "==0.1.*"
+    source = f" @ {OUR_URL} " if gets_folder else "==0.1.*"
     assert (tmp_path / "METADATA").read_text() == line.format(source)
 
 
