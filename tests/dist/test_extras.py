@@ -159,18 +159,18 @@ def test_a_plugin_is_editable_if_the_command_says_so(pip):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "plugin",
+    "plugins",
     [
-        "rdzv-redis @ URL/plugins/rdzv_redis",
-        pytest.param("rdzv-redis @ URL#subdirectory=plugins/rdzv_redis", marks=pytest.mark.exhaustive),
-        pytest.param("rdzv-redis", marks=pytest.mark.exhaustive),
+        pytest.param(["rdzv-redis @ URL/plugins/rdzv_redis"], id="its folder"),
+        pytest.param(["rdzv-redis @ URL#subdirectory=plugins/rdzv_redis"], id="a subdirectory"),
+        pytest.param([], id="only the core"),
     ],
 )
 @pytest.mark.parametrize("extra", ["[dev]", pytest.param("", marks=pytest.mark.exhaustive)])
-def test_another_project_can_require_the_download_through_a_link(pip, plugin, extra, tmp_path):
+def test_another_project_can_require_the_download_through_a_link(pip, plugins, extra, tmp_path):
     link, trainer = tmp_path / "link", tmp_path / "trainer"
     link.symlink_to("a download")
-    dependencies = [line.replace("URL", link.as_uri()) for line in ("rdzv-core[redis] @ URL", plugin)]
+    dependencies = [line.replace("URL", link.as_uri()) for line in ("rdzv-core[redis] @ URL", *plugins)]
     trainer.mkdir()
     (trainer / "pyproject.toml").write_text(
         f'[project]\nname = "trainer"\nversion = "1"\ndependencies = {dependencies}\noptional-dependencies.dev = []'
