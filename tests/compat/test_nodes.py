@@ -100,7 +100,9 @@ def end_well(job: Job, *nodes: Node) -> None:
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize(("first", "signed"), [(0, False), (1, True), exhaustive(0, True), exhaustive(1, False)])
+@pytest.mark.parametrize(
+    ("first", "signed"), [before_release(0, False), (1, True), exhaustive(0, True), exhaustive(1, False)]
+)
 @pytest.mark.parametrize("old", [LATEST, *map(exhaustive, (*RELEASES[1:-1], MINOR_1))])
 def test_nodes_are_upgraded_one_after_the_other_and_rolled_back(start, job, old, first, signed):
     """The node that stays leads, so each release leads the other. ``first`` is the rank that is replaced first."""
@@ -161,7 +163,7 @@ def test_both_releases_read_what_the_other_writes_to_a_level_1_register(start, j
 
 
 @pytest.mark.parametrize("store", ["c10d", "c10d in a file", exhaustive("redis"), exhaustive("etcd")])
-@pytest.mark.parametrize("commit", [RELEASES[0], before_release(RELEASES[1]), *map(exhaustive, RELEASES[2:-1]), LATEST])
+@pytest.mark.parametrize("commit", [*map(before_release, RELEASES[:2]), *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_a_job_starts_again_on_what_killed_nodes_of_a_release_left(start, job, commit):
     job.worker = "alone"
     old = start(job, commit)

@@ -19,7 +19,7 @@ from tests.tiers import before_release
 
 pytestmark = MARKS
 
-EACH_RELEASE = [FIRST, *map(before_release, RELEASES[1:-1]), LATEST]
+EACH_RELEASE = [*map(before_release, RELEASES[:-1]), LATEST]
 """To install a release takes most of a test's time."""
 DESCRIBE = Path(__file__).with_name("describe.py")
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
@@ -95,6 +95,7 @@ def test_each_public_name_is_still_there_and_takes_the_same_arguments(release, c
     assert not faults, "\n".join(faults)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("commit", [FIRST, *(pytest.param(c, marks=pytest.mark.exhaustive) for c in RELEASES[1:])])
 def test_the_programs_in_the_readmes_of_the_plugins_run(release, commit, tmp_path):
     pages = "".join(page.read_text() for page in release(commit).sources.glob("plugins/*/README.md"))
@@ -103,6 +104,7 @@ def test_the_programs_in_the_readmes_of_the_plugins_run(release, commit, tmp_pat
     run(sys.executable, "-c", "".join(programs), cwd=tmp_path)
 
 
+@pytest.mark.before_release
 def test_the_backend_of_the_first_guide_passes_its_tests(release, tmp_path):
     guide = (release(FIRST).sources / "docs" / "write-a-backend.md").read_text()
     for name, text in re.findall(r"^```\w+ file=(\S+)\n(.*?)^```$", guide, flags=re.MULTILINE | re.DOTALL):
@@ -110,6 +112,7 @@ def test_the_backend_of_the_first_guide_passes_its_tests(release, tmp_path):
     assert " passed" in run(*PYTEST, cwd=tmp_path)
 
 
+@pytest.mark.before_release
 def test_two_nodes_meet_on_a_level_2_backend_of_the_first_release(release, tmp_path):
     """That release's backend in memory defines ``pulse``, and answers with a ``Pulse``."""
     (tmp_path / "old.py").write_text((release(FIRST).sources / "rdzv_core" / "testing" / "memory.py").read_text())

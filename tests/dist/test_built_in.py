@@ -76,6 +76,7 @@ def test_a_job_on_torchs_own_backend_does_not_need_them(alone, tmp_path):
     assert (tmp_path / "started").exists()
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_history
 @pytest.mark.needs_torch
 def test_an_editable_install_of_one_package_works_after_git_pull(tmp_path):

@@ -80,7 +80,7 @@ def test_editors_get_the_folders_that_mypy_gets():
     assert {".", *tools["pyright"]["extraPaths"]} == set(tools["mypy"]["mypy_path"])
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
 def test_mypy_with_the_installed_wheel(tmp_path):

@@ -28,7 +28,7 @@ SETTLED = 12.0
 """Seconds for every call to have its result; torch polls once a second."""
 
 SEEDS = (0, 1, 5, 16, 17, 22, 25, 35)
-"""Chosen to cover every kind of step, with one to four nodes."""
+"""Chosen to cover every kind of step, with one to four nodes. CI plays the first two."""
 
 Step = tuple[Any, ...]
 
@@ -190,7 +190,12 @@ def with_ours(low: int, high: int, client: Callable[[], Any]) -> World:
     return World(make)
 
 
-@pytest.mark.parametrize(("seed", "open_store"), [(s, ("hash", "tcp")[s % 2]) for s in SEEDS], indirect=["open_store"])
+def with_store(seed: int) -> object:
+    store = "tcp" if seed % 2 else "hash"
+    return pytest.param(seed, store, marks=[] if seed in SEEDS[:2] else pytest.mark.before_release)
+
+
+@pytest.mark.parametrize(("seed", "open_store"), [with_store(seed) for seed in SEEDS], indirect=["open_store"])
 def test_the_same_calls_have_the_same_results(open_store, seed, monkeypatch):
     # Else torch's rank 0 publishes its address in the first round only, and a later node waits for it in vain.
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")

@@ -13,7 +13,7 @@ from plugins.rdzv_folder.tests.nfs import ROOT
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    "nodes", [pytest.param(3, marks=pytest.mark.slow), pytest.param(256, marks=pytest.mark.exhaustive)]
+    "nodes", [pytest.param(3, marks=pytest.mark.before_release), pytest.param(256, marks=pytest.mark.exhaustive)]
 )
 def test_a_member_that_trains_makes_at_most_five_file_operations_a_second(nodes):
     """A busy machine only makes them fewer."""

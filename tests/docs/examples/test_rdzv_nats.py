@@ -40,7 +40,7 @@ def rdzv_nats(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return import_module("rdzv_nats")
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 class TestNats(test_laws.TestNats):
     @pytest.fixture(autouse=True)
     def _installed(self, site, monkeypatch):

@@ -19,6 +19,7 @@ from rdzv_core.command import main
 from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.options import OptionError
 from rdzv_engine.runtime.localhost import own_address
+from tests.tiers import before_release
 
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "docs/extending/write-a-backend.md").read_text()
@@ -60,6 +61,7 @@ def install(project: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("project", [1, before_release(2)], indirect=True)
 def test_it_keeps_every_law(project: Path):
     install(project)
     done = run(project, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "-k", "TestMyStore")
