@@ -18,8 +18,8 @@ BACKEND := redis
 RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
 SPREAD := -n 4 --dist loadgroup
-NOT_ON_DEMAND := not exhaustive and not chaos
-QUICK := -m "not slow and not alone and not before_release and $(NOT_ON_DEMAND)"
+NO_LONG_RUNS := not exhaustive and not chaos
+QUICK := -m "not slow and not alone and not before_release and $(NO_LONG_RUNS)"
 PURE := tests/repo tests/engine/machine tests/engine/node tests/engine/wire tests/launcher
 VERSION := 2.6.0
 RUNS := 10
@@ -88,13 +88,13 @@ test-all: venv servers ## The rest of what CI runs, after `make test`
 	$(MAKE) -j2 test-slow simulate-meanwhile SEEDS='--schedules 1000'
 
 test-slow: docs conda trainers programs test-hiredis
-	$(PYTEST) $(SPREAD) -m "slow and not before_release and $(NOT_ON_DEMAND)" $(ARGS)
+	$(PYTEST) $(SPREAD) -m "slow and not before_release and $(NO_LONG_RUNS)" $(ARGS)
 
 test-release: venv servers ## Not in CI: the further tests that each release must pass
 	$(MAKE) -j2 test-before-release simulate-meanwhile SEEDS='--first 1000 --schedules 9000'
 
 test-before-release: conda trainers programs
-	$(PYTEST) $(SPREAD) -m "before_release and $(NOT_ON_DEMAND)" $(ARGS)
+	$(PYTEST) $(SPREAD) -m "before_release and $(NO_LONG_RUNS)" $(ARGS)
 
 test-hiredis: venv servers ## Tests of rdzv-redis with the parser hiredis, installed into build/: part of `make test-all`
 	@test -d build/hiredis || $(RUN) -m pip install -q -c requirements/constraints.txt --target build/hiredis hiredis

@@ -5,6 +5,6 @@ from __future__ import annotations
 import pytest
 
 
-def before_release(*values: object, id: str | None = None) -> object:
+def before_release(*values: object) -> object:
     """Return a case that only `make test-release` runs."""
-    return pytest.param(*values, id=id, marks=pytest.mark.before_release)
+    return pytest.param(*values, marks=pytest.mark.before_release)

@@ -104,7 +104,7 @@ class Installation:
         repository = self.origin["url"]  # or an archive of it
         if vcs := self.origin.get("vcs_info"):
             repository = f"{vcs['vcs']}+{repository}@{vcs['commit_id']}"
-        return f'"{CORE} @ {repository}" "{plugin} @ {repository}#subdirectory=plugins/{package}"'
+        return shlex.join([repository, f"{repository}#subdirectory=plugins/{package}"])
 
 
 @cache

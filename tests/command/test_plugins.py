@@ -83,7 +83,7 @@ def test_a_missing_command_says_what_to_install(command: str, plugin: str, capsy
         ({"url": "file:///a", "dir_info": {"editable": True}}, "--editable /a --editable /a/plugins/rdzv_etcd"),
         (
             {"url": "file:///a", "vcs_info": {"vcs": "git", "commit_id": "c0"}},
-            '"rdzv-core @ git+file:///a@c0" "rdzv-etcd @ git+file:///a@c0#subdirectory=plugins/rdzv_etcd"',
+            "git+file:///a@c0 'git+file:///a@c0#subdirectory=plugins/rdzv_etcd'",
         ),
         (
             {"url": "file:///a%20b/rdzv_core-0.1.0-py3-none-any.whl", "archive_info": {}},
@@ -91,7 +91,7 @@ def test_a_missing_command_says_what_to_install(command: str, plugin: str, capsy
         ),
         (
             {"url": "file:///main.zip", "archive_info": {}},
-            '"rdzv-core @ file:///main.zip" "rdzv-etcd @ file:///main.zip#subdirectory=plugins/rdzv_etcd"',
+            "file:///main.zip 'file:///main.zip#subdirectory=plugins/rdzv_etcd'",
         ),
     ],
 )
