@@ -37,6 +37,7 @@ def prepare_metadata_for_build_wheel(metadata_directory: str, config_settings: A
     return dist_info
 
 
+# An editable install has the same metadata.
 prepare_metadata_for_build_editable = prepare_metadata_for_build_wheel
 
 

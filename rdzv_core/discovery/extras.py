@@ -39,10 +39,8 @@ class Installation:
         core = _find_core()
         if core is None:
             return cls()
-        extras: dict[str, list[str]] = {}
-        for requirement in filter(None, map(_REQUIREMENT.match, core.requires or ())):
-            extras.setdefault(requirement["extra"], []).append(requirement["name"])
-        plugins = {extra: name for extra, (name, *more) in extras.items() if name.startswith("rdzv-") and not more}
+
+        plugins = _find_plugins(core.requires or [])
         return cls(
             version=core.version,
             plugins=plugins,
@@ -112,6 +110,21 @@ def name_release() -> str:
     """Return ``rdzv-core`` with the installed version, for the first line of a log."""
     core = _find_core()
     return f"{CORE} {core.version if core else '(not installed)'}"
+
+
+def _find_plugins(requirements: list[str]) -> dict[str, str]:
+    """Return the extras that install one plugin and nothing else, each with its distribution."""
+    extras: dict[str, list[str]] = {}
+    for line in requirements:
+        requirement = _REQUIREMENT.match(line)
+        if requirement:
+            extras.setdefault(requirement["extra"], []).append(requirement["name"])
+
+    plugins = {}
+    for extra, names in extras.items():
+        if len(names) == 1 and names[0].startswith("rdzv-"):
+            plugins[extra] = names[0]
+    return plugins
 
 
 def _find_core() -> IDistribution | None:
