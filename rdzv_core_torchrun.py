@@ -26,13 +26,16 @@ def get_handler() -> Any:
         registry = sys.modules[f"{_RENDEZVOUS}.api"].rendezvous_handler_registry
         if getattr(registry.create_handler, "func", None) is not _create_handler:
             # Another package may have wrapped the method on the object, or may later replace it in the class.
-            theirs = vars(registry).get(
-                "create_handler", lambda params: type(registry).create_handler(registry, params)
-            )
+            theirs = vars(registry).get("create_handler", partial(_call_method_of_class, registry))
             registry.create_handler = partial(_create_handler, registry, theirs)
             utils: Any = sys.modules[f"{_RENDEZVOUS}.utils"]
             utils.parse_rendezvous_endpoint = _with_advice(utils.parse_rendezvous_endpoint)
     return _refuse
+
+
+def _call_method_of_class(registry: Any, params: Any) -> Any:
+    """No lambda, so that the registry can be pickled."""
+    return type(registry).create_handler(registry, params)
 
 
 def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:

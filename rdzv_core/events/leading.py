@@ -183,6 +183,8 @@ class NoticeGiven(Event):
     node_ids: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
     """The ids and the addresses of the nodes that leave."""
+    by_hand: bool = False
+    """They leave because of ``rdzv drain``, which is no fault of their hosts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

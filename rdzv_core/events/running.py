@@ -24,7 +24,10 @@ class RoundDisturbed(Event):
     outlook: str = "ready"
     """``ready``; ``short`` if too few nodes are here for the next round; ``failing`` if no restart is left."""
     cause: str = ""
-    """``loss``, ``failure``, ``stall``, ``unreachable``, ``request`` (also after a notice) or ``admission``."""
+    """``loss``, ``failure``, ``stall``, ``unreachable``, ``admission`` for a new node, or ``request``.
+
+    A request is a command of a user, a preemption, or the drain of a slow host.
+    """
     standstill: float = 0.0
     """After a stall: the seconds for which the workers of this node had made no progress when it last reported that."""
 

@@ -25,11 +25,12 @@ from rdzv_core.events import (
     RunClosed,
 )
 from rdzv_core.runs import JobStopped, look, note_namesake, read_history, read_namesakes, sentences
+from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Page, Register
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.node.node_lists import publish
 from rdzv_engine.runtime.signed import SignedBackend
-from rdzv_engine.wire import encode_register
+from rdzv_engine.wire import encode_record, encode_register
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
 
@@ -219,6 +220,53 @@ def test_closing_a_run_without_nodes_names_the_other_job_and_promises_no_stop(st
     assert main(["close", "a", "--yes"]) == 0
     said = " ".join(capsys.readouterr().out.split())
     assert ("these runs: a@29501" in said, "exit_timeout" in said) == (True, False)
+
+
+@pytest.fixture
+def killed(monkeypatch: pytest.MonkeyPatch):
+    """Returns a function that gives the lost run ``a`` its namesakes, and returns the backends of all these runs."""
+    backends = {"a": remembering(FIRST)}
+
+    def open_run(_endpoint, run, _backend):
+        return nullcontext(Mock(backend=backends[run]))
+
+    for module in ("read_commands", "change_commands", "namesakes"):
+        monkeypatch.setattr(f"rdzv_command.{module}.open_run", open_run)
+
+    def add_namesakes(live: int) -> dict[str, MemoryBackend]:
+        for number in range(3):
+            note_namesake(backends["a"], f"a@{number}", 600.0)
+            backends[f"a@{number}"] = remembering(FIRST)
+        record = Record(node_id="n", seq=1, addr="gpu-9", pid=1, local_id=0, min_nodes=2, max_nodes=2)
+        for number in range(live):
+            backends[f"a@{number}"].announce("n", 1, encode_record(record), 600.0)
+        return backends
+
+    return add_namesakes
+
+
+@pytest.mark.parametrize(("live", "shown"), [(0, ("a", "lost")), (1, ("a@0", "waiting")), (2, ("a", "lost"))])
+def test_a_lost_run_shows_its_one_live_namesake(killed, live, shown, capsys):
+    killed(live)
+    assert main(["show", "a", "--json"]) == 0
+    answer = json.loads(capsys.readouterr().out)
+    assert (answer["run"], answer["state"]) == shown
+
+
+@pytest.mark.parametrize("live", [1, 2])
+@pytest.mark.parametrize("command", ["close a", "restart a", "drain a gpu-9", "drain a gpu-9 --undo"])
+def test_a_command_changes_neither_a_lost_run_nor_its_live_namesake(killed, live, command, capsys):
+    killed(live)
+    assert main([*command.split(), "--yes"]) == 1
+    assert "is lost, but a job with this id runs as 'a@0'" in capsys.readouterr().err
+
+
+def test_a_lost_run_can_be_closed_without_a_live_namesake_and_freed_with_one(killed):
+    killed(0)
+    assert main(["close", "a", "--yes"]) == 0
+    backends = killed(1)
+    assert main(["free", "a", "--yes"]) == 0
+    assert (look(backends["a"]).state, look(backends["a@0"]).state) == ("unknown", "waiting")
 
 
 @pytest.mark.parametrize("command", ["show a", "history a", "list"])

@@ -197,7 +197,7 @@ def test_workers_that_never_save_do_not_hold_a_node(make, ended_by):
         job.let_pass(1.5)  # an earlier one counts as an echo of the first
         leaving.signal(signal.SIGTERM)
         job.statuses("b")
-        rdzv(job.endpoint, job.backend, "restart", job.run_id, "--notice=0", "--yes")  # or the other keeps its time
+        rdzv(job.endpoint, job.backend, "restart", job.run_id, "--yes")  # or the other keeps its time
     wait_for_world(job, 1, "a")
     assert job.statuses("b") == {"b": 143}
 

@@ -101,6 +101,31 @@ def test_the_child_of_a_crashed_worker_completes_its_save(run):
     assert (job.folder / "model").exists()
 
 
+ORPHAN = """
+ready()
+if os.fork():
+    os._exit(1)
+with open("model", "wb", buffering=0) as model:
+    while not os.path.exists("enough"):
+        model.write(b"w"); time.sleep({gap})
+Path("complete").touch()
+"""
+
+
+def test_the_child_of_a_crashed_worker_outlasts_exit_timeout_while_it_writes_steadily(run):
+    job, node = run(ORPHAN.format(gap=0.02), "1", 1, {"exit_timeout": 3})
+    says(job, node, "the children of the workers get 3 s")
+    job.let_pass(4)
+    (job.folder / "enough").touch()
+    assert job.statuses() == {"a": 1}
+    assert (job.folder / "complete").exists()
+
+
+def test_a_failed_job_does_not_wait_for_its_monitor(run):
+    job, _ = run(ORPHAN.format(gap=2), "1", 1, {"exit_timeout": 5, "kill_timeout": 0.5})
+    assert job.statuses() == {"a": 1}  # a test waits for at most a minute
+
+
 def test_ctrl_c_does_not_hide_a_crash_that_has_already_ended_the_job(run):
     job, first, _ = run("ready(); wait_for('crash' if rank else 'never'); sys.exit(3)", "2", conf={"exit_timeout": 600})
     (job.folder / "crash").touch()
@@ -349,21 +374,90 @@ def test_a_pause_between_failed_rounds_can_be_ended(run, endpoint, how, status):
     assert job.statuses() == {"a": status}, job.story()
 
 
-@pytest.mark.parametrize(("asks_again", "lives"), [("False", 1), ("rank == 0", 2)], ids=["finishes", "gives up"])
-def test_a_job_that_ends_during_the_notice_for_a_new_node_runs_again_only_if_it_has_seen_it(run, asks_again, lives):
+def export_while_a_node_joins(run, rank_0: str, **conf) -> tuple[Job, Node, Node]:
+    """Rank 1 has left its loop, and finishes during the notice. Then rank 0 runs its line, and exits with 0."""
     program = f"""
 from rdzv_core import worker
-worker.notice(); ready(); wait_for('exported')
-while {asks_again} and not life and not worker.notice():
-    time.sleep(0.02)
+worker.notice(); ready(); wait_for(f'exported-{{rank}}' if not life else 'never')
+rank or {rank_0}
 """
-    job, *members = run(program, "2:3", conf={"leave_notice": 600, "last_call_timeout": 0.2})
+    job, *members = run(program, "2:3", conf={"leave_notice": 600, "last_call_timeout": 0.2, **conf})
     add(job)
     for node in members:
         says(job, node, "waiting to join")
-    (job.folder / "exported").touch()
+    (job.folder / "exported-1").touch()
+    says(job, members[1], "has finished, and waits")
+    (job.folder / "exported-0").touch()
+    return job, *members
+
+
+def test_a_job_finishes_during_the_notice_for_a_new_node_if_no_worker_has_seen_it(run):
+    job, *members = export_while_a_node_joins(run, "None")
     job.expect_to_end_well("a", "b")
-    assert [node.lives() for node in members] == [lives] * 2
+    assert not [node for node in members if "Restarting" in node.log()]
+
+
+def test_a_node_that_has_finished_during_a_notice_stays_for_the_next_round_despite_finish_timeout(run):
+    job, *members = export_while_a_node_joins(run, "worker.notice()", finish_timeout=0.1)
+    job.wait(lambda: [node.lives() for node in members] == [2, 2], "the next round")
+
+
+SAVES_AT_A_NOTICE = """
+from rdzv_core import worker
+worker.notice(); ready()
+while life or not worker.notice():
+    time.sleep(0.02)
+if rank == 0:
+    {before}
+    with open("model", "wb", buffering=0) as model:
+        while not os.path.exists("enough"):
+            model.write(b"w"); time.sleep(0.02)
+    Path("complete").touch()
+worker.saved(wait=True)
+"""
+SHORT_NOTICE = {"leave_notice": 3, "exit_timeout": 3, "last_call_timeout": 0.2}
+
+
+def test_a_join_waits_for_the_save_that_it_has_asked_for(run):
+    job, first, second = run(SAVES_AT_A_NOTICE.format(before=""), "2:3", conf=SHORT_NOTICE)
+    add(job)
+    says(job, second, "The time to save is over")
+    job.let_pass(3)  # longer than a launcher waits for the end of a hard notice
+    assert [node.lives() for node in (first, second)] == [1, 1]
+    assert second.worker_pids(), "rank 0 may need its peers to save"
+
+    (job.folder / "enough").touch()
+    job.wait(lambda: first.lives() == 2, "the next round")
+    assert (job.folder / "complete").exists()
+
+
+def test_a_join_does_not_wait_longer_for_a_job_that_hangs(run):
+    job, first, _ = run(SAVES_AT_A_NOTICE.format(before="wait_for('never')"), "2:3", conf=SHORT_NOTICE)
+    add(job)
+    says(job, first, "nodes that have not saved in time: 1")  # a test waits for at most a minute
+
+
+def test_no_pause_extends_a_preemption_although_a_join_has_come_first(run):
+    program = SAVES_AT_A_NOTICE.format(before="worker.progress(pause=600); wait_for('never')")
+    job, first, second = run(program, "1:3", conf={**SHORT_NOTICE, "last_call_timeout": 5})
+    add(job)
+    says(job, first, "The time to save is over, but")
+    second.signal(signal.SIGTERM)
+    assert job.statuses("b") == {"b": 143}
+    says(job, first, "got SIGTERM; nodes that have not saved in time: 1")
+
+
+def test_a_survivor_saves_beyond_the_notice_after_a_member_has_died(run):
+    job, first, second = run(SAVES_AT_A_NOTICE.format(before=""), "2:3", conf=SHORT_NOTICE)
+    add(job)
+    job.wait((job.folder / "model").exists, "the save")
+    second.kill()
+    says(job, first, "The time to save is over")
+    job.let_pass(3)
+
+    (job.folder / "enough").touch()
+    job.wait(lambda: first.lives() == 2, "the next round")
+    assert (job.folder / "complete").exists()
 
 
 def test_a_script_that_leaves_at_its_own_news_of_a_preemption_has_not_finished(run, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import subprocess
 import sys
 from functools import partial
@@ -137,6 +138,15 @@ def test_an_endpoint_that_torch_refuses_names_its_backend(request, create, endpo
     advice = f"--rdzv-backend={backend}." + ("" if is_installed else f" To get it: pip install '/src[{extra}]'")
     assert str(caught.value).partition(" Use ")[2] == (advice if backend else "")
     assert "secret" not in str(caught.value)
+
+
+def test_torchs_registry_can_be_pickled():
+    from torch.distributed.elastic.rendezvous import RendezvousParameters, rendezvous_handler_registry
+
+    registry = pickle.loads(pickle.dumps(rendezvous_handler_registry))
+    assert registry.create_handler.func is rdzv_core_torchrun._create_handler
+    handler = registry.create_handler(RendezvousParameters("static", "localhost:1", "job", 1, 1, rank=0))
+    assert handler.get_backend() == "static"
 
 
 @pytest.mark.parametrize("backend", ["etcd", "etcd-v2"])

@@ -24,7 +24,7 @@ NOTICE = Notice("gpu-07 leaves", 130.0)
         pytest.param([Signs(saved=101), Signs(ended=101, has_exited=True)], True, id="the other has exited"),
         pytest.param([Signs(saved=101), Signs(ended=101, raised=101)], True, id="the other has raised"),
         pytest.param([Signs(saved=101), Signs(ended=101)], False, id="the shell of the other goes on"),
-        pytest.param([Signs(ended=101, has_exited=True)], True, id="none is left"),
+        pytest.param([Signs(ended=101, has_exited=True)], False, id="none is left, so they may have finished"),
     ],
 )
 def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(workers: list[Signs], have_saved: bool):
@@ -55,3 +55,35 @@ def test_the_leader_hears_once_in_each_round_that_the_workers_would_save(seconds
         list(notices.begin(Round()))
         assert look(notices, 100, *workers) == ([WorkersSaved(would_within=25.0)] if seconds and asks else [])
         assert look(notices, 101, *workers) == []
+
+
+def out_of_time_reports(workers_by_time: dict[float, list[Signs]], *, is_soft: bool = True) -> dict[int, bool]:
+    """Look once a second, during a notice from 105 to 130. Return the reports on whether the time is over."""
+    notices, workers, reports = begun(Notices, leave_notice=25.0), [Signs()], {}
+    for now in range(105, 400):
+        workers = workers_by_time.get(now, workers)
+        for news in look(notices, now, *workers, notice=NOTICE, has_soft_notice=is_soft):
+            if isinstance(news, WorkersSaved) and news.out_of_time is not None:
+                reports[now] = news.out_of_time
+    return reports
+
+
+@pytest.mark.parametrize(
+    ("workers_by_time", "reports"),
+    [
+        pytest.param({}, {130: True}, id="a hung worker writes nothing"),
+        pytest.param({now: [Signs(saving=now)] for now in range(106, 200, 10)}, {222: True}, id="a slow save"),
+        pytest.param({106: [Signs(paused_until=700)], 200: [Signs()]}, {225: True}, id="a pause, and time to save"),
+        pytest.param({106: [Signs(step_paused_until=700)]}, {}, id="the pause of a callback"),
+        pytest.param({105: [Signs(step_paused_until=700, is_blocked=True)]}, {130: True}, id="it only waits in it"),
+        pytest.param({140: [Signs(saving=140)]}, {130: True, 140: False, 166: True}, id="a save that begins late"),
+        pytest.param({120: [Signs(saving=120, saved=120)]}, {146: True}, id="the next node may have its turn now"),
+        pytest.param({129: [Signs(), Signs(saving=129, has_exited=True)]}, {130: True}, id="an orphan"),
+    ],
+)
+def test_a_soft_notice_is_over_on_a_node_when_no_worker_saves(workers_by_time, reports):
+    assert out_of_time_reports(workers_by_time) == reports
+
+
+def test_the_leader_alone_ends_a_hard_notice():
+    assert out_of_time_reports({}, is_soft=False) == {}

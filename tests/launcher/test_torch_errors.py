@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import pickle
+import subprocess
+import sys
 
 import pytest
 
@@ -44,6 +46,18 @@ def test_torchs_agent_cannot_take_a_failure_for_a_graceful_exit(kind: type):
     assert isinstance(both, errors.RendezvousClosedError)
     assert not isinstance(both, torch_api.RendezvousGracefulExitError)
     assert isinstance(both, kind) == (kind is errors.RendezvousDrainedError)
+
+
+def test_a_process_without_rdzv_core_unpickles_an_error_as_torchs():
+    program = """
+import pickle, sys
+sys.modules.update(dict.fromkeys(["rdzv_core", "rdzv_launcher", "rdzv_engine"]))  # these imports now fail
+error = pickle.load(sys.stdin.buffer)
+print(type(error).__mro__[1].__module__, repr(error), error.run_id)
+"""
+    pickled = pickle.dumps(as_torch_error(errors.RendezvousNoProgressError("It ended.", run_id="job")))
+    loaded = subprocess.run([sys.executable, "-c", program], input=pickled, stdout=subprocess.PIPE, check=True)
+    assert loaded.stdout.decode() == f"{torch_api.__name__} RendezvousClosedError('It ended.') job\n"
 
 
 def test_an_error_is_converted_once():

@@ -73,6 +73,8 @@ class Agent:
         self.saves_in: Crew | None = None
         """The round in which its workers have begun to save after a notice."""
         self.saved_in: Crew | None = None
+        self.writes_until = 0.0
+        """When the save ends that they have begun last."""
         self.faults = 0
         """The truth: how often its workers have failed in a round that had lost no member."""
         self.was_preempted = False
@@ -193,12 +195,35 @@ class Agent:
             self.saved_in = crew
             self.node.post(WorkersSaved())
 
+    @property
+    def is_writing(self) -> bool:
+        """Its workers are in the middle of a save."""
+        return self.may_still_save and self.saves_in is self.crew and self.world.agenda.now < self.writes_until
+
+    def _begin_save(self, crew: Crew) -> None:
+        """Workers that hang write nothing. As the watcher of notices does, say when a soft notice is over here."""
+        agenda, plan = self.world.agenda, self.world.plan
+        self.saves_in = crew
+        out_of_time_at = self._notice_ends_at
+        if not crew.hangs:
+            is_slow = plan.slow_save and self.node.place == 0
+            self.writes_until = agenda.now + (plan.slow_save if is_slow else self.world.chance.uniform(0.1, 8.0))
+            agenda.at(self.writes_until, self.node.happen, self._saved, crew)
+            out_of_time_at = max(out_of_time_at, self.writes_until + max(plan.exit_timeout, plan.leave_notice))
+        if self.node.session.follower.workers.is_notice_soft:
+            agenda.at(max(agenda.now, out_of_time_at), self.node.happen, self._run_out_of_time, crew)
+            self.world.laws.disturb(min(out_of_time_at, self._notice_ends_at + supervisor.LONGEST_SAVE))
+
+    def _run_out_of_time(self, crew: Crew) -> None:
+        if crew is self.crew and self.state == "running":
+            self.node.post(WorkersSaved(out_of_time=True))
+
     def look(self) -> None:
         """Something may have changed: the next turn of the monitor loop will see it."""
         session = self.node.session
-        if self.state == "running" and session.follower.workers.notice is not None and self.saves_in is not self.crew:
-            self.saves_in = self.crew
-            self.world.agenda.after(self.world.chance.uniform(0.1, 8.0), self.node.happen, self._saved, self.crew)
+        has_notice = self.state == "running" and session.follower.workers.notice is not None
+        if has_notice and self.crew is not None and self.saves_in is not self.crew:
+            self._begin_save(self.crew)
         if self._is_supervised and not self._looking and self.node.alive and self._sight() != self._seen:
             self._looking = True
             self.world.agenda.after(self.world.chance.random() * MONITOR_INTERVAL, self.node.happen, self._monitor)
@@ -217,7 +242,9 @@ class Agent:
     def _notice_ends_at(self) -> float:
         """On the clock of the agenda; infinite without a notice."""
         workers = self.node.session.follower.workers
-        deadlines = [notice.deadline for notice in (workers.notice, workers.own_notice) if notice is not None]
+        is_replaced = workers.is_notice_soft and workers.own_notice is not None
+        notices = (workers.own_notice,) if is_replaced else (workers.notice, workers.own_notice)
+        deadlines = [notice.deadline for notice in notices if notice is not None]
         return self.node.clock.virtual(min(deadlines, default=math.inf))
 
     def _wake(self, at: float) -> None:

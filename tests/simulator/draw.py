@@ -86,7 +86,8 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
     plan = replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
     plan = replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
     plan = replace(plan, regroup=chance.choice((None, None, 0.5)), has_history=chance.random() < 0.7)
-    return replace(plan, leave_notice=chance.choice((0.0, 0.0, 5.0, 20.0)))
+    plan = replace(plan, leave_notice=chance.choice((0.0, 0.0, 5.0, 20.0)))
+    return replace(plan, slow_save=chance.choice((0.0, 30.0, 60.0, 400.0)) if plan.leave_notice else 0.0)
 
 
 def _some_kinds(chance: Random) -> list[str]:

@@ -11,6 +11,7 @@ from rdzv_testing.memory import Snapshot
 from rdzv_core.events import RunClosed
 from rdzv_engine.machine.register import Closed, Exclusion, closing
 from rdzv_engine.machine.report import Notice
+from rdzv_engine.machine.verdicts import is_replaced_by_hard_notice
 from tests.simulator.plan import (
     BadHost,
     Bug,
@@ -219,7 +220,10 @@ def _spoil(world: World, fault: Fault) -> None:
                 )
             seconds, before = world.plan.leave_notice, world.register
             if seconds and register.restart and before.bootstrap and not (before.disturbed or before.closed):
-                notice = before.notice or Notice(seconds=seconds, reason="it is wanted")
+                notice = before.notice
+                if fault.drain is None and is_replaced_by_hard_notice(notice, seconds):  # `rdzv restart --notice`
+                    notice = Notice(seconds=seconds, reason="it is wanted")
+                notice = notice or Notice(seconds=seconds, reason="it is drained", soft=True)
                 register = replace(register, restart=False, notice=notice)
                 world.laws.disturb(world.agenda.now + seconds)
             world.poke(register)

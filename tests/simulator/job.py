@@ -159,6 +159,9 @@ class Crew:
         return self._ended == self.world
 
     def _succeed(self, agent: Agent) -> None:
+        if agent.is_writing and agent.crew is self:
+            self.job.agenda.at(agent.writes_until, self._succeed, agent)
+            return
         is_unharmed = not self.broken or (self.job.collective == "independent" and agent not in self.raised)
         if agent in self._running and not self.hangs and is_unharmed:
             self._running.remove(agent)

@@ -274,14 +274,24 @@ class Laws:
     def _lets_save(self, node: Node, after: Register, before: Register) -> None:
         """Fair: workers that have long asked for notices get one before a new node restarts them (rule 19)."""
         now = self.world.agenda.now
-        if self.plan.leave_notice and after.notice and not before.notice:
+        if self.plan.leave_notice and after.notice and after.notice != before.notice:
             self.disturb(now + after.notice.seconds)
+        self._lets_write(node, after, before)
         if not (self.plan.leave_notice and after.planned and after.waiting) or after.restart:
             return
         members = [self.world.by_id[name] for name in self._seats[after.round_id]]
         have_asked = all(m.alive and m.stage.own_report.time_to_save and m.agent.since < now - SLACK for m in members)
         if have_asked and self.world.data_lost_at is None and all(map(self._had_time, (node, *members))):
             raise Broken("fair", f"{node} restarts round {after.round} for a new node, and gives no notice")
+
+    def _lets_write(self, node: Node, after: Register, before: Register) -> None:
+        """Fair: the end of a soft notice cuts no save that is less than five minutes long (rule 19)."""
+        ends_soft_notice = before.notice and before.notice.soft and after.restart and not before.disturbed
+        if not ends_soft_notice or after.trouble or self.plan.slow_save > 290 or self.world.data_lost_at is not None:
+            return
+        for member in (self.world.by_id[name] for name in self._seats.get(after.round_id, ())):
+            if member.alive and member.agent.is_writing and self._had_time(member) and self._had_time(node):
+                raise Broken("fair", f"{node} ends a soft notice while the workers of {member} write")
 
     def _replaces_other_key(self, node: Node, after: Register, before: Register) -> None:
         """I10: no node takes the run from a job whose members reach the store, unless that job had lost it before."""

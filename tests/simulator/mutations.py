@@ -129,7 +129,14 @@ MUTATIONS = {
     "a join gives no notice": Mutation(
         rule="19",
         says="each restart that no fault forces begins with a notice",
-        changes=lambda: (constant(deciding, "planned_notice", lambda *_: None),),
+        changes=lambda: (constant(deciding, "planned_notice", lambda *_, **__: None),),
+        kinds=("Leave",),
+        laws=frozenset({"fair"}),
+    ),
+    "a soft notice ends on time": Mutation(
+        rule="19",
+        says="a planned restart waits for workers that write",
+        changes=lambda: (without(verdicts, "_end_notice", ("if not notice.soft:", "if True:")),),
         kinds=("Leave",),
         laws=frozenset({"fair"}),
     ),

@@ -433,6 +433,8 @@ class Plan:
     closed_ttl: float = 20.0
     leave_notice: float = 0.0
     """The workers ask for notices, and get so long before a planned restart."""
+    slow_save: float = 0.0
+    """The workers on the first place write for so long after a notice. Others need up to 8 s."""
     close_timeout: float = 10.0
     finish_timeout: float | None = None
     exit_timeout: float = 20.0

@@ -8,10 +8,11 @@ import socket
 import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 
+from rdzv_command.namesakes import find_successors, look_with_namesakes
 from rdzv_command.parser import Action, add_store_arguments
-from rdzv_command.read_commands import look_with_namesakes
+from rdzv_core.backend import CoordinationBackend
 from rdzv_core.options import Option
-from rdzv_core.runs import NodeOverview, open_run, visible
+from rdzv_core.runs import NodeOverview, Overview, open_run, visible
 from rdzv_core.text import clean, count_nodes, show_duration
 from rdzv_engine.for_command import drain, nodes_named, restart, undo_drain
 
@@ -19,25 +20,25 @@ NOTICE = Option(
     name="notice",
     kind="duration",
     minimum=0,
-    sentence="the time for all workers to save first, such as 60s; 0 for none (default: the job's leave_notice)",
+    sentence="the time for all workers to save first, such as 60s; 0 for none",
 )
 
 
 def restart_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv restart``."""
     _add_arguments(parser)
-    parser.add_argument("--notice", metavar="TIME", type=_notice, help=NOTICE.sentence)
+    parser.add_argument("--notice", metavar="TIME", type=_notice, default=0.0, help=f"{NOTICE.sentence} (default: 0)")
     return _restart
 
 
 def _restart(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look_with_namesakes(handler.backend)
+        seen = _look_before_change(given, handler.backend)
         if seen.state != "running":
             raise ValueError(seen.sentence)
         _confirm(given, f"Restart the workers of run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
-        seconds = restart(handler.backend, f"{_who()} ran `rdzv restart`", given.notice)
-    first = f"get up to {show_duration(seconds)} to save, and then " if seconds else ""
+        notice = restart(handler.backend, f"{_who()} ran `rdzv restart`", given.notice)
+    first = f"get up to {show_duration(notice.seconds)} to save, and then " if notice else ""
     _say(f"The workers of run '{given.run}' {first}restart in a new round.")
 
 
@@ -47,7 +48,8 @@ def drain_command(parser: ArgumentParser) -> Action:
     parser.add_argument("node", metavar="NODE", type=clean, help="a host or a node id, as in `rdzv show`; or a pod")
     parser.add_argument("--reason", type=visible, help="the reason, shown in the logs of all nodes")
     either = parser.add_mutually_exclusive_group()
-    either.add_argument("--notice", metavar="TIME", type=_notice, help=NOTICE.sentence)
+    default = "the job's leave_notice, and up to 5 minutes for workers that are still saving"
+    either.add_argument("--notice", metavar="TIME", type=_notice, help=f"{NOTICE.sentence} (default: {default})")
     either.add_argument("--undo", action="store_true", help="let the node join again")
     return _drain
 
@@ -61,7 +63,7 @@ def _notice(text: str) -> float:
 
 def _drain(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look_with_namesakes(handler.backend)
+        seen = _look_before_change(given, handler.backend)
         if seen.state not in ("running", "restarting", "lost") and not (seen.state == "stopped" and seen.nodes):
             raise ValueError(seen.sentence)
         given.node = _completed(given.node, seen.kept_out if given.undo else seen.nodes)
@@ -81,13 +83,15 @@ def _drain(given: Namespace) -> None:
         what = f"Take '{given.node}' out of run '{given.run}', with {len(theirs)} of its {len(seen.nodes)} nodes?"
         _confirm(given, f"{what} {seen.sentence}")
         reason = f"{_who()} ran `rdzv drain`" + (f" ({given.reason[:200]})" if given.reason else "")
-        seconds = drain(handler.backend, given.run, given.node, reason, given.notice)
+        notice = drain(handler.backend, given.run, given.node, reason, given.notice)
     if all(node.state != "running" for node in theirs):
         effect = "It runs no workers, so none restart."
-    elif seconds:
-        effect = f"All workers get up to {show_duration(seconds)} to save, and then restart without it."
-    else:
+    elif notice is None:
         effect = "The workers restart without it."
+    elif notice.soft:
+        effect = f"All workers first get {show_duration(notice.seconds)} to save, or longer while they write."
+    else:
+        effect = f"All workers get up to {show_duration(notice.seconds)} to save, and then restart without it."
     _say(f"'{given.node}' leaves run '{given.run}', and is kept out until `rdzv drain --undo`. {effect}")
 
 
@@ -105,7 +109,7 @@ def close_command(parser: ArgumentParser) -> Action:
 
 def _close(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look_with_namesakes(handler.backend)
+        seen = _look_before_change(given, handler.backend)
         if seen.state in ("unknown", "ended", "unfit") or (
             seen.state == "closed" and all(n.state != "waiting" for n in seen.nodes)
         ):
@@ -128,10 +132,25 @@ def free_command(parser: ArgumentParser) -> Action:
 
 def _free(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look_with_namesakes(handler.backend)
+        seen, _ = look_with_namesakes(handler.backend)
         _confirm(given, f"Delete the stored data of run '{given.run}'? {seen.sentence}")
         handler.backend.forget()
     _say(f"Run '{given.run}' and its history are deleted.")
+
+
+def _look_before_change(given: Namespace, backend: CoordinationBackend) -> Overview:
+    """Look at the run, and refuse a lost one whose id a live job has asked for.
+
+    The user may mean that job. But it may be a stranger's, beside a suspended one, so the command must not act on it.
+    """
+    seen, namesakes = look_with_namesakes(backend)
+    if successors := find_successors(given, seen, namesakes):
+        names = " and ".join(f"'{visible(run)}'" for run in successors)
+        raise ValueError(
+            f"Nothing was changed: run '{given.run}' is lost, but a job with this id runs as {names}. "
+            "To change that job, give its full id."
+        )
+    return seen
 
 
 def _say(text: str) -> None:

@@ -6,13 +6,12 @@ import select
 import sys
 import time
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable
 from concurrent.futures import wait
-from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import cache
 from typing import Any
 
+from rdzv_command.namesakes import find_successors, if_readable, look_with_namesakes, name_namesakes
 from rdzv_command.parser import Action, add_store_arguments
 from rdzv_command.screen import account_lines, print_json, run_table, screen
 from rdzv_core.backend import CoordinationBackend
@@ -58,17 +57,11 @@ def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> t
     try:
         with open_run(given.endpoint, run, given.backend) as handler:
             history = cache(handler.backend.history)
-            seen, entries = look(handler.backend, history=history), () if given.json else _if_readable(history)
+            seen, entries = look(handler.backend, history=history), () if given.json else if_readable(history)
             return seen, read_account(entries, time.time() if seen.alive else None)
     except (RendezvousError, ValueError) as error:
         store.runs()
         return Overview(state="unreadable", sentence=visible(str(error)), nodes=()), None
-
-
-def _if_readable(history: Callable[[], tuple[bytes, ...]]) -> tuple[bytes, ...]:
-    with suppress(RendezvousError):  # the present is worth showing without the past
-        return history()
-    return ()
 
 
 def show_command(parser: ArgumentParser) -> Action:
@@ -79,27 +72,24 @@ def show_command(parser: ArgumentParser) -> Action:
 
 def _show(given: Namespace) -> int:
     with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = look_with_namesakes(handler.backend)
+        run, seen = _look_at_meant_run(given, handler.backend)
         if seen.state == "unknown":
             seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
     if given.json:
-        print_json({"run": given.run, **asdict(seen)})
+        print_json({"run": run, **asdict(seen)})
     else:
-        sys.stdout.write("\n".join(screen(given.run, seen)) + "\n")
+        sys.stdout.write("\n".join(screen(run, seen)) + "\n")
     return int(seen.state in ("unknown", "unreadable"))
 
 
-def look_with_namesakes(backend: CoordinationBackend) -> Overview:
-    """Look at a run. The sentence also names the other runs that the user may have meant."""
-    history = cache(backend.history)
-    seen, namesakes = look(backend, history=history), _name_namesakes(_if_readable(history))
-    return replace(seen, sentence=f"{seen.sentence} {namesakes}") if namesakes else seen
-
-
-def _name_namesakes(entries: tuple[bytes, ...]) -> str:
-    """With ``RDZV_OVERRIDE``, a job whose id was taken has added something to it."""
-    others = ", ".join(sorted(read_namesakes(entries)))
-    return others and f"Other jobs with this id are these runs: {visible(others)}."
+def _look_at_meant_run(given: Namespace, backend: CoordinationBackend) -> tuple[str, Overview]:
+    """Return id and state of the given run. If that is lost and has one successor, return those of the successor."""
+    seen, namesakes = look_with_namesakes(backend)
+    successors = find_successors(given, seen, namesakes)
+    if len(successors) != 1:
+        return given.run, seen
+    run, successor = successors.popitem()
+    return run, replace(successor, sentence=f"{successor.sentence} It is shown because run '{given.run}' is lost.")
 
 
 def _doubt_on_store(store: CoordinationBackend) -> str:
@@ -123,7 +113,7 @@ def _watch(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         while True:
             try:
-                lines = screen(given.run, look(handler.backend))
+                lines = screen(*_look_at_meant_run(given, handler.backend))
             except RendezvousConnectionError as error:
                 if error.permanent and last is None:
                     raise
@@ -162,9 +152,9 @@ def _history(given: Namespace) -> int:
         sys.stderr.write(f"rdzv: {seen.sentence}\n")
     else:
         sys.stderr.write(f"rdzv: there is no history of run '{given.run}', or the backend keeps none\n")
-    if namesakes := _name_namesakes(entries):
+    if namesakes := read_namesakes(entries):
         sys.stdout.flush()
-        sys.stderr.write(f"rdzv: {namesakes}\n")
+        sys.stderr.write(f"rdzv: {name_namesakes(namesakes)}\n")
     return int(not events)
 
 

@@ -133,6 +133,8 @@ class _Closed(_Form):
 class _Notice(_Form):
     seconds: _Elapsed
     reason: _Line
+    soft: bool = False
+    admits: bool = False
 
 
 class _Failure(_Form):
@@ -281,6 +283,7 @@ class _Report(_Form):
     allowed: _Count = 0
     unfit: _Line = ""
     time_to_save: _Elapsed = 0.0
+    out_of_time: bool = False
 
 
 _STORED_DEFAULTS = msgspec.structs.asdict(_Report())

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rdzv_command.screen import screen
-from rdzv_core.events import MembersLost, NodesWaiting, NoticeGiven
+from rdzv_core.events import MembersLost, NodesWaiting, NoticeGiven, RoundDisturbed
+from rdzv_engine.history.job_totals import Notes
 from rdzv_engine.node.orders import WorkersSaved
 from rdzv_engine.runs import changes
 from rdzv_engine.runs.present import look
@@ -26,11 +27,21 @@ class Run(Play):
         for line in lines:
             list(self.line(line))
 
-    def rdzv_restart(self, notice: float | None = None) -> None:
+    def rdzv_restart(self, notice: float = 0.0) -> None:
         self.announced = changes.restart(self.hall.back_door, "it is wanted", notice)
 
     def rdzv_drain(self, notice: float | None = None) -> None:
         self.announced = changes.drain(self.hall.back_door, "run", "host-c", "it is loud", notice)
+
+    def run_out_of_time(self, node) -> None:
+        node.tell(WorkersSaved(out_of_time=True))
+
+    def begin_to_write(self, node) -> None:
+        node.tell(WorkersSaved(out_of_time=False))
+
+    def events(self, kind: type) -> list:
+        """Those of the first leader."""
+        return [event for event in self.nodes["a"].events if isinstance(event, kind)]
 
     @property
     def told(self) -> tuple[bool, bool]:
@@ -42,7 +53,6 @@ class Run(Play):
 SAVES, HAS_SAVED, AT_ONCE = (True, False), (True, True), (False, True)
 PLANNED = {
     "a node joins": ("new: join", "wait 16"),
-    "rdzv restart": ("rdzv_restart",),
     "rdzv drain": ("rdzv_drain",),
     "a straggler": ("a b: pace 1", "c: pace 3", "wait 181"),
 }
@@ -52,7 +62,7 @@ MEANWHILE = {
     "another node comes": ("a: save", "next: join"),
     "the leader dies": ("a: die",),
     "a worker crashes": ("a: lose_all_workers KeyError",),
-    "a second request": ("a: save", "rdzv_restart", "rdzv_drain"),
+    "a second request": ("a: save", "rdzv_restart 90", "rdzv_drain"),
 }
 each_restart = pytest.mark.parametrize("restart", PLANNED.values(), ids=PLANNED)
 
@@ -85,31 +95,82 @@ def test_a_fault_gives_no_notice_although_a_node_waits(fault):
     assert run.told == AT_ONCE
 
 
+@each_restart
+def test_a_soft_notice_ends_when_all_members_are_out_of_time(restart):
+    run = Run()
+    run.do(*restart, "wait 60", "a b: run_out_of_time", "wait 100", "a: begin_to_write", "c: save")
+    run.do("c: run_out_of_time", "wait 100")
+    assert run.told == SAVES
+    run.do("a: run_out_of_time")
+    assert run.told == HAS_SAVED
+
+
 @pytest.mark.parametrize(
-    ("meanwhile", "seconds"),
+    ("first", "second", "seconds"),
     [
-        ("wait 0", 50),
-        ("c: give_notice 20", 20),
-        ("rdzv_restart 20", 20),
-        ("rdzv_drain 20", 20),
-        ("rdzv_drain 55", 50),
-        ("rdzv_restart 90", 50),
+        ("rdzv_drain", "wait 0", 290),
+        ("rdzv_drain", "c: give_notice 20", 20),
+        ("rdzv_drain", "b: give_notice 90", 90),
+        ("rdzv_drain", "rdzv_restart 90", 90),
+        ("rdzv_drain", "rdzv_drain 400", 400),
+        ("rdzv_restart 60", "wait 0", 50),
+        ("rdzv_restart 60", "rdzv_drain", 50),
+        ("rdzv_restart 60", "a b c: run_out_of_time", 50),
+        ("rdzv_restart 60", "c: give_notice 20", 20),
+        ("rdzv_restart 60", "rdzv_drain 20", 20),
+        ("rdzv_restart 60", "rdzv_drain 55", 50),
+        ("rdzv_restart 60", "rdzv_restart 90", 50),
     ],
 )
-def test_the_notice_ends_with_the_earliest_deadline(meanwhile, seconds):
+def test_a_hard_notice_replaces_a_soft_one_and_is_never_put_off(first, second, seconds):
     run = Run()
-    run.do("rdzv_restart", "wait 10", meanwhile, f"wait {seconds - 1}")
+    run.do(first, "wait 10", second)
+    workers = run.nodes["a"].session.follower.workers
+    assert workers.is_notice_soft == (seconds == 290)
+    assert workers.is_notice_soft or workers.notice.deadline == pytest.approx(run.hall.now + seconds, abs=0.1)
+    run.do(f"wait {seconds - 1}")
     assert run.told == SAVES
     run.do("wait 1.1")
     assert run.told == HAS_SAVED
 
 
-@pytest.mark.parametrize("command", ["rdzv_restart", "rdzv_drain"])
-@pytest.mark.parametrize(("notice", "seconds"), [("", 60), ("0", 0), ("90", 90)])
-def test_a_command_may_set_the_time(command, notice, seconds):
+@pytest.mark.parametrize(
+    ("command", "notice"),
+    [
+        ("rdzv_restart", None),
+        ("rdzv_restart 90", (90, False)),
+        ("rdzv_drain", (60, True)),
+        ("rdzv_drain 0", None),
+        ("rdzv_drain 90", (90, False)),
+    ],
+)
+def test_a_command_may_set_the_time(command, notice):
     run = Run()
-    run.do(f"{command} {notice}")
-    assert (run.announced, run.told) == (seconds, SAVES if seconds else AT_ONCE)
+    run.do(command)
+    assert (run.announced and (run.announced.seconds, run.announced.soft)) == notice
+    assert run.told == (SAVES if notice else AT_ONCE)
+
+
+@pytest.mark.parametrize("notice", [*PLANNED.values(), ("c: give_notice 90",)], ids=[*PLANNED, "a preemption"])
+def test_rdzv_restart_ends_any_notice(notice):
+    run = Run()
+    run.do(*notice, "rdzv_restart")
+    assert run.told == HAS_SAVED
+
+
+@pytest.mark.parametrize(
+    ("lines", "cause"),
+    [
+        (("new: join", "wait 16"), "admission"),
+        (("new: join", "wait 16", "rdzv_restart"), "request"),
+        (("new: join", "wait 16", "c: give_notice 20"), "request"),
+        (("rdzv_drain",), "request"),
+    ],
+)
+def test_hooks_hear_the_cause_of_the_restart(lines, cause):
+    run = Run()
+    run.do(*lines, "a b c: save")
+    assert [event.cause for event in run.events(RoundDisturbed)] == [cause]
 
 
 @pytest.mark.parametrize(("minor", "told"), [(0, AT_ONCE), (7, SAVES)])
@@ -122,7 +183,8 @@ def test_a_node_of_an_earlier_release_joins(minor, told):
 def test_the_overview_says_what_the_job_waits_for():
     run = Run()
     run.do("new: join", "wait 16", "a c: save")
-    assert "60 s to save: waiting to join: host-new. Not saved yet: host-b." in look(run.hall.back_door).sentence
+    sentence = look(run.hall.back_door).sentence
+    assert "60 s to save, or longer while they write: waiting to join: host-new. Not saved yet: host-b." in sentence
 
 
 @pytest.mark.parametrize("restart", [["rdzv_drain"], ["c: give_notice 20"]])
@@ -132,6 +194,21 @@ def test_hooks_hear_of_a_drain_as_of_a_preemption_and_of_no_loss(restart):
     assert run.hall.register.round == 2
     told = [event for event in run.nodes["a"].events if isinstance(event, NoticeGiven | MembersLost)]
     assert [(type(event), event.hosts) for event in told] == [(NoticeGiven, ("host-c",))]
+
+
+@pytest.mark.parametrize(
+    ("lines", "faults"),
+    [
+        (["rdzv_drain"], []),
+        (["rdzv_drain 20"], []),
+        (["c: give_notice 20"], [("notice", "host-c")]),
+        (["rdzv_drain", "b: give_notice 20"], [("notice", "host-b")]),
+    ],
+)
+def test_a_drain_by_hand_is_no_fault_of_its_host(lines, faults):
+    run = Run()
+    run.do(*lines, "a b c: save")
+    assert Notes.of(run.events(NoticeGiven)).faults == faults
 
 
 def test_the_table_has_one_row_for_a_drained_host_and_names_a_spare():

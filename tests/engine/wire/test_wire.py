@@ -119,6 +119,8 @@ GOLDEN: dict[str, Register | Record | Page] = {
         unfit=Unfit.MOST,
         ledger=Ledger(hang="7c1e", streak=2, suspect="gpu-07", tried="an ECC error"),
     ),
+    "record-minor-9": replace(PLAIN, minor=9, report=Report(round=3, time_to_save=25.0, out_of_time=True)),
+    "register-minor-9": replace(ROUND, notice=Notice(seconds=25.0, reason="gpu-07 joins", soft=True, admits=True)),
     "page": Page(round_id="e07f", ranks={"4f2a": 0, "8c31": 1}),
     "page-empty": Page(round_id="e07f", ranks={}),
 }

@@ -279,7 +279,7 @@ def _note(notes: Notes, event: Event) -> None:
             known = {node_id: host for node_id, host in notes.lost.items() if host != node_id}
             notes.lost |= dict(zip(event.node_ids, event.hosts, strict=False)) | known
             notes.most_lost = max(notes.most_lost, min(event.lost, MOST_NODES))
-        case NoticeGiven():
+        case NoticeGiven() if not event.by_hand:
             notes.leavers |= dict(zip(event.node_ids, event.hosts, strict=False)) or {"": ""}
         case NodeFailed():
             notes.failed = notes.failed or event.host

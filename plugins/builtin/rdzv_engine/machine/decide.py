@@ -466,7 +466,8 @@ def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: F
     if same:
         return None
     reason, trouble = (register.reason, register.trouble) if register.restart else _why(view, standing, waiting, lost)
-    if waiting and not (register.disturbed or standing.broken) and (notice := planned_notice(view, reason)):
+    is_for_newcomers = waiting and not (register.disturbed or standing.broken)
+    if is_for_newcomers and (notice := planned_notice(view, reason, admits=True)):
         return rewritten(register, fresh.write_id, notice=notice, reason=reason)
     return rewritten(
         register,

@@ -30,8 +30,8 @@ class News(Struct, frozen=True, kw_only=True):
     closed: Closed | None = None
     outcome: str | None = None
     """How this node's job has ended; None while that is open. See ``DynamicRendezvousHandler.outcome``."""
-    has_own_notice: bool = False
-    """This node has announced that it leaves."""
+    has_soft_notice: bool = False
+    """The workers have a notice that lasts longer while they save."""
 
     @property
     def lacks_nodes(self) -> bool:

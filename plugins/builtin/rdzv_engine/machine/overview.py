@@ -175,7 +175,8 @@ def _with_nodes(view: View) -> Overview:
         if waiting:
             sentence += f" Waiting for a place: {_hosts(waiting)}."
         if register.notice is not None:
-            sentence += f" Its workers have {register.notice.seconds:.0f} s to save: {register.notice.reason}."
+            more = ", or longer while they write" if register.notice.soft else ""
+            sentence += f" Its workers have {register.notice.seconds:.0f} s to save{more}: {register.notice.reason}."
             if unsaved := [r for r in standing.inside if not (r.done or r.report_on(register.round).saved)]:
                 sentence += f" Not saved yet: {_hosts(unsaved)}."
         return Overview(state="running", sentence=sentence, nodes=nodes)

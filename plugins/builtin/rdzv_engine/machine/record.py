@@ -25,7 +25,7 @@ ORIGIN_ATTRIBUTE = "rdzv-origin"
 ONCE_ATTRIBUTE = "rdzv-once"
 """A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
 
-MINOR = 8
+MINOR = 9
 """The minor version of the stored format that this code knows. ``docs/internals/wire.md`` says what each one adds."""
 
 

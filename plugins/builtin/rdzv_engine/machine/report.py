@@ -122,6 +122,10 @@ class Notice:
     seconds: float
     """The time that they have. Each node counts it from when it reads this."""
     reason: str
+    soft: bool = False
+    """Nothing forces the restart, so workers that are still saving get more time. Otherwise the notice is *hard*."""
+    admits: bool = False
+    """The restart is for a new node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,6 +173,8 @@ class Report:
     """Why a hook keeps it from joining the next round."""
     time_to_save: float = 0.0
     """Its workers ask for notices, and get so many seconds before a planned restart."""
+    out_of_time: bool = False
+    """The time of a soft notice is over on this node, and none of its workers is saving."""
 
     @property
     def still_seconds(self) -> float:

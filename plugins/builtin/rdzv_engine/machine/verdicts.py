@@ -44,6 +44,9 @@ FIRST_PAUSE, LONGEST_PAUSE = 2, 60
 OUTAGE, OUTAGE_STREAK = 120.0, 8
 """The default limit outlasts a fault of so many seconds. The pauses between so many failures add up to that."""
 
+LONGEST_SOFT_NOTICE = 300.0
+"""Seconds after which a soft notice ends although workers are still saving, unless it has promised them more."""
+
 RECOVERY = 30.0
 """Seconds for the last hosts to pass their checks, when a fault of most hosts has ended for the others."""
 
@@ -69,10 +72,20 @@ def has_time_to_save(view: View, standing: Standing) -> bool:
     return register.notice is not None or any(r.report_on(register.round).notice for r in standing.inside if not r.done)
 
 
-def planned_notice(view: View, reason: str) -> Notice | None:
-    """The notice that begins a restart which no fault forces. None if no worker would save: it then begins at once."""
+def planned_notice(view: View, reason: str, *, admits: bool = False) -> Notice | None:
+    """The soft notice that begins a restart which no fault forces. None if no worker would save."""
     seconds = max((record.report.time_to_save for record in view.reporting if not record.done), default=0.0)
-    return Notice(seconds=seconds, reason=reason) if seconds and common_minor(view.records) >= 1 else None
+    if not seconds or common_minor(view.records) < 1:
+        return None
+    return Notice(seconds=seconds, reason=reason, soft=True, admits=admits)
+
+
+def is_replaced_by_hard_notice(running: Notice | None, seconds: float) -> bool:
+    """Whether a hard notice of so many seconds takes the place of the running one.
+
+    A soft notice always gives way, because it has no fixed end. A hard deadline is never put off.
+    """
+    return running is None or running.soft or seconds < running.seconds
 
 
 def intervention(view: View, standing: Standing, policy: Policy) -> Intervention | None:
@@ -91,7 +104,7 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
         )
     for record in working:
         notice = record.report_on(register.round).notice
-        if notice and (register.notice is None or notice.seconds < register.notice.seconds):
+        if notice and is_replaced_by_hard_notice(register.notice, notice.seconds):
             reason = f"{record.addr} leaves: {notice.reason}"
             if common_minor(view.records) < 1:
                 return Intervention(register=_restarted(register, members, reason))
@@ -116,7 +129,16 @@ def _end_notice(register: Register, notice: Notice, view: View, standing: Standi
     reason = "; ".join([notice.reason, *([describe_loss(view, standing)] if lost else []), how])
     restarted = _restarted(register, standing.inside, reason)
     restarted = replace(restarted, lost=lost, planned=restarted.planned and not standing.broken)
-    return Intervention(register=restarted, delay=notice.seconds if unsaved else 0.0, about="notice")
+
+    if not unsaved:
+        return Intervention(register=restarted)
+    if not notice.soft:
+        return Intervention(register=restarted, delay=notice.seconds, about="hard notice")
+
+    # Only a member can see whether its workers are still saving, so each counts the time of a soft notice itself.
+    if all(report.out_of_time for report in reports):
+        return Intervention(register=restarted)
+    return Intervention(register=restarted, delay=max(notice.seconds, LONGEST_SOFT_NOTICE), about="soft notice")
 
 
 def _drain_slowest(register: Register, view: View, standing: Standing, policy: Policy) -> Intervention | None:

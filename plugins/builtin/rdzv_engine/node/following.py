@@ -513,6 +513,7 @@ class Follower:
                 outlook=register.outlook,
                 unfit=register.unfit,
                 outcome=self.news.outcome,
+                has_soft_notice=self.workers.is_notice_soft,
             )
         self._answer_rollcall()
         self._reporter.note(answer.why)

@@ -40,6 +40,8 @@ class MemberEvents:
             self._loss_untold, is_news = "", True
         if is_news:
             kind = register.restart_kind
+            if kind is Restart.REQUEST and register.notice is not None and register.notice.admits:
+                kind = Restart.ADMISSION  # the leader ends each notice with a request
             self._reporter.tell(
                 RoundDisturbed,
                 round=register.round,

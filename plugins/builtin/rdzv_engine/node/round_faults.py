@@ -5,7 +5,7 @@ from __future__ import annotations
 from rdzv_core.events import MembersLost, NodeFailed, NodesWaiting, NoticeGiven, RoundStalled
 from rdzv_engine.machine.bad_nodes import cause_of_end
 from rdzv_engine.machine.causes import failure_cause, stall_cause
-from rdzv_engine.machine.register import Register, Restart
+from rdzv_engine.machine.register import DrainKind, Register, Restart
 from rdzv_engine.machine.report import Evidence
 from rdzv_engine.machine.rules import Policy
 from rdzv_engine.machine.standing import View
@@ -23,6 +23,8 @@ class RoundFaults:
         """The ids of the members that were reported as lost, or as leaving."""
         self._leavers: dict[str, str] = {}
         """The reasons of the other members that have given notice, by id."""
+        self._drained_by_hand: set[str] = set()
+        """The ids of those among them that a person has drained."""
         self._has_told_notice = False
         self._crash: tuple[str, str] | None = None
         """Host and reason of an error of the workers' own. Their node may be lost before the round is over."""
@@ -46,8 +48,7 @@ class RoundFaults:
                 if notice := record.report.notice:
                     self._leavers[record.node_id] = f"{record.addr} leaves: {notice.reason}"
         if register.notice is not None:
-            drained = (r.node_id for r in view.live_members if register.drain_reason(r.node_id, r.addr))
-            self._leavers |= dict.fromkeys(drained, register.notice.reason)
+            self._note_drained(register, register.notice.reason, view)
             if register.disturbed or not self._has_told_notice:  # all nodes may give notice, one after the other
                 self._tell_leavers(view)
 
@@ -87,12 +88,33 @@ class RoundFaults:
         drained = sum(bool(register.drain_reason(r.node_id, r.addr)) for r in view.records) if register.drained else 0
         self._seen_at, self._is_short = now, len(view.records) - drained < register.rules.min_nodes
 
+    def _note_drained(self, register: Register, reason: str, view: View) -> None:
+        for record in view.live_members:
+            exclusion = register.drain_reason(record.node_id, record.addr)
+            if exclusion is None:
+                continue
+            self._leavers[record.node_id] = reason
+            if exclusion.kind is DrainKind.REQUEST:
+                self._drained_by_hand.add(record.node_id)
+
     def _tell_leavers(self, view: View) -> None:
-        if new := tuple(name for name in self._leavers if name not in self._told):
-            self._told.update(new)
-            self._has_told_notice = True
-            hosts = view.hosts_of(new)
-            self._tell(NoticeGiven, round=self.number, reason=self._leavers[new[0]], node_ids=new, hosts=hosts)
+        new = [name for name in self._leavers if name not in self._told]
+        self._tell_notice([name for name in new if name not in self._drained_by_hand], view, by_hand=False)
+        self._tell_notice([name for name in new if name in self._drained_by_hand], view, by_hand=True)
+
+    def _tell_notice(self, names: list[str], view: View, *, by_hand: bool) -> None:
+        if not names:
+            return
+        self._told.update(names)
+        self._has_told_notice = True
+        self._tell(
+            NoticeGiven,
+            round=self.number,
+            reason=self._leavers[names[0]],
+            node_ids=tuple(names),
+            hosts=view.hosts_of(names),
+            by_hand=by_hand,
+        )
 
     def _tell_lost(self, register: Register, view: View, gone: tuple[str, ...], unnamed: int = 0) -> None:
         """Members that have given notice, or are drained, were to leave."""

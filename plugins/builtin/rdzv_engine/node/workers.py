@@ -60,6 +60,8 @@ class Workers:
         self._reporter = reporter
         self.notice: Deadline | None = None
         """The round restarts soon, so the workers should save their work."""
+        self.is_notice_soft = False
+        """That notice lasts longer while workers save."""
         self.own_notice: Deadline | None = None
         """This node leaves the run."""
         self._began = 0.0
@@ -77,7 +79,9 @@ class Workers:
 
     def end(self, stage: Stage) -> Stage:
         """This node goes to the barrier. Returns ``stage`` with the final report."""
-        report, self._unwritten, self.notice = self._unwritten, None, None
+        self.notice = None
+        self.is_notice_soft = False
+        report, self._unwritten = self._unwritten, None
         return stage if report is None else stage.reports(report)
 
     def report(self, stage: Stage, news: WorkerNews | Notice, *, restart: Restart | None) -> Stage:
@@ -98,12 +102,17 @@ class Workers:
         return stage if can_wait else stage.reports(report)
 
     def read_notice(self, register: Register | None) -> None:
-        """Take the notice from the register of this node's round. A second one may shorten the time."""
+        """Take the notice from the register of this node's round.
+
+        A second one may shorten the time. A hard one replaces a soft one, even if it ends later.
+        """
         if register is None or (notice := register.notice) is None:
             return
         deadline = self._clock.monotonic() + notice.seconds
-        if self.notice is None or deadline < self.notice.deadline:
+        becomes_hard = self.is_notice_soft and not notice.soft
+        if self.notice is None or becomes_hard or deadline < self.notice.deadline:
             self.notice = Deadline(notice.reason, deadline)
+            self.is_notice_soft = notice.soft
             self._reporter.tell(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
 
 
@@ -132,6 +141,8 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
             return replace(report, standstill=standstill and _storable_standstill(standstill))
         case WorkersPaced(seconds):
             return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
+        case WorkersSaved(out_of_time=bool(out_of_time)):
+            return replace(report, out_of_time=out_of_time)
         case WorkersSaved(seconds):
             return replace(report, time_to_save=min(seconds, 1e9)) if seconds else replace(report, saved=True)
         case CheckFailed(reason):

@@ -410,7 +410,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     def news(self) -> News:
         """A snapshot of the cached state of this node's round. For rdzv-core's own launcher."""
         news = self._session.follower.news
-        return news if self._own_notice is None else structs.replace(news, has_own_notice=True)
+        return news if self._own_notice is None else structs.replace(news, has_soft_notice=False)
 
     @gained("advanced")
     def report_end(self, step: int | None, failure: str = "", *, advanced: bool = False) -> None:
@@ -469,7 +469,10 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     @property
     def notice(self) -> Deadline | None:
         """Why the round restarts soon, and by which ``time.monotonic()``; None if no node has given notice."""
-        return _earlier(self._session.follower.workers.notice, self._own_notice)
+        workers = self._session.follower.workers
+        if self._own_notice is not None and workers.is_notice_soft:
+            return self._own_notice  # it is hard, and replaces the soft one before the leader has done so
+        return _earlier(workers.notice, self._own_notice)
 
     @property
     def round_is_current(self) -> bool:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import pickle
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from types import TracebackType
+from typing import Any
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
@@ -29,6 +31,12 @@ logger = logging.getLogger("rdzv_core.torchrun")
 
 _LAST_LINE = "rdzv_last_line"
 """The attribute of an exception that ends a failed job."""
+
+_UNPICKLE = "loads(create_both)(args) if __import__('sys').modules.get('rdzv_core') else torchs_class(*args)"
+"""How a pickled error comes back: with both classes in a process that uses rdzv-core, and as torch's in any other.
+
+It is text, because a pickle can name only functions that the loading process has.
+"""
 
 
 def as_torch_error(error: RendezvousError, *, is_failure: bool = False) -> Exception:
@@ -52,8 +60,18 @@ def _create(kinds: tuple[type[RendezvousError], ...], args: tuple[object, ...]) 
 def _with_torchs(kinds: tuple[type[RendezvousError], ...]) -> type[Exception]:
     """Return a subclass of these classes and of torch's. Python prints it as torch's."""
     name = next(kind.__name__ for kind in kinds[0].__mro__ if hasattr(torch_api, kind.__name__))
-    members = {"__module__": torch_api.__name__, "__reduce__": lambda self: (_create, (kinds, self.args), vars(self))}
-    return type(name, (*kinds, getattr(torch_api, name)), members)
+    torchs_class = getattr(torch_api, name)
+
+    def reduce(error: Exception) -> tuple[Any, ...]:
+        names = {
+            "loads": pickle.loads,
+            "create_both": pickle.dumps(partial(_create, kinds)),
+            "torchs_class": torchs_class,
+            "args": error.args,
+        }
+        return eval, (_UNPICKLE, names), vars(error)
+
+    return type(name, (*kinds, torchs_class), {"__module__": torch_api.__name__, "__reduce__": reduce})
 
 
 @contextmanager

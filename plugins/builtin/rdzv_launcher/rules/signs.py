@@ -35,7 +35,8 @@ SAVE = Proof(("saving",), ("paused_until", "step_paused_until"))
 class Signs(Struct, frozen=True, kw_only=True):
     """When a worker last did each thing, on the host's monotonic clock; and what it has said.
 
-    The signs of work are only looked for while it does not move, and ``saving`` only while it ends.
+    The signs of work are only looked for while it does not move, and ``saving`` only while it ends
+    or has a soft notice.
     """
 
     stepped: float = NEVER
@@ -131,6 +132,21 @@ class Signs(Struct, frozen=True, kw_only=True):
     def quiet_since(self, proof: Proof) -> float:
         """Return the later of the two."""
         return max(self.last(proof), self.pause_end(proof))
+
+
+def last_saving(workers: Iterable[Signs], now: float, *, have_hung: bool = False) -> float:
+    """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced.
+
+    Our callbacks announce pauses just in case. These do not count for a worker that hangs, or only waits.
+    """
+    last = NEVER
+    for signs in workers:
+        is_stuck = have_hung or signs.is_blocked
+        pause_end = signs.paused_until if is_stuck else signs.pause_end(SAVE)
+        if signs.is_at_work and now < pause_end:
+            return now
+        last = max(last, signs.last(SAVE))
+    return last
 
 
 def furthest_step(workers: Iterable[Signs]) -> int | None:

@@ -80,10 +80,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     """A worker lives."""
     has_processes: bool = True
     """A process lives that this launcher can stop: a worker, or what a worker has left behind."""
-    has_orphans: bool = False
-    """A worker has ended, and a process of its session lives."""
+    orphaned_at: float = -math.inf
+    """When the last worker ended that has left an *orphan*: a process of its session that still lives."""
     wrote_at: float = -math.inf
     """When a worker that still lives last saved, or was in a pause that it has announced."""
+    orphans_wrote_at: float = -math.inf
     has_error: bool = False
     """A worker has recorded an exception."""
     died_of_sigterm: bool = False
@@ -96,7 +97,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     are_unaware: bool = False
     """The workers have last asked for a notice before this one came, as at the end of their training loop."""
     notice_ends_at: float = math.inf
-    """When the time to save is over."""
+    """When the time to save is over. A soft notice goes on while the workers of any node save."""
     sigterm_at: float | None = None
     """When this launcher got the SIGTERM that it outlives, with ``leave_notice``."""
     store_error: RendezvousError | None = None
@@ -228,9 +229,8 @@ def _judge(state: State, facts: Facts, limits: Limits) -> Step:
         is_final = is_charged and facts.restarts_left <= 0
         failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
         return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    # A script may learn of its node's preemption from the cloud, and exit before it sees our notice.
-    is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
-    is_undisturbed = facts.are_unaware and not is_preempted
+    # A node may join during the final export. The job succeeds only if the workers of all nodes are unaware of that.
+    is_undisturbed = facts.news.has_soft_notice and facts.are_unaware and not facts.died_of_sigterm
     has_finished = facts.has_ranks and (is_undisturbed or not is_leaving)
     work = Work.FINISHED if has_finished else Work.GAVE_UP
     return replace(state, work=work, patient_since=None), ReportEnd(work=work)
@@ -264,6 +264,9 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
         return state, _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
     assert state.ended_at is not None
     leave_at = math.inf if limits.finish_timeout is None else state.ended_at + limits.finish_timeout
+    if _is_in_notice(facts, limits):
+        # Other members may have given up at the notice. The next round then needs this node.
+        leave_at = max(leave_at, _notice_limit(facts) if news.restart is None else math.inf)
     if now < leave_at:
         return state, Wait(until=min(rejoin_at, notice_ends, leave_at))
     if facts.hosts_store and not news.is_over:
@@ -285,13 +288,22 @@ def _is_in_notice(facts: Facts, limits: Limits) -> bool:
     return facts.has_notice and facts.news.outcome is None and limits.can_restart
 
 
+def _notice_limit(facts: Facts) -> float:
+    """Return when this launcher no longer waits for the leader to end the notice."""
+    if facts.news.has_soft_notice:
+        return facts.notice_ends_at + LONGEST_SAVE  # only the leader knows whether other nodes are still saving
+    return facts.notice_ends_at + LEADER_SECONDS
+
+
 def _let_save(state: State, facts: Facts) -> Step:
     """Stay in the round, also without workers: others may be saving, and may need this node's store for that."""
     if state.work is Work.FAILED and not facts.has_workers and not state.has_reported_stop:
         return replace(state, has_reported_stop=True), ReportStop()
     if facts.now >= facts.notice_ends_at:
         why = f"The time to save is over. The workers are stopped within {LEADER_SECONDS:g} s."
-        return state, Wait(until=facts.notice_ends_at + LEADER_SECONDS, why=why)
+        if facts.news.has_soft_notice:
+            why = f"The time to save is over, but workers that write or have announced a pause get {LONGEST_SAVE:g} s."
+        return state, Wait(until=_notice_limit(facts), why=why)
     if state.work is Work.RUNNING:
         return state, GoOn()
     why = "A worker has failed during a notice. The others run until they have saved, or until the notice is over."
@@ -305,7 +317,7 @@ def _must_stop(state: State, facts: Facts, limits: Limits) -> bool:
     if facts.news.waiting or facts.store_error is not None or not facts.has_ranks:
         return True
     if _is_in_notice(facts, limits):
-        return facts.now >= facts.notice_ends_at + LEADER_SECONDS
+        return facts.now >= _notice_limit(facts)
     return state.work is not Work.RUNNING
 
 
@@ -341,14 +353,24 @@ def _let_exit(since: float, facts: Facts, limits: Limits, *, is_ending: bool) ->
     """No round waits for the workers, so give them time to complete a save, or to print their error."""
     if not facts.has_workers and not facts.has_processes:
         return Wait(until=since)
-    may_end = facts.has_workers or facts.has_orphans  # a function that has returned stays until it is stopped
-    idle = limits.exit_timeout if may_end else min(limits.exit_timeout, limits.kill_timeout)
-    until = min(max(since, facts.wrote_at) + idle, since + max(LONGEST_SAVE, idle))
+
+    # A function that has returned is no worker any more. Its process stays until it is stopped.
+    short_gap = min(limits.exit_timeout, limits.kill_timeout)
+    until = max(since, facts.wrote_at) + (limits.exit_timeout if facts.has_workers else short_gap)
+
+    # An orphan may be a monitor that writes a line now and then. So its time begins anew only with steady writes.
+    has_orphans = facts.orphaned_at > -math.inf
+    if has_orphans:
+        until = max(until, max(since, facts.orphaned_at) + limits.exit_timeout, facts.orphans_wrote_at + short_gap)
+
     situation = "No next round is expected" if is_ending else "Too few nodes are here for the next round"
-    who = "the workers" if facts.has_workers else "the children of the workers"
-    why = f"{situation}, so {who} get {idle:g} s to end by themselves (exit_timeout), and longer while they write."
-    is_news = facts.has_workers or (may_end and facts.now >= since + limits.kill_timeout)  # most orphans end at once
-    return Wait(until=until, why=why if is_news else "")
+    grace = f"{limits.exit_timeout:g} s to end by themselves (exit_timeout)"
+    why = ""
+    if facts.has_workers:
+        why = f"{situation}, so the workers get {grace}, and longer while they write."
+    elif has_orphans and facts.now >= since + limits.kill_timeout:  # most orphans end at once
+        why = f"{situation}, so the children of the workers get {grace}, and longer while they write steadily."
+    return Wait(until=min(until, since + max(LONGEST_SAVE, limits.exit_timeout)), why=why)
 
 
 def _terminate(state: State, facts: Facts, kill_timeout: float) -> Step:
@@ -358,7 +380,7 @@ def _terminate(state: State, facts: Facts, kill_timeout: float) -> Step:
 def _escalate(state: State, facts: Facts, limits: Limits) -> Step:
     """Processes have outlived SIGTERM so far."""
     assert state.terminated_at is not None
-    was_saving = facts.wrote_at >= state.terminated_at - state.kill_timeout
+    was_saving = max(facts.wrote_at, facts.orphans_wrote_at) >= state.terminated_at - state.kill_timeout
     if state.killed_at is not None:
         if facts.now < (until := state.killed_at + UNKILLABLE_SECONDS):
             return state, Wait(until=until)

@@ -144,16 +144,21 @@ class Monitor:
         return now >= self._changed_at + CALM_SECONDS
 
     def _look(self, this: Round, now: float, *, closely: bool = False) -> Scene:
-        connections, notice = Connections(), self._handler.notice
+        connections = Connections()
+        news = self._handler.news  # first: a hard notice may replace a soft one meanwhile
+        notice = self._handler.notice
         for sampler in self.samplers.values():
             sampler.look(now, connections, closely=closely)
+            if news.has_soft_notice:
+                sampler.watch_saves(now, connections)
         return Scene(
             now=now,
             workers={rank: sampler.signs for rank, sampler in self.samplers.items()},
             round=this,
             timers_reset=self._timers_reset,
             notice=notice and Notice(notice.reason, notice.deadline),
-            restart=self._handler.news.restart,
+            has_soft_notice=news.has_soft_notice,
+            restart=news.restart,
             resume_warning=self.memory.read_warning(),
         )
 

@@ -87,6 +87,12 @@ class WorkerSampler:
         """Whether the worker has failed although it lives, as of the last :meth:`look_for_error`."""
         return hangs_at_exit(self.signs, now, self._exit_timeout)
 
+    def watch_saves(self, now: float, connections: Connections) -> None:
+        """Find the processes of a worker that runs, and look whether they save."""
+        if not self.signs.has_exited and self._saves.is_due(now):
+            self.family.look()
+            self.look_for_save(now, connections)
+
     def look_for_save(self, now: float, connections: Connections) -> None:
         """Look whether the processes save that the family has found last."""
         if now > self._looked_for_save_at + 2 * LONGEST_INTERVAL:

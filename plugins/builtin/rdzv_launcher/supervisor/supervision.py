@@ -169,8 +169,9 @@ class Supervision:
             work=workers.work,
             has_workers=workers.has_workers,
             has_processes=workers.has_processes,
-            has_orphans=workers.has_orphans,
+            orphaned_at=workers.orphaned_at,
             wrote_at=workers.wrote_at(now, have_hung=news.restart is Restart.STALL),
+            orphans_wrote_at=workers.orphans_wrote_at(now),
             has_error=workers.failure() is not None,
             died_of_sigterm=workers.died_of_sigterm,
         )

@@ -6,7 +6,6 @@ A worker is its whole session. Its DataLoader's processes keep the memory of its
 from __future__ import annotations
 
 import logging
-import math
 import os
 import signal
 import time
@@ -27,7 +26,7 @@ from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.orphans import Orphans, may_have_zombie
 from rdzv_launcher.proc.traffic import Connections
 from rdzv_launcher.rules.exits import may_hang_at_exit
-from rdzv_launcher.rules.signs import NEVER, SAVE
+from rdzv_launcher.rules.signs import NEVER, Signs, last_saving
 from rdzv_launcher.rules.supervise import Work
 from rdzv_launcher.sampling.sampler import ERROR_INTERVAL, WorkerSampler
 from rdzv_launcher.supervisor.stderr import Stderr
@@ -285,20 +284,24 @@ class WorkerProcesses:
         return any(worker.family.attached for worker in self._workers)
 
     @property
-    def has_orphans(self) -> bool:
-        """Whether one of these has outlived its worker."""
-        return any(worker.status is not None and worker.family.attached for worker in self._workers)
+    def orphaned_at(self) -> float:
+        """When the last worker ended that has left one of these behind."""
+        return max((signs.ended for signs in self._orphaned), default=NEVER)
 
     def wrote_at(self, now: float, *, have_hung: bool = False) -> float:
-        """Return when a worker that lives last saved; ``now`` if one is in a pause that it has announced.
+        """Return when a worker that lives, or a child of it, last saved. See :func:`last_saving`."""
+        living = [worker for worker in self._workers if worker.status is None and worker.family.attached]
+        return last_saving((worker.sampler.signs for worker in living), now, have_hung=have_hung)
 
-        Our callbacks announce pauses just in case. These do not count for a worker that hangs, or only waits.
-        """
-        living = [worker.sampler.signs for worker in self._workers if worker.family.attached]
-        ends = (s.paused_until if have_hung or s.is_blocked else s.pause_end(SAVE) for s in living if s.is_at_work)
-        if any(now < end for end in ends):
-            return now
-        return max((signs.last(SAVE) for signs in living), default=-math.inf)
+    def orphans_wrote_at(self, now: float) -> float:
+        """Return when a process last saved that has outlived its worker."""
+        return last_saving(self._orphaned, now)
+
+    @property
+    def _orphaned(self) -> list[Signs]:
+        """The signs of the workers that have ended, and have left processes behind."""
+        ended = (worker for worker in self._workers if worker.status is not None)
+        return [worker.sampler.signs for worker in ended if worker.family.attached]
 
     def terminate(self) -> None:
         """Send SIGTERM to all processes. From now on, the end of a worker is no failure."""
@@ -355,7 +358,7 @@ class WorkerProcesses:
             self.look_at_processes(now)
             left = [worker for worker in left if worker.family.attached]
             has_program = any(pid in family.living for family, pid in programs)
-            needed_at = now if has_program else max(needed_at, self.wrote_at(now))
+            needed_at = now if has_program else max(needed_at, self.wrote_at(now), self.orphans_wrote_at(now))
             time.sleep(0.02 if left else 0)
         if left and (ranks := self.kill()):
             logger.warning(

@@ -37,6 +37,8 @@ class Scene(Struct, frozen=True, kw_only=True):
     timers_reset: float = NEVER
     """The time until then does not count against a worker: the job was suspended, or had a notice."""
     notice: Notice | None = None
+    has_soft_notice: bool = False
+    """The notice lasts longer while workers save."""
     restart: Restart | None = None
     resume_warning: ResumeWarning | None = None
 

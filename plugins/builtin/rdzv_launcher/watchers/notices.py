@@ -6,38 +6,66 @@ from collections.abc import Iterator
 from logging import INFO
 
 from rdzv_engine.for_launcher import WorkersSaved
-from rdzv_launcher.rules.signs import NEVER
+from rdzv_launcher.rules.signs import NEVER, last_saving
 from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
+from rdzv_launcher.worker.board import Notice
 
 EARLY_SAVE_SECONDS = 1.0
 """A worker that hears of a notice from other workers may have saved so long before its own launcher knows of it."""
 
 
 class Notices(Watcher):
-    """Have the workers saved?"""
+    """Have the workers saved, or are they still saving?"""
 
-    _has_begun = _has_saved = _would_save = False
+    _has_begun = _has_saved = _would_save = _is_out_of_time = False
     _saves_count_from = 0.0
+    _saving_at = NEVER
+    """When a worker last wrote, or was in a pause, during a soft notice."""
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
-        self._has_saved, self._would_save, self._saves_count_from = False, False, 0.0
+        self._has_saved = self._would_save = self._is_out_of_time = False
+        self._saves_count_from = 0.0
+        self._saving_at = NEVER
         if (seconds := self.options["leave_notice"]) and not self._has_begun:
             self._has_begun = True
             yield Say(INFO, f"From now on, SIGTERM gives the workers {seconds:g} s to save their work.")
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
-        if scene.notice is None:
-            self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
         seconds = self.options["leave_notice"]
         if seconds and not self._would_save and any(signs.asks_for_notices for signs in scene.workers.values()):
             self._would_save = True
             yield WorkersSaved(would_within=seconds)
-        if scene.notice is None or self._has_saved:
+
+        if scene.notice is None:
+            self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
             return
-        yield scene.notice
+        if not self._has_saved:
+            yield scene.notice
+            yield from self._tell_saved(scene)
+        if scene.has_soft_notice:
+            yield from self._tell_out_of_time(scene, scene.notice)
+
+    def _tell_saved(self, scene: Scene) -> Iterator[Action]:
+        if all(signs.has_exited for signs in scene.workers.values()):
+            return  # they may have finished the job, so the supervisor reports on them
         may_save = [signs for signs in scene.workers.values() if not signs.has_exited and signs.raised == NEVER]
         if all(signs.saved > self._saves_count_from for signs in may_save):
             self._has_saved = True
             if may_save:
                 yield Say(INFO, "The workers of this node have saved their work.")
             yield WorkersSaved()
+
+    def _tell_out_of_time(self, scene: Scene, notice: Notice) -> Iterator[Action]:
+        """The leader ends a soft notice when all members are out of time. A worker that begins to save takes it back.
+
+        This goes on after the workers have saved: those of another node may have waited for their turn.
+        """
+        living = [signs for signs in scene.workers.values() if not signs.has_exited]
+        self._saving_at = max(self._saving_at, last_saving(living, scene.now))
+
+        # A save may compute between its writes. And after a pause, the workers need the time of a notice to save.
+        longest_gap = max(self.options["exit_timeout"], self.options["leave_notice"])
+        is_out_of_time = scene.now >= notice.deadline and scene.now > self._saving_at + longest_gap
+        if is_out_of_time != self._is_out_of_time:
+            self._is_out_of_time = is_out_of_time
+            yield WorkersSaved(out_of_time=is_out_of_time)

@@ -32,8 +32,9 @@ __all__ = ["Notice", "notice", "progress", "saved"]
 _SPREAD_SECONDS = 10.0
 """Seconds within which all launchers pass a notice on."""
 
-_STOP_SECONDS = 30.0
-"""Seconds after the deadline of a notice by which a living launcher has stopped its workers."""
+_STOP_SECONDS = 330.0
+"""Seconds after the deadline of a notice by which a living launcher has stopped its workers. Before a planned
+restart, other workers may save for five more minutes."""
 
 
 def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) -> None:

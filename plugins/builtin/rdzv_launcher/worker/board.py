@@ -59,7 +59,7 @@ class Notice(NamedTuple):
 
     reason: str
     deadline: float
-    """When the workers are stopped at the latest, as ``time.monotonic()``."""
+    """When the time to save is over, as ``time.monotonic()``. A planned restart waits for a save that is running."""
 
     @property
     def seconds_left(self) -> float:

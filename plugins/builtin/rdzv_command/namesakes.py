@@ -1,0 +1,51 @@
+"""With ``RDZV_OVERRIDE``, a job whose id is taken runs as ``ID@...``. A user who types ``ID`` may mean that job."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+
+from rdzv_core.backend import CoordinationBackend
+from rdzv_core.errors import RendezvousError, visible
+from rdzv_core.runs import Overview, look, open_run, read_namesakes
+
+
+def look_with_namesakes(backend: CoordinationBackend) -> tuple[Overview, list[str]]:
+    """Look at a run, and also return the ids of its namesakes. Its sentence names them."""
+    history = cache(backend.history)
+    seen = look(backend, history=history)
+    namesakes = read_namesakes(if_readable(history))
+    if namesakes:
+        seen = replace(seen, sentence=f"{seen.sentence} {name_namesakes(namesakes)}")
+    return seen, namesakes
+
+
+def name_namesakes(namesakes: Iterable[str]) -> str:
+    """Return the sentence that names these runs."""
+    return f"Other jobs with this id are these runs: {visible(', '.join(sorted(namesakes)))}."
+
+
+def find_successors(given: Namespace, seen: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
+    """If the run is lost, return its namesakes that have live nodes, by their full id.
+
+    A killed job looks suspended, so it keeps its id. Its next submission then becomes such a namesake.
+    """
+    if seen.state != "lost":
+        return {}
+    successors = {}
+    for run in namesakes:
+        with open_run(given.endpoint, run, given.backend) as handler:
+            namesake = look(handler.backend)
+        if namesake.alive:
+            successors[run] = namesake
+    return successors
+
+
+def if_readable(history: Callable[[], tuple[bytes, ...]]) -> tuple[bytes, ...]:
+    """Return the entries of a history; none if it cannot be read. The present is worth showing without the past."""
+    with suppress(RendezvousError):
+        return history()
+    return ()
