@@ -15,6 +15,7 @@ from rdzv_core.events import (
     LeaderGaveWay,
     MembersLost,
     NodeFailed,
+    NoticeReceived,
     RoundDisturbed,
     RoundPaused,
     RoundStalled,
@@ -70,6 +71,7 @@ class Verdicts:
         """The workers that were at work when a member lost its store."""
         self._failed_at = self._paused_for = 0.0
         self._paused_rounds: set[int] = set()
+        self._rounds_with_notice: set[int] = set()
         self._shares_fault = False
         """Most members fail their checks."""
 
@@ -131,6 +133,10 @@ class Verdicts:
                 node = world.by_id[dead]
                 if node.alive and not node.unwell and node.unwell_at < world.agenda.now - MISSED_WITHIN:
                     raise Broken("fair", f"{event.node_id} takes {node} for silent; it reaches the store")
+            case NoticeReceived(round=number), _:
+                self._rounds_with_notice.add(number)
+            case RoundStalled(round=number, host=""), _ if number in self._rounds_with_notice:
+                pass  # nobody is blamed after a notice (rule 18)
             case (RoundStalled(host=host) | NodeFailed(host=host), HangWorkers(node=place) | BadHost(node=place)):
                 self._blamed(host, place)
             case NodeFailed(), Bug():
