@@ -37,7 +37,7 @@ unexport PIP_USER PIP_TARGET PIP_PREFIX
 .DEFAULT_GOAL := usual
 .PHONY: usual help accept venv demo lint check test test-all test-hosts test-torch test-trainers steady simulate test-exhaustive fuzz \
 	test-lowest test-compat test-hiredis test-cluster test-gpu test-nccl chaos verdicts bench servers conda trainers docs dist clean test-slow \
-	test-newest test-release test-before-release programs hang-libraries simulate-meanwhile FORCE
+	test-newest test-oldest-trainers test-release test-before-release programs hang-libraries simulate-meanwhile FORCE
 
 list_targets = awk -F ':.*\#\# ' '/^($(1)):.*\#\# / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
@@ -154,10 +154,18 @@ hang-libraries: programs ## Not in CI: also install wandb and torchdata into bui
 		$(RUN) -m pip install -q --no-deps --target build/hangs -r requirements/hangs.txt && \
 		cp requirements/hangs.txt build/hangs/; }
 
-test-trainers: trainers ## All jobs with these and with TorchX; CI has a part of them
+# On CPUs, Transformers 4 cannot load an optimizer on several workers. So its recipe is left out.
+test-oldest-trainers: trainers ## The callbacks with the oldest trainers that we support; part of `make test-trainers`
+	@cmp -s requirements/trainers-oldest.txt build/trainers-oldest/trainers-oldest.txt || { rm -rf build/trainers-oldest && \
+		$(RUN) -m pip install -q --no-deps --target build/trainers-oldest -r requirements/trainers-oldest.txt && \
+		cp requirements/trainers-oldest.txt build/trainers-oldest/; }
+	RDZV_TEST_TRAINERS=trainers-oldest $(PYTEST) $(SPREAD) -m 'not before_release and not exhaustive' \
+		tests/launcher/worker/test_phases.py tests/jobs/test_recipes.py -k 'phases or with_lightning' $(ARGS)
+
+test-trainers: trainers programs test-oldest-trainers ## All jobs with these and with TorchX; CI has a part of them
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \
 		$(shell grep -o 'torchx==.*' requirements/trainers.txt)
-	$(PYTEST) $(SPREAD) tests/launcher/worker/test_resumes.py plugins/rdzv_drill/tests/test_recipes.py \
+	$(PYTEST) $(SPREAD) tests/launcher/worker plugins/rdzv_drill/tests/test_recipes.py \
 		$(patsubst %,tests/jobs/test_%.py,trainers launchers resuming recipes) $(ARGS)
 
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed

@@ -269,7 +269,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         "leave_notice",
         0.0,
         "How long the workers of all nodes get to save a checkpoint when this node receives SIGTERM, and before "
-        "a planned restart. Only the latter waits for a longer save. 0: they are stopped immediately.",
+        "a planned restart. Only a planned restart waits for a longer save. 0: they are stopped immediately.",
         or_zero=True,
         needs_launcher=True,
     ),

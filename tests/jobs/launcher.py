@@ -26,7 +26,7 @@ import psutil
 from tests.jobs.fork_server import Fork, ForkServer, begin_like_a_command
 
 WORKERS = Path(__file__).parent / "workers"
-TRAINERS = Path(__file__).parents[2] / "build" / "trainers"
+TRAINERS = Path(__file__).parents[2] / "build" / os.environ.get("RDZV_TEST_TRAINERS", "trainers")
 """Where `make trainers` installs Lightning and Transformers."""
 
 MARK = "RDZV_TEST_JOB"

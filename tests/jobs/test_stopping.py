@@ -421,7 +421,7 @@ SHORT_NOTICE = {"leave_notice": 3, "exit_timeout": 3, "last_call_timeout": 0.2}
 def test_a_join_waits_for_the_save_that_it_has_asked_for(run):
     job, first, second = run(SAVES_AT_A_NOTICE.format(before=""), "2:3", conf=SHORT_NOTICE)
     add(job)
-    says(job, second, "The time to save is over")
+    says(job, second, "leave_notice is over")
     job.let_pass(3)  # longer than a launcher waits for the end of a hard notice
     assert [node.lives() for node in (first, second)] == [1, 1]
     assert second.worker_pids(), "rank 0 may need its peers to save"
@@ -441,7 +441,7 @@ def test_no_pause_extends_a_preemption_although_a_join_has_come_first(run):
     program = SAVES_AT_A_NOTICE.format(before="worker.progress(pause=600); wait_for('never')")
     job, first, second = run(program, "1:3", conf={**SHORT_NOTICE, "last_call_timeout": 5})
     add(job)
-    says(job, first, "The time to save is over, but")
+    says(job, first, "leave_notice is over")
     second.signal(signal.SIGTERM)
     assert job.statuses("b") == {"b": 143}
     says(job, first, "got SIGTERM; nodes that have not saved in time: 1")
@@ -452,7 +452,7 @@ def test_a_survivor_saves_beyond_the_notice_after_a_member_has_died(run):
     add(job)
     job.wait((job.folder / "model").exists, "the save")
     second.kill()
-    says(job, first, "The time to save is over")
+    says(job, first, "leave_notice is over")
     job.let_pass(3)
 
     (job.folder / "enough").touch()

@@ -17,8 +17,8 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.launcher import CONF, TRAINERS, Job
-from tests.jobs.looking import last_to_say, steps_in, wait_for_world
+from tests.jobs.launcher import CONF, TRAINERS, Job, Node
+from tests.jobs.looking import last_to_say, rdzv, steps_in, wait_for_world
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -76,39 +76,64 @@ def test_a_callback_allows_long_pauses_and_shows_a_hang(train, package):
     assert last_to_say(job, "rank 0 on 127.0.0.1 waits in backward")
 
 
-@pytest.mark.parametrize("traits", [[], ["endless evaluation"]], ids=["training", "evaluation"])
+def is_in_held_evaluation(node: Node) -> bool:
+    return any(line["step"] == 6 for line in node.progress("evaluation"))
+
+
+def assert_no_step_is_lost(node: Node) -> None:
+    steps = [line["step"] for line in node.progress("step")]
+    assert steps == list(range(1, len(steps) + 1))
+
+
 @pytest.mark.parametrize(
     "package", ["lightning", "transformers", pytest.param("pytorch_lightning", marks=pytest.mark.exhaustive)]
 )
-def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, package, traits):
-    job = train(package, traits, traits)
+def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, package):
+    job = train(package, [], [])
     staying, leaving = job.nodes.values()
-    job.wait(lambda: leaving.progress("evaluation")[3:] if traits else steps_in(leaving, 0) > 5, "the moment")
+    job.wait(lambda: steps_in(leaving, 0) > 5, "the first evaluation")
     leaving.signal(signal.SIGTERM)
     wait_for_world(job, 1, "a")
 
-    steps = [line["step"] for line in staying.progress("step")]
-    assert steps == list(range(1, len(steps) + 1))
-    resumed = [line for line in staying.progress() if line["at"] > staying.progress("begun")[-1]["at"]]
-    assert resumed[0]["event"] == ("step" if steps_in(leaving, 0) % 5 else "evaluation")
+    assert_no_step_is_lost(staying)
     assert leaving.progress("saved")[-1]["step"] == steps_in(leaving, 0)
     assert job.statuses("b") == {"b": 143}
 
 
-@pytest.mark.before_release
-@pytest.mark.parametrize(
-    "release", ["today", pytest.param("0.1.14", marks=[pytest.mark.exhaustive, pytest.mark.needs_history])]
-)
 @pytest.mark.parametrize("package", ["lightning", "transformers"])
-def test_the_workers_make_up_for_an_evaluation_only_if_all_of_them_can(train, package, release):
-    job = train(package, ["endless evaluation"], ["endless evaluation", release], ["endless evaluation"])
-    job.wait(lambda: job.nodes["c"].progress("evaluation")[3:], "the evaluation after the sanity check")
-    job.nodes["c"].signal(signal.SIGTERM)
-    wait_for_world(job, 2, "a", "b")
-    for node in (job.nodes["a"], job.nodes["b"]):
-        job.wait(lambda node=node: steps_in(node, 1) > 1, "a whole step")
-        first = next(line for line in node.progress() if line["at"] > node.progress("begun")[1]["at"])
-        assert (first["event"], first["step"]) == ("evaluation" if release == "today" else "step", 6)
+def test_a_drain_waits_for_an_evaluation_that_outlasts_the_notice(train, package, tmp_path):
+    job = train(package, ["held evaluation"], ["held evaluation"], leave_notice=3, exit_timeout=3)
+    staying, leaving = job.nodes.values()
+    job.wait(lambda: is_in_held_evaluation(leaving), "the evaluation")
+    rdzv(job.endpoint, job.backend, "drain", job.run_id, "127.0.0.2", "--yes")
+    job.wait(lambda: "leave_notice is over" in staying.log(), "the end of leave_notice")
+    job.let_pass(1)
+    (tmp_path / "go on").touch()
+    wait_for_world(job, 1, "a")
+
+    assert_no_step_is_lost(staying)
+    assert "all workers have saved)" in staying.log()
+    assert staying.log().count("must finish its evaluation before it can save") == 1
+
+
+@pytest.mark.needs_history
+@pytest.mark.parametrize(
+    ("package", "release"),
+    [
+        ("lightning", "0.1.15"),
+        ("transformers", "0.1.15"),
+        pytest.param("lightning", "0.1.14", marks=pytest.mark.exhaustive),
+        pytest.param("transformers", "0.1.14", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_workers_of_an_earlier_release_train_save_and_resume_with_todays(train, package, release):
+    """The old worker is rank 0, so it also writes the checkpoint."""
+    job = train(package, [release], [])
+    job.wait(lambda: all(steps_in(node, 0) > 6 for node in job.nodes.values()), "steps after an evaluation")
+    rdzv(job.endpoint, job.backend, "restart", job.run_id, "--notice=600", "--yes")
+    for node in job.nodes.values():
+        job.wait(lambda node=node: steps_in(node, 1) > 6, "steps and an evaluation after the restart")
+        assert_no_step_is_lost(node)
 
 
 @pytest.mark.parametrize("traits", [([], ["more to evaluate"]), (["no file"], ["no callback"])], ids=str)

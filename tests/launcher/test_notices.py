@@ -37,7 +37,7 @@ def test_the_leader_hears_it_once_in_each_round():
     notices = begun(Notices)
     for _ in range(2):
         assert WorkersSaved() in look(notices, 105, Signs(saved=101), notice=NOTICE)
-        assert look(notices, 106, Signs(saved=101), notice=NOTICE) == []
+        assert look(notices, 106, Signs(saved=101), notice=NOTICE) == [NOTICE]
         list(notices.begin(Round()))
 
 

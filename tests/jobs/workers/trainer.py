@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import os
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -13,11 +12,13 @@ from pathlib import Path
 import torch
 
 sys.path.insert(0, str(Path(__file__).parent))
+from old_callbacks import COMMITS, callback_class
 from progress import Progress
 
 PACKAGE, FOLDER, TRAITS = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
 EVALUATE_EVERY, HANG_AFTER, LONG_SECONDS = 5, 13, 8
 LOADERS, PAUSE = int("loader" in TRAITS), 2 if "short pause" in TRAITS else 1800
+RELEASE = next((trait for trait in TRAITS if trait in COMMITS), "today")
 progress = Progress()
 
 
@@ -27,7 +28,7 @@ def at_first(trait: str) -> bool:
 
 
 DATA = [{"labels": torch.ones(1)}] * 20_000
-EVALUATION = DATA if at_first("endless evaluation") else DATA[: 5 if "more to evaluate" in TRAITS else 2]
+EVALUATION = DATA[: 5 if "more to evaluate" in TRAITS else 2]
 
 
 def collate(samples: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
@@ -43,13 +44,15 @@ def compute(layer: torch.nn.Module, labels: torch.Tensor, steps_done: int) -> to
         time.sleep(3600 if at_first("hangs") and steps_done == HANG_AFTER else 0.6 if at_first("slow") else 0.1)
     else:
         time.sleep(LONG_SECONDS if at_first("long pauses") and steps_done == EVALUATE_EVERY else 0.1)
+        while at_first("held evaluation") and steps_done == EVALUATE_EVERY and not (FOLDER / "go on").exists():
+            time.sleep(0.02)
     return layer(labels).sum()
 
 
 def with_lightning() -> None:
     """Train until this process is stopped."""
     lightning = importlib.import_module(PACKAGE)
-    from rdzv_core.worker.lightning import RendezvousCallback
+    create_ours = callback_class("lightning", RELEASE)
 
     class Model(lightning.LightningModule):
         def __init__(self):
@@ -75,7 +78,7 @@ def with_lightning() -> None:
         saver(FOLDER, every_n_train_steps=4, save_last=True),
     ]
     file = None if "no file" in TRAITS else FOLDER / ("last.ckpt" if "last.ckpt" in TRAITS else "notice.ckpt")
-    ours = [] if "no callback" in TRAITS else [RendezvousCallback(file, pause=PAUSE)]
+    ours = [] if "no callback" in TRAITS else [create_ours(file, pause=PAUSE)]
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
@@ -97,7 +100,7 @@ def with_transformers() -> None:
     """Train until this process is stopped."""
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    from rdzv_core.worker.huggingface import RendezvousCallback
+    create_ours = callback_class("huggingface", RELEASE)
 
     class Model(torch.nn.Module):
         def __init__(self):
@@ -115,20 +118,10 @@ def with_transformers() -> None:
         str(FOLDER), use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, report_to=[]
     )
     arguments.dataloader_num_workers = LOADERS
-    trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[RendezvousCallback(), Later()])
+    trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[create_ours(), Later()])
     trainer.train(resume_from_checkpoint=any(FOLDER.glob("checkpoint-*")))
 
 
-def use_callback_of(commit: str) -> None:
-    """Replace the callback's modules with those of an earlier release."""
-    for name in ("training", "huggingface" if PACKAGE == "transformers" else "lightning"):
-        command = ["git", "show", f"{commit}:plugins/builtin/rdzv_launcher/worker/{name}.py"]
-        source = subprocess.check_output(command, cwd=Path(__file__).parent)
-        exec(source, vars(importlib.import_module(f"rdzv_launcher.worker.{name}")))
-
-
 if __name__ == "__main__":
-    if "0.1.14" in TRAITS:
-        use_callback_of("c75d88c")
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the launcher has handlers of its own
     with_transformers() if PACKAGE == "transformers" else with_lightning()

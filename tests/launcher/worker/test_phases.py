@@ -1,4 +1,4 @@
-"""A save at a notice changes nothing: not the evaluations, the best model, early stopping or a plateau schedule."""
+"""A save at a notice changes nothing, except for the limits that ``docs/resumable.md`` names for each trainer."""
 
 from __future__ import annotations
 
@@ -32,53 +32,152 @@ EACH_PHASE = [
     "step 8",
     "step 9",
 ]
-AT_THE_END = ["step 12", "evaluation 12"]
-AT_THE_STOP = ["step 8", "evaluation 8", "step 9", "step 10", "evaluation 10"]
+AROUND_AN_EVALUATION = ["step 5", "step 6", "evaluation 6"]
+BEFORE_THE_STOP = ["step 8", "evaluation 8", "step 9"]
 BY_STEPS = {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 2, "save_steps": 2}
-# The settings of phases.py, and the moments of the notice. Each moment is a training of its own.
-SCENES = {
-    "transformers by epochs": ({}, EACH_PHASE + AT_THE_END),
-    "transformers by steps": (BY_STEPS, [*EACH_PHASE, *AT_THE_END, "evaluation 4"]),
+SELDOM = {"val_check_interval": 4, "check_val_every_n_epoch": None, "max_steps": 12}
+
+# Each scene has the settings of phases.py, and the moments of the notice. Each moment is a training of its own.
+RESTARTS = {
+    "transformers by epochs": ({}, EACH_PHASE),
+    "transformers by steps": (BY_STEPS, [*EACH_PHASE, "evaluation 4"]),
     "transformers saves the best": ({"save_strategy": "best"}, ["step 6", "evaluation 6", "evaluation 9"]),
-    "transformers stops early": ({**BY_STEPS, "patience": 2}, AT_THE_STOP),
-    "transformers stops after an epoch": ({"patience": 1}, ["step 9", "evaluation 9"]),
-    "transformers restores callbacks": (
-        {**BY_STEPS, "patience": 2, "restore_callback_states_from_checkpoint": True},
-        AT_THE_STOP,
-    ),
-    "transformers with two datasets": ({**BY_STEPS, "patience": 2, "datasets": True}, ["second evaluation 8"]),
-    "transformers ends within an epoch": ({"max_steps": 5}, ["step 5", "evaluation 5"]),
-    "transformers evaluates at its start": ({"eval_on_start": True}, ["step 4", "step 6"]),
-    "lightning by epochs": ({}, [*EACH_PHASE, *AT_THE_END, "second evaluation 6"]),
-    "lightning by steps": ({"val_check_interval": 2, "max_steps": 12}, EACH_PHASE + AT_THE_END),
-    "lightning validates before the last step": ({"val_check_interval": 4}, ["step 8", "step 9", "step 12"]),
+    "transformers saves seldom": ({**BY_STEPS, "save_steps": 4}, ["step 6", "evaluation 6", "evaluation 10"]),
+    "transformers stops early": ({**BY_STEPS, "patience": 2}, BEFORE_THE_STOP),
+    "transformers with two datasets": ({**BY_STEPS, "datasets": True}, ["evaluation 8", "second evaluation 8"]),
+    "transformers with an average": ({"ema": True, "load_best_model_at_end": False}, AROUND_AN_EVALUATION),
+    "transformers runs out of time": ({"short": True}, ["step 6", "evaluation 6"]),
+    "lightning by epochs": ({}, [*EACH_PHASE, "second evaluation 6"]),
+    "lightning by steps": ({"val_check_interval": 4}, ["step 4", "step 5", "evaluation 5", "save 5", "step 6"]),
+    "lightning validates after each step": ({"val_check_interval": 2}, ["step 4"]),
+    "lightning by the steps of all epochs": (SELDOM, ["step 2", "step 4", "evaluation 4", "step 6", "step 7"]),
     "lightning validates in an accumulation": ({"val_check_interval": 3}, ["evaluation 4", "accumulation 8"]),
-    "lightning stops early": ({"val_check_interval": 2, "patience": 4}, AT_THE_STOP),
+    "lightning stops early": ({"patience": 1}, ["step 6", "step 7", "step 8"]),
+    "lightning watches the training": ({"monitor": "of_epoch"}, ["step 3", "evaluation 6", "step 9"]),
+    "lightning never validates": ({"monitor": "of_epoch", "limit_val_batches": 0}, ["step 6", "step 8"]),
+    "lightning with an average": ({"ema": "swaps"}, [*AROUND_AN_EVALUATION, "second evaluation 6"]),
+    "lightning runs out of time": ({"short": True}, ["step 6", "evaluation 6"]),
+}
+FINISHES = {
+    "transformers at its end": ({}, ["step 12", "evaluation 12"]),
+    "transformers at its stop": ({**BY_STEPS, "patience": 2}, ["step 10", "evaluation 10"]),
+    "transformers stops after an epoch": ({"patience": 1}, ["step 9", "evaluation 9"]),
+    "transformers ends within an epoch": ({"max_steps": 5}, ["step 5", "evaluation 5"]),
+    "lightning at its end": ({}, ["step 12", "evaluation 12"]),
     "lightning stops after an epoch": ({"patience": 1}, ["step 9", "evaluation 9"]),
     "lightning ends within an epoch": ({"val_check_interval": 2, "max_steps": 5}, ["step 5", "evaluation 5"]),
-    "lightning watches the training": ({"monitor": "of_epoch"}, ["step 3", "evaluation 6", "step 9"]),
-    "lightning never validates": ({"monitor": "of_epoch", "limit_val_batches": 0}, ["step 6", "step 8", "step 12"]),
-    "lightning runs out of time": ({"monitor": "of_epoch", "limit_val_batches": 0, "is_end_slow": True}, ["step 6"]),
 }
+"""No step follows the notice, so the script goes on to its end."""
+
+REFUSES = {
+    "transformers refuses": ({"refuses": 6}, AROUND_AN_EVALUATION),
+    "lightning refuses": ({"refuses": 6}, AROUND_AN_EVALUATION),
+}
+FORGETS = {**BY_STEPS, "patience": 2, "restore_callback_states_from_checkpoint": False}
+LIMITS = {
+    "transformers forgets its patience": (FORGETS, ["step 9"], "evaluations"),
+    "transformers evaluates at each start": ({"eval_on_start": True}, ["step 4"], "evaluations"),
+    "lightning skips an update of a plateau schedule": ({"plateau": True}, ["step 8"], "rate"),
+    "lightning saves before the module ends its batch": ({"ema": "in the module"}, ["step 4"], "average"),
+}
+"""These also have what then differs. The trainer's own checkpoints have the same flaws."""
+
+STREAM = {**BY_STEPS, "stream": True, "max_steps": 8}
+WARNS = {
+    "transformers in the first pass over a stream": (STREAM, ["step 2"], None),
+    "transformers in the second pass over a stream": (STREAM, ["step 4"], "a dataset without a length"),
+    "transformers forgets the first epoch": ({"flaw": "forgets the epoch"}, ["step 2"], None),
+    "transformers forgets a later epoch": ({"flaw": "forgets the epoch"}, ["step 4", "step 5"], "order of epoch 0"),
+    "transformers saves only the model": (
+        {"save_only_model": True, "load_best_model_at_end": False},
+        ["step 4"],
+        "save_only_model=True",
+    ),
+}
+"""These also have the words of their one warning."""
+
+OLD = {"lightning is old": ({"flaw": "old version"}, [])}
+
+COUNTED = ["transformers by epochs", "transformers with two datasets", "lightning by steps"]
+
+
+def play(scenes: dict[str, tuple], folder: Path, counted: list[str]) -> dict[str, Any]:
+    question = json.dumps([{name: scene[:2] for name, scene in scenes.items()}, counted])
+    command = [sys.executable, Path(__file__).with_name("phases.py"), question, folder / "answer.json"]
+    variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    ended = subprocess.run(command, env=variables, cwd=folder, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    return json.loads((folder / "answer.json").read_text())
 
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    answer = tmp_path_factory.mktemp("phases") / "answer.json"
-    command = [sys.executable, Path(__file__).with_name("phases.py"), json.dumps(SCENES), answer]
-    variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1"}
-    ended = subprocess.run(command, env=variables, cwd=answer.parent, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stderr[-3000:]
-    return json.loads(answer.read_text())
+    return play(RESTARTS | FINISHES | REFUSES | LIMITS | WARNS | OLD, tmp_path_factory.mktemp("phases"), COUNTED)
 
 
-@pytest.mark.parametrize(("scene", "moment"), [(name, moment) for name in SCENES for moment in SCENES[name][1]])
+def each_moment(scenes: dict[str, tuple]) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize(("scene", "moment"), [(name, at) for name in scenes for at in scenes[name][1]])
+
+
+@each_moment(RESTARTS | FINISHES)
 def test_the_training_ends_as_without_the_notice(results: dict[str, Any], scene: str, moment: str):
-    assert results[scene][moment] == {"end": results[scene]["never"]["end"], "has_saved": True}
+    undisturbed = results[scene]["never"]["end"]
+    assert "error" not in undisturbed
+    assert results[scene][moment] == {"end": undisturbed, "restarts": int(scene in RESTARTS), "warnings": []}
 
 
-@pytest.mark.parametrize("trainer", ["lightning", "transformers"])
-def test_the_undisturbed_training_depends_on_its_evaluations(results: dict[str, Any], trainer: str):
+@each_moment(REFUSES)
+def test_the_error_of_a_hook_ends_the_training(results: dict[str, Any], scene: str, moment: str):
+    assert results[scene][moment]["end"] == {"error": "ValueError('the model has diverged')"}
+
+
+@each_moment(LIMITS)
+def test_a_limit_of_the_trainer_still_holds(results: dict[str, Any], scene: str, moment: str):
+    """If this fails with a new version of a trainer, the manual can lose a sentence."""
+    what = LIMITS[scene][2]
+    assert results[scene][moment]["restarts"] == 1
+    assert results[scene][moment]["end"][what] != results[scene]["never"]["end"][what]
+
+
+@each_moment(WARNS)
+def test_the_callback_warns_once_of_what_the_trainer_gets_wrong(results: dict[str, Any], scene: str, moment: str):
+    words, result = WARNS[scene][2], results[scene][moment]
+    assert (result["restarts"], "error" in result["end"]) == (1, False)
+    assert [words in warning for warning in result["warnings"]] == ([True] if words else [])
+
+
+def test_an_old_lightning_gets_a_warning_and_trains(results: dict[str, Any]):
+    result = results["lightning is old"]["never"]
+    assert result["end"] == results["lightning by epochs"]["never"]["end"]
+    assert ["needs Lightning 2.5 or later" in warning for warning in result["warnings"]] == [True]
+
+
+@pytest.mark.parametrize("scene", COUNTED)
+def test_a_step_of_several_batches_costs_at_most_two_all_reduces(results: dict[str, Any], scene: str):
+    count = results[scene]["count"]
+    assert count["steps"] < count["all_reduces"] <= 2 * count["steps"]
+
+
+@pytest.mark.parametrize(("trainer", "last_step"), [("lightning", "step 9"), ("transformers", "step 10")])
+def test_the_undisturbed_training_depends_on_its_evaluations(results: dict[str, Any], trainer: str, last_step: str):
     end = results[f"{trainer} stops early"]["never"]["end"]
-    assert (end["best"], end["batches"][-1]) == ("checkpoint-6", "step 10")
-    assert end["rate"] < 0.1
+    assert (end["best"], end["batches"][-1]) == ("checkpoint-6", last_step)
+
+
+@pytest.mark.before_release
+@pytest.mark.needs_history
+def test_a_checkpoint_of_0_1_15_opens_and_its_owed_evaluation_is_named(tmp_path: Path):
+    old = {"release": "0.1.15"}
+    scenes = {
+        "transformers by epochs": (old, ["step 4", "step 6", "evaluation 6"]),
+        "transformers by steps": (old | BY_STEPS, ["step 5", "step 4", "evaluation 4"]),
+        "lightning by epochs": (old, ["step 4", "step 6", "evaluation 6", "second evaluation 6"]),
+        "lightning by steps": (old | {"val_check_interval": 4}, ["step 4", "step 5", "evaluation 5"]),
+    }
+    for scene, by_moment in play(scenes, tmp_path, []).items():
+        undisturbed = by_moment.pop("never")["end"]
+        for number, result in enumerate(by_moment.values()):
+            owed = int(number > 0)  # the first moment of each scene has no evaluation
+            assert result["end"].get("batches") == undisturbed["batches"], (scene, result)
+            assert len(result["end"]["evaluations"]) == len(undisturbed["evaluations"]) - owed, (scene, result)
+            assert ["is left out" in warning for warning in result["warnings"]] == [True] * owed, (scene, result)

@@ -410,7 +410,9 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     def news(self) -> News:
         """A snapshot of the cached state of this node's round. For rdzv-core's own launcher."""
         news = self._session.follower.news
-        return news if self._own_notice is None else structs.replace(news, has_soft_notice=False)
+        if self._own_notice is not None:
+            return structs.replace(news, has_soft_notice=False)  # this node's own notice is hard
+        return news
 
     @gained("advanced")
     def report_end(self, step: int | None, failure: str = "", *, advanced: bool = False) -> None:

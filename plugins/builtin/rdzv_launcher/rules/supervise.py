@@ -266,7 +266,9 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
     leave_at = math.inf if limits.finish_timeout is None else state.ended_at + limits.finish_timeout
     if _is_in_notice(facts, limits):
         # Other members may have given up at the notice. The next round then needs this node.
-        leave_at = max(leave_at, _notice_limit(facts) if news.restart is None else math.inf)
+        leave_at = max(leave_at, _notice_limit(facts))
+        if news.restart is not None:
+            leave_at = math.inf  # they have, and it joins that round at rejoin_at
     if now < leave_at:
         return state, Wait(until=min(rejoin_at, notice_ends, leave_at))
     if facts.hosts_store and not news.is_over:
@@ -302,7 +304,10 @@ def _let_save(state: State, facts: Facts) -> Step:
     if facts.now >= facts.notice_ends_at:
         why = f"The time to save is over. The workers are stopped within {LEADER_SECONDS:g} s."
         if facts.news.has_soft_notice:
-            why = f"The time to save is over, but workers that write or have announced a pause get {LONGEST_SAVE:g} s."
+            why = (
+                "leave_notice is over. The restart still waits while workers of any node write or have announced a "
+                f"pause, for at most {LONGEST_SAVE:g} s in all. To end the wait, run `rdzv restart`."
+            )
         return state, Wait(until=_notice_limit(facts), why=why)
     if state.work is Work.RUNNING:
         return state, GoOn()

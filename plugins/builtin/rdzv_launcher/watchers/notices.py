@@ -39,8 +39,8 @@ class Notices(Watcher):
         if scene.notice is None:
             self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
             return
+        yield scene.notice
         if not self._has_saved:
-            yield scene.notice
             yield from self._tell_saved(scene)
         if scene.has_soft_notice:
             yield from self._tell_out_of_time(scene, scene.notice)

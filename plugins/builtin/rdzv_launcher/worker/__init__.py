@@ -91,6 +91,12 @@ def notice() -> Notice | None:
     return given
 
 
+def _peek_notice() -> Notice | None:
+    """For our callbacks: read the notice only to warn. The launcher does not learn that this worker has seen it."""
+    board = _board()
+    return None if board is None else board.notice()
+
+
 def saved(*, wait: bool = False) -> None:
     """After a notice, report that this worker has saved. The job restarts when all workers have.
 
@@ -105,8 +111,10 @@ def saved(*, wait: bool = False) -> None:
     if given is not None and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a trainer's handler only sets a flag for its next step
     slot[SAVED] = monotonic()
-    if given is not None:
+    while given is not None:
         sleep(given.seconds_left + _STOP_SECONDS)
+        latest = notice()  # a hard notice may have replaced a soft one, and may end later
+        given = latest if latest != given else None
 
 
 def _await_notice() -> Notice | None:

@@ -69,13 +69,27 @@ class Change:
         )
 
 
-def announce(change: Change, left_out: dict[str, int]) -> None:
-    """Warn of a change, once on each node. Tell the launcher of it, and of all that was ``left_out`` so far."""
-    text, total = change.describe(), sum(left_out.values())
-    if text and os.environ.get("LOCAL_RANK", "0") == "0":
-        logger.warning("RendezvousCallback: %s", text)
+def announce(text: str, left_out: dict[str, int]) -> None:
+    """Warn of a wrong resume, if there is a ``text``. Tell the launcher of it, and of all that was ``left_out``."""
+    total = sum(left_out.values())
+    if text:
+        warn(text)
     if text or total:
         post(ResumeWarning(text or f"Earlier resumes of this training have skipped about {total:,} samples.", total))
+
+
+def warn(text: str) -> None:
+    """Log a warning of a callback, once on each node."""
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.warning("RendezvousCallback: %s", text)
+
+
+def warn_of_owed_evaluation(step: int) -> None:
+    """Release 0.1.15 saved before an evaluation, and made up for it after the restart."""
+    warn(
+        f"Release 0.1.15 saved this checkpoint before the evaluation after step {step:,} was complete. That evaluation "
+        "is left out, so the best model and early stopping may differ."
+    )
 
 
 def length(thing: Any) -> int:

@@ -1,12 +1,15 @@
-"""What the callbacks for trainers share."""
+"""What the callbacks for trainers share.
+
+They follow one rule: at a notice, the trainer finishes what is due, saves, and waits before its next step. So they ask
+for a notice only where a checkpoint holds all that the next step needs, and never inside an evaluation.
+"""
 
 from __future__ import annotations
 
 import itertools
 import math
 import sys
-import warnings
-from time import monotonic, sleep
+from time import monotonic
 from types import ModuleType
 from typing import Any
 
@@ -15,12 +18,10 @@ import torch.distributed as dist
 
 from rdzv_launcher import worker
 from rdzv_launcher.worker.loading import Loading, time_loaders
+from rdzv_launcher.worker.resuming import warn
 
 PAUSE = 1800.0
 """The default seconds for a checkpoint, a batch of an evaluation, the start of an epoch, or the first steps."""
-
-SILENT_WAIT = 10.0
-"""Seconds after which a worker says that it waits for the callbacks of the others."""
 
 _trainings = itertools.count()
 
@@ -64,7 +65,20 @@ class Stopwatch:
 
 
 class Training:
-    """Tells the launcher about a training loop. The time before and after the loop has no limit."""
+    """Tells the launcher about a training loop. The time before and after the loop has no limit.
+
+    It makes two all-reduces in a step of the optimizer: :meth:`begin_forward` before it, and :meth:`must_save` after.
+    """
+
+    # Defaults of the class, because a pickle of an earlier release lacks them.
+    has_older_peers = False
+    """Another worker has a callback of 0.1.15 or before, or none.
+
+    An older callback checks for a notice right after a step. It then saves and waits at once, without an evaluation.
+    This worker must do the same, or their collectives would not match.
+    """
+    _checked_step = 0
+    _listens = _has_warned_of_evaluation = False
 
     def __init__(self, pause: float, notice_every: int) -> None:
         if not (pause > 0 and notice_every >= 0):
@@ -72,72 +86,72 @@ class Training:
         worker._expect_steps()
         self._pause = pause
         self._notice_every = notice_every
-        self._is_running = self._all_take_part = self._checks_evaluation = False
+        self._is_running = False
         self._key = ""
         self._loading = Loading()
         self.forward = Stopwatch()
         """Times the forward pass. Whole steps are equally long on all nodes, since each waits for the slowest."""
 
     def prepare(self) -> None:
-        """Before the loop: count this worker among those that have this callback.
-
-        Others may have none, or that of release 0.1.2, whose only collective is the one after a step.
-        """
+        """Before the loop: count this worker among those that have this callback."""
         if worker._slot() is not None:  # the first call lets a fork of the launcher offer its stacks
             worker._expect_steps()
             time_loaders(torch.utils.data)
         if store := _store():
-            self._key = f"rdzv/callbacks/{next(_trainings)}"
-            store.add(f"{self._key}/finish", 1)
+            number = next(_trainings)
+            self._key = f"rdzv/callbacks/{number}/0.1.16"
             store.add(self._key, 1)
 
-    def all_finish_steps(self, *, wait: bool = False) -> bool:
-        """Whether all workers finish an interrupted step after a resume. Before 0.1.15, a callback did not.
-
-        Pass ``wait`` if no collective has followed :meth:`prepare` yet.
-        """
-        if not (store := _store()):
-            return not _has_peers()
-        workers, warn_at, deadline = dist.get_world_size(), monotonic() + SILENT_WAIT, monotonic() + self._pause
-        while wait and (ready := store.add(self._key, 0)) < workers and monotonic() < deadline:
-            if monotonic() >= warn_at:
-                warn_at = math.inf
-                warnings.warn(
-                    f"RendezvousCallback has started on {ready} of {workers} workers, and waits up to "
-                    f"{self._pause:g} s for the others. They may still load the checkpoint, or lack the callback.",
-                    stacklevel=1,
-                )
-            sleep(0.05)
-        return bool(store.add(f"{self._key}/finish", 0) >= workers)
+            # Older callbacks count themselves under this key. They wait while the count is below the world size, and
+            # make further all-reduces if it is equal. With a count above it, they do neither.
+            store.add(f"rdzv/callbacks/{number}", dist.get_world_size() + 1)
 
     def begin_forward(self, step: int, device: Any) -> None:
-        """Start the forward pass together with all workers, and time it.
+        """Start the first forward pass of a step together with all workers, and time it.
 
         It may have collectives, such as DDP's broadcast of buffers. A worker would wait in them for one that has loaded
         its batch late, and seem slow itself.
         """
         if not self._is_running:  # another worker may hang before its first batch
             worker._pause_steps(self._pause)
-        elif self._all_take_part and self._is_due(step):
+        elif not self.has_older_peers and self._is_due(step):
             workers = dist.get_world_size() if _has_peers() else 1
-            self._loading.end(workers, lambda number: _sum_of_all([number], device).item())
+            self._loading.end(workers, lambda number: _sum_of_all(number, device))
             self.forward.start(device)
 
     def step(self, step: int) -> None:
-        """A step is done, which all workers have taken together."""
+        """A batch or a step is done, which all workers have taken together."""
         if not self._is_running:
+            self._is_running = True
+            self._checked_step = 0
             store = _store()
-            self._all_take_part = store.add(self._key, 0) == dist.get_world_size() if store else not _has_peers()
-        self._is_running, self._checks_evaluation = True, self._all_take_part
+            self.has_older_peers = store is not None and store.add(self._key, 0) != dist.get_world_size()
         forward = self.forward.read()
         _public().progress(step, work=forward and forward + self._loading.delay)
         self._loading.begin()
+
+    def listen(self) -> None:
+        """Tell the launcher that this worker saves at a notice. From now on, it also outlives a notice's SIGTERM."""
+        if self._notice_every and not self._listens:
+            self._listens = True
+            _public().notice()
 
     def pause(self) -> None:
         """Something begins that may take longer than a step."""
         self._loading.skip()
         if self._is_running:
             worker._pause_steps(self._pause)
+
+    def evaluate(self) -> None:
+        """An evaluation begins, or goes on. If a notice has come, say why the save must wait."""
+        self.pause()
+        would_save = self._is_running and self._listens
+        if would_save and not self._has_warned_of_evaluation and worker._peek_notice() is not None:
+            self._has_warned_of_evaluation = True
+            warn(
+                "There is a notice, but the trainer must finish its evaluation before it can save. If the workers are "
+                "stopped before that, the job repeats the steps since its last checkpoint."
+            )
 
     def end(self) -> None:
         """The loop has ended."""
@@ -146,16 +160,11 @@ class Training:
 
     def must_save(self, step: int, device: Any) -> bool:
         """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""
-        has_notice = self._notice_every > 0 and _public().notice() is not None  # its first call defers SIGTERM
-        return self._is_due(step) and bool(_sum_of_all([has_notice], device).item())
-
-    def must_save_in_evaluation(self, device: Any, *, is_last: bool = False) -> bool:
-        """The same after a batch of an evaluation. The checks end with the last batch of the worker that has fewest."""
-        if not (self._is_running and self._checks_evaluation and self._notice_every):
+        if not (self._is_running and self._owes_check(step)):
             return False
-        notices, ended = _sum_of_all([_public().notice() is not None, is_last], device).tolist()
-        self._checks_evaluation = not ended
-        return bool(notices)
+        self._checked_step = step
+        has_notice = _public().notice() is not None
+        return _sum_of_all(int(has_notice), device) > 0
 
     def await_restart(self) -> None:
         """Report that the checkpoint for a notice is complete, and take no further step."""
@@ -163,6 +172,12 @@ class Training:
 
     def _is_due(self, step: int) -> bool:
         return self._notice_every > 0 and step % self._notice_every == 0
+
+    def _owes_check(self, step: int) -> bool:
+        """A callback may pass over a step after which it cannot save. That check is made up for at the next call."""
+        if self.has_older_peers or not self._notice_every:
+            return self._is_due(step)
+        return step // self._notice_every > self._checked_step // self._notice_every
 
 
 def begins_each_epoch_anew(loader: Any, workers: int) -> bool:
@@ -189,9 +204,9 @@ def _store() -> Any:
     return find and find()
 
 
-def _sum_of_all(numbers: list[int], device: Any) -> Any:
-    """Add up each number over all workers. Only reading the result waits for a GPU."""
-    total = torch.tensor(numbers, dtype=torch.int64).to(device, non_blocking=True)
+def _sum_of_all(number: int, device: Any) -> int:
+    """Add up a number over all workers. That waits for the GPU."""
+    total = torch.tensor([number], dtype=torch.int64).to(device, non_blocking=True)
     if _has_peers():
         dist.all_reduce(total)
-    return total
+    return int(total.item())
