@@ -17,7 +17,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.launcher import CONF, TRAINERS, Job, Node
+from tests.jobs.launcher import CONF, TRAINERS, Job, Node, python_path
 from tests.jobs.looking import last_to_say, rdzv, steps_in, wait_for_world
 
 pytestmark = [
@@ -173,6 +173,27 @@ def test_sigterm_to_all_processes_of_a_node_leads_to_a_checkpoint(train, package
     assert steps == list(range(1, len(steps) + 1))
     assert job.statuses("b") == {"b": 143}
     assert "all workers have saved" in staying.log()
+
+
+@pytest.mark.before_release
+@pytest.mark.needs_programs
+def test_a_script_of_trl_on_two_workers_repeats_no_step_at_a_join(make_job, endpoint, tmp_path):
+    job = make_job("2:3", backend="redis", endpoint=endpoint, worker="sft", arguments=[str(tmp_path)], patience=200)
+    job.conf = {**CONF, "keep_alive_interval": 20, "last_call_timeout": 0.2, "leave_notice": 600}
+    job.environment = {
+        "PYTHONPATH": os.pathsep.join([python_path(TRAINERS), str(TRAINERS.with_name("programs"))]),
+        "HF_HOME": str(tmp_path / "cache"),
+        "HF_HUB_OFFLINE": "1",
+        "CUDA_VISIBLE_DEVICES": "",
+    }
+    first, _ = job.start("a"), job.start("b")
+    job.wait(lambda: steps_in(first, 0) == 7, "a step within the second epoch")
+    job.start("new")
+    job.expect_to_end_well()
+
+    steps = [(line["step"], line["world"]) for line in first.progress("step")]
+    assert steps == [(step, 2 if step <= 7 else 3) for step in range(1, 16)]
+    assert "RendezvousCallback" not in first.log()
 
 
 @pytest.mark.exhaustive

@@ -89,7 +89,7 @@ def _drain(given: Namespace) -> None:
     elif notice is None:
         effect = "The workers restart without it."
     elif notice.soft:
-        effect = f"All workers first get {show_duration(notice.seconds)} to save, or longer while they write."
+        effect = f"All workers get {show_duration(notice.seconds)} to save, or up to 5 min while they write or pause."
     else:
         effect = f"All workers get up to {show_duration(notice.seconds)} to save, and then restart without it."
     _say(f"'{given.node}' leaves run '{given.run}', and is kept out until `rdzv drain --undo`. {effect}")

@@ -30,6 +30,7 @@ BATCHES, BEST = 6, 6
 FLAWS = {
     "": nullcontext,
     "old version": lambda: mock.patch("lightning.__version__", "2.4.0"),
+    "rounds down": lambda: mock.patch("transformers.__version__", "4.51.3"),
     "forgets the epoch": lambda: mock.patch("accelerate.data_loader.DataLoaderShard.set_epoch"),
 }
 """What the versions that we do not support would do."""
@@ -126,7 +127,7 @@ def with_transformers(folder, launcher, *, patience=9, datasets=False, ema=False
 
         def on_epoch_end(self, _args, state, *_, **__):
             launcher.reach("epoch end", state.global_step)
-            if not stream:
+            if not stream:  # a resume may use it up without a step
                 torch.stack(self.gathered)
 
     class Stream(torch.utils.data.IterableDataset):
@@ -134,6 +135,7 @@ def with_transformers(folder, launcher, *, patience=9, datasets=False, ema=False
             return iter(rows)
 
     defaults = {
+        "gradient_accumulation_steps": 2,
         "eval_strategy": "epoch",
         "save_strategy": "epoch",
         "load_best_model_at_end": True,
@@ -143,7 +145,6 @@ def with_transformers(folder, launcher, *, patience=9, datasets=False, ema=False
         str(folder),
         per_device_train_batch_size=1,
         per_device_eval_batch_size=1,
-        gradient_accumulation_steps=2,
         num_train_epochs=4,
         learning_rate=0.1,
         lr_scheduler_type="reduce_lr_on_plateau",

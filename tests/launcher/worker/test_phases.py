@@ -86,6 +86,13 @@ STREAM = {**BY_STEPS, "stream": True, "max_steps": 8}
 WARNS = {
     "transformers in the first pass over a stream": (STREAM, ["step 2"], None),
     "transformers in the second pass over a stream": (STREAM, ["step 4"], "a dataset without a length"),
+    "transformers at the end of a stream": (STREAM, ["step 3"], "a dataset without a length"),
+    "transformers is old": ({"flaw": "rounds down"}, ["step 4"], None),
+    "transformers is old, and has a short last step": (
+        {"flaw": "rounds down", "gradient_accumulation_steps": 4},
+        ["step 1"],
+        "Use 4.52 or later",
+    ),
     "transformers forgets the first epoch": ({"flaw": "forgets the epoch"}, ["step 2"], None),
     "transformers forgets a later epoch": ({"flaw": "forgets the epoch"}, ["step 4", "step 5"], "order of epoch 0"),
     "transformers saves only the model": (

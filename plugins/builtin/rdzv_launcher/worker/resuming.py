@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
@@ -90,6 +91,12 @@ def warn_of_owed_evaluation(step: int) -> None:
         f"Release 0.1.15 saved this checkpoint before the evaluation after step {step:,} was complete. That evaluation "
         "is left out, so the best model and early stopping may differ."
     )
+
+
+def is_before(version: str, major: int, minor: int) -> bool:
+    """Whether a version such as ``2.5.0.post0`` is older than this one."""
+    numbers = tuple(int(number) for number in re.findall(r"\d+", version))
+    return numbers < (major, minor)
 
 
 def length(thing: Any) -> int:

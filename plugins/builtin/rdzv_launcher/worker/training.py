@@ -94,6 +94,7 @@ class Training:
 
     def prepare(self) -> None:
         """Before the loop: count this worker among those that have this callback."""
+        self._is_running = False  # an exception may have ended the last loop
         if worker._slot() is not None:  # the first call lets a fork of the launcher offer its stacks
             worker._expect_steps()
             time_loaders(torch.utils.data)
@@ -105,6 +106,11 @@ class Training:
             # Older callbacks count themselves under this key. They wait while the count is below the world size, and
             # make further all-reduces if it is equal. With a count above it, they do neither.
             store.add(f"rdzv/callbacks/{number}", dist.get_world_size() + 1)
+
+    def look_for_older_peers(self) -> None:
+        """Set :attr:`has_older_peers`. A collective must have followed :meth:`prepare`, so that all are counted."""
+        store = _store()
+        self.has_older_peers = store is not None and store.add(self._key, 0) != dist.get_world_size()
 
     def begin_forward(self, step: int, device: Any) -> None:
         """Start the first forward pass of a step together with all workers, and time it.
@@ -119,13 +125,12 @@ class Training:
             self._loading.end(workers, lambda number: _sum_of_all(number, device))
             self.forward.start(device)
 
-    def step(self, step: int) -> None:
-        """A batch or a step is done, which all workers have taken together."""
+    def step(self, step: int | None) -> None:
+        """A step is done, which all workers have taken together. None stands for a batch that ends no step."""
         if not self._is_running:
             self._is_running = True
             self._checked_step = 0
-            store = _store()
-            self.has_older_peers = store is not None and store.add(self._key, 0) != dist.get_world_size()
+            self.look_for_older_peers()
         forward = self.forward.read()
         _public().progress(step, work=forward and forward + self._loading.delay)
         self._loading.begin()
