@@ -192,9 +192,11 @@ bench: venv ## Benchmark the cost and latency of a round, compared with torch; a
 	$(RUN) -m benchmarks.rounds.handlers
 	$(RUN) -m benchmarks.rounds.crowd --nodes 100 1000 10000
 	$(RUN) -m benchmarks.rounds.crowd --nodes 1000 --forks
+	$(RUN) -m benchmarks.rounds.decisions
 	$(RUN) -m benchmarks.rounds.beside_torch
 	$(RUN) -m benchmarks.overhead.imports
 	$(RUN) -m benchmarks.overhead.busy_host
+	$(RUN) -m benchmarks.overhead.large_node
 	$(RUN) -m benchmarks.recovery.next_step
 	$(RUN) -m benchmarks.recovery.repeated_steps
 	$(RUN) -m benchmarks.recovery.bursts

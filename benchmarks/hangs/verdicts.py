@@ -19,8 +19,8 @@ nothing of rdzv-core, and need `make hang-libraries`. Each hang runs with ``hang
 workers end with both timeouts, all without ``needs_limit`` end with ``hang_timeout`` alone, no innocent host is named,
 and no healthy job restarts except in a silent wait.
 
-A short timeout flatters, because one sign of work in it prevents the restart. So ``--long`` runs the lock polls and
-wandb with ``hang_timeout=5m``, beside 1,000 idle processes.
+A short timeout flatters, because one sign of work in it prevents the restart. So ``--long`` runs the hangs beside
+wandb and psutil with ``hang_timeout=5m``, beside 1,000 idle processes.
 """
 
 from __future__ import annotations

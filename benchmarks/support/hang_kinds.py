@@ -41,7 +41,7 @@ REPORT = re.compile(r"\[rdzv\] (.{19}).* (?:is delayed|has stalled \(a hang\)): 
 """The time of a line in the log, the host that it says the others wait for, and the rest."""
 
 LONG_TIMEOUT, IDLE_PROCESSES = 300, 1000
-LONG_KINDS = ["stale-build-lock", "file-lock", "hub-lock", "beside-wandb", "build-lock-beside-wandb", "beside-psutil"]
+LONG_KINDS = ["beside-wandb", "beside-psutil"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

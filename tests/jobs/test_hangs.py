@@ -61,8 +61,8 @@ def logs(job):
     [
         ("waits_for_its_loader", "wait_as_nccl", "in __next__"),
         before_release("logs_in_a_thread", "wait_in_a_chain", "in logs_in_a_thread"),
-        ("keeps_the_lock", "wait_by_polling", "in keeps_the_lock"),
-        before_release("polls", "wait_for_a_message", "in polls"),
+        ("keeps_the_lock", "wait_as_nccl", "in keeps_the_lock"),
+        before_release("sleeps", "wait_for_a_message", "in sleeps"),
         exhaustive("sleeps", "wait_as_gloo", "in sleeps"),
         exhaustive("stops", "wait_as_nccl", "stopped by a signal"),
     ],
@@ -99,8 +99,10 @@ def test_a_hang_before_the_first_collective_names_one_of_several_workers_of_a_ho
 @pytest.mark.parametrize(
     "deeds",
     [
-        ["evaluates", "downloads", "runs_a_child"],
-        exhaustive(["calls_functions", "computes", "saves_slowly", "reads_in_a_thread", "computes_in_a_thread"]),
+        ["polls", "downloads", "runs_a_child"],
+        exhaustive(
+            ["evaluates", "calls_functions", "computes", "saves_slowly", "reads_in_a_thread", "computes_in_a_thread"]
+        ),
     ],
 )
 def test_a_rank_that_works_may_keep_the_others_waiting(run, tmp_path, deeds):

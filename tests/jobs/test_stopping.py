@@ -13,7 +13,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.command import main
 from rdzv_core.runs import look, open_run
-from rdzv_launcher.supervisor.logs import KEPT_ROUNDS
+from rdzv_launcher.supervisor.logs import KEPT_BYTES, KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
 from tests.jobs.looking import history
 from tests.jobs.old_torch import FAILURE_COMES_LAST
@@ -354,6 +354,26 @@ def test_all_workers_are_told_the_restarts_of_the_job_and_temporary_logs_do_not_
     shared = Path(f"/proc/{first.process.pid}/maps").read_text().count("memfd:rdzv-workers")
     assert shared <= 4, "only the last two rounds may keep their memory"
     assert {path.name for path in logs.iterdir()} == {f"attempt_{count + 2}" for count in range(KEPT_ROUNDS)}
+
+
+LOGS_MUCH = """
+print("READY; errors:", os.environ["TORCHELASTIC_ERROR_FILE"], file=sys.stderr)
+for output in (sys.stdout, sys.stderr):
+    print(("." * 999 + "\\n") * 100, file=output, flush=True)
+sys.exit(os.environ["RDZV_ROUND"] == "1")
+"""
+
+
+def test_before_a_start_only_the_temporary_logs_that_were_printed_are_cut(run):
+    settings = {"max_restarts": 1, "environment": {"PET_REDIRECTS": "1", "PET_TEE": "2"}}
+    job, node = run(LOGS_MUCH, "1", 1, **settings)
+    assert job.statuses() == {"a": 0}
+    assert node.log().count("." * 999) == 200
+
+    first_round = Path(node.log().partition("errors: ")[2].splitlines()[0]).parent
+    sizes = {log.name: log.stat().st_size for log in first_round.glob("*.log")}
+    assert sizes["stderr.log"] == KEPT_BYTES
+    assert sizes["stdout.log"] > 100_000
 
 
 def test_each_failure_costs_one_restart(run):

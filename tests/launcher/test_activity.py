@@ -16,19 +16,16 @@ KB, MB = 1024, 1024 * 1024
 
 SITUATIONS = {
     "sleeps": {},
-    "polls": {"polls": True},
     "task": {"waits_for_task": True},
     "peers": {"waits_for_peers": True},
 }
-ALWAYS, UNLESS_PEERS = "sleeps polls task peers", "sleeps polls task"
+ALWAYS, UNLESS_PEERS = "sleeps task peers", "sleeps task"
 
 
-def steady(number: int, *, age: float = OLD, name: str = "", state: str = "S", session: int = 0, **rates: float):
+def steady(number: int, *, age: float = OLD, name: str = "", state: str = "S", **rates: float):
     """A thread that has used so much in each second of its life. It had this ``age`` when the job stood still."""
     process = MAIN if number < CHILD else CHILD
-    return lambda t: {
-        number: Thread(process, name, state, age + t, session, **{k: v * (age + t) for k, v in rates.items()})
-    }
+    return lambda t: {number: Thread(process, name, state, age + t, **{k: v * (age + t) for k, v in rates.items()})}
 
 
 def find_work(threads, situation: str = "sleeps", traffic=lambda _: {}) -> dict[str, int]:
@@ -59,14 +56,14 @@ USES = {
     "pool of BLAS or proxy of NCCL": (steady(NATIVE, state="R", cpu=1), UNLESS_PEERS),
     "autograd that has run a hook": (steady(PYTHON, name="pt_autograd_0", state="R", cpu=1), UNLESS_PEERS),
     "thread compresses": (steady(PYTHON, cpu=1), ALWAYS),
-    "main thread writes a little": (steady(MAIN, wrote=1), "sleeps task"),
-    "main thread reads a little": (steady(MAIN, read=1, reads=1), "sleeps task"),
+    "main thread writes a little": (steady(MAIN, wrote=1), UNLESS_PEERS),
+    "main thread reads a little": (steady(MAIN, read=1, reads=1), UNLESS_PEERS),
     "flush": (steady(PYTHON, state="D", wakes=1), ALWAYS),
     "dead disk": (steady(MAIN, state="D"), ""),
     "new child wakes": (steady(CHILD, age=0, wakes=1), "task"),
-    "new child prints": (steady(CHILD, age=0, wakes=1, wrote=9), "polls task"),
-    "new child prints, and the move was seen late": (steady(CHILD, age=2, wakes=1, wrote=9), "polls task"),
-    "new service writes": (steady(CHILD, age=0, session=CHILD, wrote=9), ""),
+    "new child prints": (steady(CHILD, age=0, wakes=1, wrote=9), "task"),
+    "new child prints, and the move was seen late": (steady(CHILD, age=2, wakes=1, wrote=9), "task"),
+    "new service writes": (steady(CHILD, age=0, wrote=9), ""),
     "old child prints": (steady(CHILD, wakes=1, wrote=9), ""),
     "new thread wakes": (steady(PYTHON, age=0, wakes=1), "task"),
     "new thread of torch wakes": (steady(NATIVE, age=0, wakes=100), ""),

@@ -147,3 +147,18 @@ def test_a_thread_is_no_member(puppet):
     worker = puppet(*SHELL)
     worker.do("import _thread; _thread.start_new_thread(wait, ())")
     assert set(found(worker.process.pid).members) == {worker.process.pid, worker.pid}
+
+
+@pytest.mark.parametrize(("threads", "reads_each_thread"), [(10, True), (100, False)])
+def test_children_come_from_the_hosts_processes_if_those_are_fewer_than_the_threads(
+    puppet, monkeypatch, threads, reads_each_thread
+):
+    worker, paths = puppet(), []
+    child = worker.fork()
+    worker.do(f"import _thread, time; [_thread.start_new_thread(time.sleep, (600,)) for _ in range({threads})]")
+    read, list_numbers = processes.read, processes.list_numbers
+    monkeypatch.setattr(processes, "read", lambda path: paths.append(path) or read(path))
+    monkeypatch.setattr(processes, "list_numbers", lambda path: list_numbers(path) if path else [worker.pid, child])
+
+    assert processes.find_children()(worker.pid) == [child]
+    assert (len(paths) > threads) == (reads_each_thread and processes.kernel_lists_children())

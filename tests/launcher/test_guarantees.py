@@ -68,7 +68,6 @@ class Worker:
             gaps=[Gap.SEQUENCE_NUMBERS] * (self._unseen == "no counters"),
             stage=self._stage,
             awaited=chance.choice(awaited),
-            polls=chance.random() < 0.3,
         )
         return self._sample
 

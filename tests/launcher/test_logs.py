@@ -1,12 +1,14 @@
-"""Which folders of old rounds are deleted."""
+"""Which logs of old rounds are deleted or cut."""
 
 from __future__ import annotations
 
+import shutil
 import tempfile
+from types import SimpleNamespace
 
 import pytest
 
-from rdzv_launcher.supervisor.logs import prune_temporary_logs
+from rdzv_launcher.supervisor.logs import KEPT_BYTES, cut_temporary_logs, describe_full_folder, prune_temporary_logs
 
 
 @pytest.mark.parametrize(
@@ -20,3 +22,24 @@ def test_only_temporary_logs_of_old_rounds_are_deleted(tmp_path, monkeypatch, ro
         (run / f"attempt_{name}" / "0").mkdir(parents=True)
     prune_temporary_logs(str(run / "attempt_14/0/error.json"))
     assert {folder.name for folder in run.iterdir()} == {f"attempt_{name}" for name in (*range(first_kept, 15), "copy")}
+
+
+@pytest.mark.parametrize(("root", "is_cut"), [("tmp/torchelastic_a1b2_c3d", True), ("tmp/logs", False)])
+def test_only_a_temporary_log_is_cut_to_its_end(tmp_path, monkeypatch, root, is_cut):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    log = tmp_path / root / "job_x/attempt_0/0/stderr.log"
+    log.parent.mkdir(parents=True)
+    text = "".join(f"step {step}\n" for step in range(20_000))
+    log.write_text(text)
+    cut_temporary_logs([str(log), str(log.with_name("gone.log"))])
+    assert log.read_text() == (text[-KEPT_BYTES:] if is_cut else text)
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "is_full"),
+    [(10**9, 0, True), (10**9, 10**6, False), pytest.param(0, 0, False, id="a mount that tells no size")],
+)
+def test_a_full_folder_is_named(tmp_path, monkeypatch, total, free, is_full):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=free))
+    assert (f"{tmp_path} is full" in describe_full_folder(str(tmp_path / "error.json"))) == is_full
+    assert not describe_full_folder("/dev/null")

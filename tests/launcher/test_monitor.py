@@ -13,6 +13,7 @@ import pytest
 from rdzv_core.events import StartedOver
 from rdzv_engine.for_launcher import News, Restart, WorkersCounted, WorkersPaced, WorkersStalled
 from rdzv_launcher import watchers
+from rdzv_launcher.proc import processes
 from rdzv_launcher.sampling.monitor import Monitor, create_watchers
 from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
 from rdzv_launcher.worker import board
@@ -78,6 +79,18 @@ def test_the_time_of_a_suspension_or_a_notice_does_not_count_towards_a_hang(crea
         if reported(handler, WorkersCounted):
             break
     assert now == hangs_at
+
+
+@pytest.mark.parametrize(("busy_share", "finds_hang"), [(1.0, True), (0.1, False)], ids=["it works", "it is suspended"])
+def test_the_launchers_own_work_is_no_suspension(create, puppet, monkeypatch, busy_share, finds_hang):
+    now = 0
+    monkeypatch.setattr(processes, "read_own_busy_time", lambda: busy_share * now)
+    (monitor, handler), worker = create(hang_timeout=100.0), puppet()
+    monitor.begin(Round(), {0: worker.pid})
+    find_samples().write(0, Sample(worker.pid, 1.0, 1.0, 1.0, {"0g": 7}, []))
+    for now in range(1, 200, 20):
+        monitor.check(now)
+    assert bool(reported(handler, WorkersCounted)) == finds_hang
 
 
 def test_a_notice_reaches_the_workers(create, puppet):

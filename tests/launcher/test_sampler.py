@@ -301,7 +301,6 @@ PENDING = {"pending": ["1g"]}
         pytest.param(main(cpu=1), {}, "computed", id="the main thread computes"),
         pytest.param(main(cpu=1), PENDING, None, id="it spins while it waits"),
         pytest.param(main(read=1), {}, "read", id="the main thread reads"),
-        pytest.param(main(read=1), {"polls": True}, None, id="it polls"),
         pytest.param(thread("python", wakes=10), {"awaited": Awaited.TASK}, "computed", id="the thread of a task"),
         pytest.param(thread("python", wakes=10), {}, None, id="a heartbeat"),
     ],
@@ -345,24 +344,9 @@ def test_a_real_child_that_writes_works(watch):
     assert (signs.wrote, signs.doers["wrote"].split()[1]) == (15, str(child))
 
 
-def test_a_loop_that_sleeps_between_its_writes_to_a_file_works(watch):
-    watched = watch()
-    watched.worker.do("file = open('model', 'wb', buffering=0)")
-    assert watched.sample(10, polls=True).wrote == NEVER
-    watched.worker.do("file.write(b'w')")
-    assert watched.sample(15, polls=True).wrote == 15
-
-
-def test_a_poll_does_not_work_because_another_thread_writes_a_heartbeat_to_a_file(watch):
-    watched = watch()
-    watched.worker.do("import threading; file = open('heartbeat', 'wb', buffering=0)")
-    watched.worker.do("def beat(*_): (one := threading.Thread(target=file.write, args=[b'w'])).start(); one.join()")
-    watched.worker.do("signal.signal(signal.SIGUSR1, beat)")  # do() itself makes the main thread write
-    watched.sample(10, polls=True)
-    before = processes.read_io(watched.worker.pid, b"wchar")
-    watched.worker.process.send_signal(signal.SIGUSR1)
-    eventually("it has written", lambda: processes.read_io(watched.worker.pid, b"wchar") > before)
-    assert watched.sample(15, polls=True).wrote == NEVER
+@pytest.mark.parametrize(("awaited", "ran"), [(Awaited.UNKNOWN, 50), (Awaited.LOADER, 1)])
+def test_the_loop_that_an_older_worker_calls_a_poll_runs_python_code(watch, awaited, ran):
+    assert watch().sample(50, polls=True, awaited=awaited).ran == ran
 
 
 # --- after an exception --------------------------------------------------------------------------------------

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 from rdzv_testing.suite import eventually
@@ -11,6 +13,7 @@ from rdzv_testing.suite import eventually
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.saves import WINDOW, Saves
 from rdzv_launcher.proc.traffic import Bytes, Connections
+from tests.launcher.puppets import await_state
 
 
 def saves(action: Callable[[], object], pids: list[int], connections: Connections | None = None) -> bool:
@@ -61,10 +64,12 @@ def test_what_shows_a_save(puppet, before, then, writes):
 )
 def test_which_paths_are_files(puppet, monkeypatch, path, is_file):
     process = puppet()
-    number = process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")
-    assert (
-        saves(lambda: monkeypatch.setattr(processes, "open_files", lambda _: {number: path}), [process.pid]) == is_file
-    )
+
+    def open_it() -> None:
+        number = process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")
+        monkeypatch.setattr(processes, "open_files", lambda _: {number: path})
+
+    assert saves(open_it, [process.pid]) == is_file
 
 
 def test_a_new_child_that_has_written_and_closed_its_file_saves(puppet):
@@ -92,13 +97,13 @@ def test_small_writes_add_up_only_within_a_short_time(puppet, seconds, adds_up):
 
 
 class Carrying(Connections):
-    """Each connection has carried so much."""
+    """Each socket of this process has carried so much."""
 
-    def __init__(self, carried: Bytes) -> None:
-        self._carried = carried
+    def __init__(self, pid: int, carried: Bytes) -> None:
+        self._pid, self._carried = pid, carried
 
-    def find(self, name: str) -> Bytes | None:
-        return self._carried if name.startswith("socket:") else None
+    def by_name(self) -> dict[str, Bytes]:
+        return {name: self._carried for name in processes.open_files(self._pid).values() if name.startswith("socket:")}
 
 
 @pytest.mark.parametrize(
@@ -112,34 +117,63 @@ class Carrying(Connections):
 )
 def test_which_traffic_is_a_save(puppet, carried, uploads):
     process = puppet()
-    assert (
-        saves(lambda: process.do("import _socket; one = _socket.socket()"), [process.pid], Carrying(carried)) == uploads
-    )
+    connect = partial(process.do, "import _socket; one = _socket.socket()")
+    assert saves(connect, [process.pid], Carrying(process.pid, carried)) == uploads
 
 
 def calls_of(pid: int) -> set[bytes]:
-    """The system calls in which the other threads of a process are."""
-    threads = set(processes.list_numbers(f"{pid}/task")) - {pid}
+    """The system calls in which the threads of a process are."""
+    threads = processes.list_numbers(f"{pid}/task")
     return {processes.read(f"{pid}/task/{thread}/syscall").partition(b" ")[0] for thread in threads}
 
 
-def test_a_thread_that_waits_in_close_saves(puppet):
-    """A socket that lingers over unread data stands in for a file on NFS."""
-    process = puppet()
-    close = {"x86_64": b"3", "aarch64": b"57"}.get(os.uname().machine)
-    if close is None or not processes.read(f"{process.pid}/syscall"):
+OPENS_MANY_FILES = "shards = [os.open(sys.executable, os.O_RDONLY) for _ in range(200)]"
+
+LINGERS = """import _thread, socket, struct
+def prepare():
+    global near, far
+    near, far = connect()
+    near.setblocking(False)
+    near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 600))
+    near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2**20)
+    near.send(bytes(2**24))
+"""
+"""A socket that lingers over unread data stands in for a file on NFS."""
+
+
+@pytest.mark.parametrize("close", ["near.close()", "_thread.start_new_thread(near.close, ())"], ids=["main", "thread"])
+def test_a_fork_that_only_waits_in_close_saves(puppet, close):
+    worker = puppet()
+    call = {"x86_64": b"3", "aarch64": b"57"}.get(os.uname().machine)
+    if call is None or not processes.read(f"{worker.pid}/syscall"):
         pytest.skip("this system does not tell the calls of a thread")
-    process.do("import _thread, socket, struct; near, far = connect(); near.setblocking(False)")
-    process.do("near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 600))")
-    process.do("near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2**20); near.send(bytes(2**24))")
-    no_traffic = Carrying(Bytes())
+    worker.do(f"{OPENS_MANY_FILES}; exec({LINGERS!r}); signal.signal(signal.SIGUSR1, lambda *_: {close})")
+    saver = worker.fork("first=prepare")
+    await_state(saver, "S")
+    no_traffic = Carrying(saver, Bytes())
 
     def begin_to_close() -> None:
-        process.do("_thread.start_new_thread(near.close, ())")
-        eventually("it is in close()", lambda: close in calls_of(process.pid))
+        os.kill(saver, signal.SIGUSR1)
+        eventually("it is in close()", lambda: call in calls_of(saver))
 
-    assert not saves(lambda: None, [process.pid], no_traffic)
-    assert saves(begin_to_close, [process.pid], no_traffic)
+    assert not saves(lambda: None, [worker.pid, saver], no_traffic)
+    assert saves(begin_to_close, [worker.pid, saver], no_traffic)
+
+
+def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(puppet):
+    worker, watch = puppet(), Saves()
+    worker.do(f"{OPENS_MANY_FILES}; signal.signal(signal.SIGUSR1, lambda *_: os.write(model, b'w'))")
+    saver = worker.fork("first=lambda: globals().update(model=os.open('model', os.O_WRONLY | os.O_CREAT))")
+    await_state(saver, "S")
+    watch.look([worker.pid, saver], 0.0, Connections())
+
+    for now in (1.0, 2.0):
+        before = processes.read_io(saver, b"wchar")
+        os.kill(saver, signal.SIGUSR1)
+        eventually("it has written", lambda before=before: processes.read_io(saver, b"wchar") > before)
+        await_state(saver, "S")
+        watch.look([worker.pid, saver], now, Connections())
+    assert watch.last == 2.0
 
 
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="has the numbers of its system calls")

@@ -38,6 +38,17 @@ load()""")
     assert worker.process.wait(60) == 7
 
 
+def test_the_main_thread_is_named_among_more_threads_than_python_writes(puppet):
+    worker = puppet(rank=0)
+    worker.do("import threading; never = threading.Event()")
+    worker.do("for _ in range(120): threading.Thread(target=never.wait, daemon=True).start()")
+    worker.do("def load(): print(flush=True); wait()")
+    worker.tell("load()")
+    worker.process.stdout.readline()
+    await_state(worker.pid, "S")
+    assert "load" in [frame.function for frame in main_thread(stacks.collect({0: worker.pid})[0])]
+
+
 @pytest.mark.parametrize(
     ("rank", "line"),
     [(None, "pass"), (0, "import faulthandler; faulthandler.unregister(signal.SIGRTMAX - 5)")],

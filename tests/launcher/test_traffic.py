@@ -31,10 +31,10 @@ def exchange(process, far: socket.socket, sent: int, received: int) -> None:
 def test_each_look_gives_the_bytes_since_the_last(connected):
     (process, far), traffic = connected, Traffic()
     exchange(process, far, 900, 900)
-    assert traffic.look([process.pid], Connections()) == {process.pid: Bytes()}
+    assert traffic.look([process.pid], Connections()) == {}
     exchange(process, far, 5000, 70)
     assert traffic.look([process.pid], Connections()) == {process.pid: Bytes(5000, 70)}
-    assert traffic.look([process.pid], Connections()) == {process.pid: Bytes()}
+    assert traffic.look([process.pid], Connections()) == {}
 
 
 def test_a_connection_that_a_fork_has_inherited_counts_once(connected):
@@ -57,3 +57,22 @@ def test_a_new_connection_counts_from_its_start_and_a_closed_one_not_at_all(conn
 def test_a_system_that_does_not_tell_shows_no_traffic(connected, monkeypatch):
     monkeypatch.delattr(socket, "AF_NETLINK")
     assert Traffic().look([connected[0].pid], Connections()) == {}
+
+
+def test_a_little_traffic_adds_up_until_its_owner_is_worth_a_search(connected):
+    (process, far), traffic = connected, Traffic()
+    traffic.look([process.pid], Connections())
+    total = Bytes()
+    for _ in range(5):  # a stranger's traffic may start the search sooner
+        exchange(process, far, 1000, 10)
+        new = traffic.look([process.pid], Connections()).get(process.pid, Bytes())
+        total = Bytes(total.sent + new.sent, total.received + new.received)
+    assert total == Bytes(5000, 50)
+
+
+def test_the_connections_of_strangers_do_not_count(connected, puppet):
+    (stranger, far), traffic = connected, Traffic()
+    pids = [puppet().pid]
+    traffic.look(pids, Connections())
+    exchange(stranger, far, 5000, 70)
+    assert traffic.look(pids, Connections()) == {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -14,7 +15,7 @@ from rdzv_testing.suite import eventually
 from rdzv_engine.for_launcher import News, Restart
 from rdzv_launcher.proc import processes
 from rdzv_launcher.rules.signs import NEVER
-from rdzv_launcher.rules.supervise import Limits, Rejoin, Terminate, Work
+from rdzv_launcher.rules.supervise import Limits, Rejoin, ReportEnd, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker.board import Sigterm, find_board
 from tests.launcher.puppets import SHELL, Puppet, await_end, await_state, end
@@ -281,6 +282,55 @@ def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_resta
     supervision.steer(node.agent, node.ask_agent)
     assert (supervision.end, supervision.state.is_charged, handler.finish.called) == (Rejoin(), True, False)
     assert "status 0 after SIGTERM" in handler.report_workers.call_args.args[0].failure.text
+
+
+def test_a_crash_is_reported_before_the_launcher_looks_for_saves(launch, puppet):
+    node, handler = launch(crashes := puppet(), puppet()), Mock(news=News(), notice=None)
+    supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
+    supervision.workers = node.workers
+    end(crashes.pid)
+    node.look()
+    node.workers.look_at_processes = Mock()
+    assert supervision._ask(supervision._facts(99, node.workers, 1)) == ReportEnd(work=Work.FAILED)
+    node.workers.look_at_processes.assert_not_called()
+
+
+# --- what a large node costs ---------------------------------------------------------------------------------
+
+HAS_SIZE = {
+    "files": "own = [os.open(sys.executable, os.O_RDONLY) for _ in range({})]",
+    "sockets": "own = [connect() for _ in range({} // 2)]",
+    "threads": "import _thread, time; [_thread.start_new_thread(time.sleep, (600,)) for _ in range({})]",
+}
+
+
+def count_reads_of_a_stop(launch, worker: Puppet, monkeypatch) -> int:
+    """Return how many files and links below ``/proc`` the launcher reads until it has stopped a worker."""
+    for _ in range(4):
+        worker.fork()
+    node, paths = launch(worker), []
+
+    def counted(function):
+        return lambda path: paths.append(path) or function(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(processes, "read", counted(processes.read))
+        patch.setattr(os, "readlink", counted(os.readlink))
+        patch.setattr(processes, "_children_of_all", partial(dict, processes._children_of_all()))  # of strangers too
+        patch.setattr(processes, "kernel_lists_children", lambda: False)
+        node.has_processes()
+        node.workers.terminate()
+    return len(paths)
+
+
+@pytest.mark.parametrize("what", HAS_SIZE)
+def test_a_stop_reads_hardly_more_of_a_worker_that_is_ten_times_as_large(launch, puppet, monkeypatch, what):
+    reads = []
+    for size in (80, 800):
+        worker = puppet()
+        worker.do(HAS_SIZE[what].format(size))
+        reads.append(count_reads_of_a_stop(launch, worker, monkeypatch))
+    assert 0 < reads[1] < 1.2 * reads[0]
 
 
 # --- the launcher gets a signal ------------------------------------------------------------------------------

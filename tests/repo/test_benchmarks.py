@@ -19,10 +19,12 @@ ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
     "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
     "overhead.imports": "--runs=1",
+    "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",
     "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
+    "rounds.decisions": "--nodes=8",
     "rounds.handlers": "--nodes=2",
     "stores.etcd_growth": "--nodes=2 --minutes=0.01",
     "stores.etcd_v2_calls": "",
@@ -83,6 +85,8 @@ def test_a_benchmark_runs_at_its_smallest_size(name, tmp_path):
     status, said = run(name, SMALLEST[name], tmp_path)
     if name == "overhead.busy_host":  # its status judges times, which a busy machine changes
         assert said.count(" times torch's\n") == 6, said
+    elif name == "overhead.large_node":  # the same
+        assert said.count("  rdzv-core ") == 5, said
     else:
         assert status == 0, said
         assert re.search(r"\d", said)

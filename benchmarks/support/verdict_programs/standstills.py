@@ -187,7 +187,7 @@ def torchdata_loader_stops():
     train_on(StatefulDataLoader(Items(deadlock if RANK else None), num_workers=1))
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def generator_polls_its_queue():
     def batches(source):
         while True:
@@ -316,7 +316,7 @@ def wait_for_build():
     FileBaton(str(FOLDER / "lock")).wait()
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def stale_build_lock():
     yield
     if RANK:
@@ -337,21 +337,21 @@ def wait_for_lock(make_lock):
             step()
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def file_lock():
     from filelock import FileLock
 
     yield from wait_for_lock(FileLock)
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def hub_lock():
     from huggingface_hub.utils import WeakFileLock
 
     yield from wait_for_lock(WeakFileLock)
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def poll_prints():
     yield
     while RANK and not (FOLDER / "ready").exists():
@@ -359,7 +359,7 @@ def poll_prints():
         time.sleep(1)
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def poll_reads_a_flag():
     (flag := FOLDER / f"flag-{RANK}").write_text("busy")
     yield
@@ -384,7 +384,7 @@ def server_never_answers():
         get(f"after/{FOR_EVER}")
 
 
-@hang(late=1)
+@hang(late=1, needs_limit=True)
 def retries_are_refused():
     yield
     with socket.socket() as closed:
@@ -459,7 +459,7 @@ def beside_wandb():
         deadlock()
 
 
-@hang(late=0)
+@hang(late=0, needs_limit=True)
 def build_lock_beside_wandb():
     """wandb starts after the last collective."""
     yield
@@ -839,11 +839,23 @@ def poll_until_the_end():
         time.sleep(0.5)
 
 
-@healthy(is_silent=True)
+@healthy()
 def polls_for_rollouts():
     yield
     if not RANK:
         poll_until_the_end()
+
+
+@healthy()
+def waits_for_its_data():
+    """From outside, this looks like ``poll_prints``. But the file comes."""
+    yield
+    if RANK:
+        return
+    threading.Timer(PAUSE, (FOLDER / "ready").touch).start()
+    while not (FOLDER / "ready").exists():
+        print("Waiting for the data set", flush=True)
+        time.sleep(1)
 
 
 @healthy(late=None)

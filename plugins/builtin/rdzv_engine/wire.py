@@ -26,13 +26,14 @@ from rdzv_engine.machine.register import (
     MOST_NAMES,
     DrainKind,
     Exclusion,
+    Ledger,
     Outlook,
     Page,
     Register,
     Restart,
     Unfit,
 )
-from rdzv_engine.machine.report import MOST_VOUCHED, NO_REPORT, Evidence, Report, WorkerFailure
+from rdzv_engine.machine.report import MOST_VOUCHED, NO_REPORT, Evidence, Report, WorkerFailure, shortened
 
 __all__ = [
     "VERSION",
@@ -53,6 +54,9 @@ MAX_RECORD = 8 * 1024
 MAX_PAGE = 64 * 1024
 """The largest values, in bytes. A page has about ``PAGE_SIZE`` members of at most
 150 bytes; the rest is for pages that the hash fills unevenly."""
+
+_SHORTER_REASONS = (100, 20)
+"""If the register does not fit, the reasons in its lists are cut to so many bytes. Their kind is in the first 20."""
 
 SIGNATURE_LENGTH = 10
 """Bytes before a value, if the run has a key: see :mod:`rdzv_engine.runtime.signed`."""
@@ -407,8 +411,20 @@ def encode_register(register: Register) -> bytes:
     drained = {
         name: _beginning_with(_DRAIN_WORDS.get(why.kind, ""), why.reason) for name, why in register.drained.items()
     }
-    stored = {"reason": visible(reason[:1000]), "closed": closed, "drained": drained}
+    stored: dict[str, object] = {"reason": visible(reason[:1000]), "closed": closed, "drained": drained}
+    for size in _SHORTER_REASONS:
+        with suppress(RendezvousStateError):
+            return _encode(register, _Register, MAX_REGISTER, "register", **stored)
+        stored["drained"] = {name: shortened(text, size) for name, text in drained.items()}
+        stored["ledger"] = _with_shorter_reasons(register.ledger, size)
     return _encode(register, _Register, MAX_REGISTER, "register", **stored)
+
+
+def _with_shorter_reasons(ledger: Ledger | None, size: int) -> Ledger | None:
+    if ledger is None:
+        return None
+    failures = tuple(replace(failure, reason=shortened(failure.reason, size)) for failure in ledger.failures)
+    return replace(ledger, failures=failures)
 
 
 def _beginning_with(words: str, reason: str) -> str:

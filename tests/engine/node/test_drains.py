@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
-from rdzv_engine.machine.register import MOST_NAMES
+from rdzv_engine.machine.register import MOST_NAMES, Exclusion
 from rdzv_engine.node.orders import WorkersEnded
+from rdzv_engine.node.round_faults import RoundFaults
 from rdzv_engine.wire import read_failure
+from tests.engine.machine.crowds import POLICY, Crowd, fails
 from tests.engine.node.test_stories import Play
 
 
@@ -98,6 +102,14 @@ def test_hosts_that_have_left_make_room_in_the_list():
         run.end_round([f"b{number}"], number)
         run.do(f"b{number}: leave", f"b{number + 1}: join", "a: join")
     assert run.drained == [f"b{number + 2}" for number in range(MOST_NAMES)]
+
+
+@pytest.mark.parametrize(("by_hand", "is_full"), [(MOST_NAMES - 1, False), (MOST_NAMES, True)])
+def test_a_failure_says_that_the_list_is_full_of_drains_by_hand(by_hand, is_full):
+    drained = {f"old-{number}": Exclusion(reason="by hand") for number in range(by_hand)}
+    view, reporter = Crowd(4).view(fails, drained=drained), Mock()
+    RoundFaults(1, reporter).end(view.register, view, POLICY, is_closed=False)
+    assert ("no host can be drained" in reporter.tell.call_args.kwargs["reason"]) == is_full
 
 
 def test_a_rank_with_more_to_do_costs_one_host():

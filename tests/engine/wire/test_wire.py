@@ -621,3 +621,15 @@ def test_the_page_tells_the_limits():
         assert f"{limit // 1024} KiB" in DOC
     assert f"About {PAGE_SIZE} members" in DOC
     assert f"`world / {PAGE_SIZE}` pages" in DOC
+
+
+def test_a_register_with_full_lists_and_long_names_fits_with_shorter_reasons():
+    hosts = [f"{number:02}".ljust(110, "h") for number in range(32)]
+    drained = {host: Exclusion(reason="it has ended 3 rounds; " + "r" * 180, kind=DrainKind.FAILURES) for host in hosts}
+    ledger = Ledger(failures=tuple(Failure(name=host, reason="f" * 150) for host in hosts[:20]))
+    register = replace(ROUND, drained=drained, ledger=ledger, reason="." * 1000)
+
+    stored = wire.decode_register(wire.encode_register(register))
+    assert {name: why.kind for name, why in stored.drained.items()} == dict.fromkeys(hosts, DrainKind.FAILURES)
+    assert [failure.name for failure in stored.ledger.failures] == hosts[:20]
+    assert len(stored.drained[hosts[0]].reason) == 100

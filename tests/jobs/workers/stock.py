@@ -28,11 +28,6 @@ def sleeps(_):
     time.sleep(3600)
 
 
-def polls(end):
-    while not os.path.exists(end):
-        time.sleep(0.2)
-
-
 def stops(_):
     os.kill(os.getpid(), signal.SIGSTOP)
 
@@ -70,6 +65,11 @@ def waits_for_its_loader(_):
 
 
 # --- work ----------------------------------------------------------------------------------------------------
+
+
+def polls(end):
+    while not os.path.exists(end):
+        time.sleep(0.2)
 
 
 def evaluates(end):
@@ -151,12 +151,6 @@ def wait_as_nccl():
     result = type("Result", (), {"__bool__": staticmethod(dist.all_reduce(torch.ones(1), async_op=True).wait)})()
     if result:
         pass
-
-
-def wait_by_polling():
-    work = dist.all_reduce(torch.ones(1), async_op=True)
-    while not work.is_completed():
-        time.sleep(0.1)
 
 
 def wait_in_a_chain():

@@ -36,7 +36,7 @@ class Torch:
         for name, module in modules.items():
             monkeypatch.setitem(sys.modules, name, module)
         self.replay(OLDER, "hung-fsdp", SLEEPER)
-        main = SimpleNamespace(frames=lambda: [self._frame], has_moved=lambda *_: False, forget=list, polls=False)
+        main = SimpleNamespace(frames=lambda: [self._frame], has_moved=lambda *_: False, forget=list)
         self._sampler = Sampler(main, patience=1)
 
     def replay(self, recording: str, case: str, rank: int) -> None:

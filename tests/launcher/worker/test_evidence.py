@@ -45,6 +45,11 @@ def test_an_uncaught_exception_is_recorded(run, error_file, capfd):
     assert "ValueError: no step" in capfd.readouterr().err
 
 
+def test_also_after_a_cleaner_has_removed_its_folder(run, tmp_path):
+    run(IMPORT + "os.environ['TORCHELASTIC_ERROR_FILE'] = 'logs/0/error.json'\nraise ValueError('no step')")
+    assert recorded_exceptions(str(tmp_path / "logs/0/error.json"))[0].lines == ("ValueError: no step",)
+
+
 @pytest.mark.parametrize("program", [IMPORT + "{}", "{}\n" + IMPORT], ids=["after the import", "before it"])
 def test_also_if_the_program_has_its_own_hook(run, error_file, capfd, program):
     _, slot, _ = run(program.format("sys.excepthook = lambda *_: print('own hook')") + "\nraise ValueError('no step')")

@@ -133,10 +133,11 @@ def _describe_wait(counts: Counts) -> tuple[Record, str] | None:
         f"rank {position.rank} on {node.addr} has kept {count:,} rank{'s' * (count > 1)} waiting"
         f"{where and f' in {where}'} for {counts.seconds:.0f} s"
     ]
+    told_ranks = {waiter.rank for waiter in waiters if waiter.where == where}
     if position.where and position.count == 1:
         parts.append(f"it {'works' if position.works else 'is'} in {position.where}")
-    told = [position] * (len(parts) - 1) + [waiter for waiter in waiters if waiter.where == where]
-    if others := [pair for pair in counts.positions if pair[1] not in told]:
+        told_ranks.add(position.rank)
+    if others := [(record, other) for record, other in counts.positions if other.rank not in told_ranks]:
         parts.append(describe_positions(others))
     return node, "; ".join(parts)
 
@@ -148,8 +149,8 @@ def _describe_standstill(counts: Counts) -> str:
 
 def _why_it_goes_on(counts: Counts) -> str:
     if working := [position for _, position in counts.positions if position.works]:
-        behind = [position for _, position in counts.behind]
-        position = min(working, key=lambda position: (position not in behind, position.waits, position.rank))
+        behind = {position.rank for _, position in counts.behind}
+        position = min(working, key=lambda position: (position.rank not in behind, position.waits, position.rank))
         return f"rank {position.rank} may be at work{position.sign and f': {position.sign}'}"
     if not counts.is_complete:
         return "other nodes have not reported a hang"

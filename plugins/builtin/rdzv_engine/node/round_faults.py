@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rdzv_core.events import MembersLost, NodeFailed, NodesWaiting, NoticeGiven, RoundStalled
 from rdzv_engine.machine.bad_nodes import cause_of_end
 from rdzv_engine.machine.causes import failure_cause, stall_cause
-from rdzv_engine.machine.register import DrainKind, Register, Restart
+from rdzv_engine.machine.register import MOST_NAMES, DrainKind, Register, Restart
 from rdzv_engine.machine.report import Evidence
 from rdzv_engine.machine.rules import Policy
 from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.verdicts import room_to_drain
 from rdzv_engine.node.reporter import Reporter
 
 
@@ -68,6 +71,10 @@ class RoundFaults:
         self._tell_lost(before, view, tuple(name for name in view.gone if are_lost or name in view.withdrawn))
         stall = stall_cause(view.live_members, self.number) if view.reporting else None
         cause = cause_of_end(view, policy)
+        if cause and cause.node and policy.max_node_failures and room_to_drain(before, view) is None:
+            remark = f"no host can be drained, because {MOST_NAMES} are kept out already (see `rdzv drain --undo`)"
+            cause = replace(cause, reason=f"{cause.reason}; {remark}")
+
         if stall or before.restart_kind is Restart.STALL:
             host, reason = (cause.host, cause.reason) if cause and stall else ("", (stall or before).reason)
             self._tell(

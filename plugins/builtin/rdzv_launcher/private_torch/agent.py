@@ -7,7 +7,7 @@ import sys
 import weakref
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
@@ -87,6 +87,15 @@ def telling_restarts(agent: Any, count: int) -> Iterator[None]:
 def first_error_file(agent: Any) -> str:
     """Return where the first of the agent's workers records its error; empty if that is unknown."""
     return str(getattr(getattr(agent, "_pcontext", None), "error_files", {}).get(0, ""))
+
+
+def printed_logs(agent: Any) -> list[str]:
+    """Return the logs of the agent's last workers that ``--tee`` has printed to their end; none if that is unknown."""
+    with suppress(AttributeError):
+        context = agent._pcontext
+        tails = getattr(context, "_tail_logs", None) or (context._stdout_tail, context._stderr_tail)  # of older torch
+        return [path for tail in tails if tail.stopped() for path in tail._log_files.values()]
+    return []
 
 
 def has_set_shutdown_timeout(agent: Any) -> bool:

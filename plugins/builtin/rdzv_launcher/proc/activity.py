@@ -1,8 +1,7 @@
 """Finds out whether a worker works although its main thread runs no Python code.
 
 It may be in one long call, or wait for its threads or children. Monitors, heartbeats and logs go on during a hang.
-So a small use of the machine counts only for the main thread, for the helpers of a task that it waits for, and for the
-output of a new child while it polls.
+So a small use of the machine counts only for the main thread, and for the helpers of a task that it waits for.
 """
 
 from __future__ import annotations
@@ -41,7 +40,6 @@ class Thread(NamedTuple):
     name: str = ""
     state: str = "S"
     age: float = 0.0
-    session: int = 0
     wakes: int = 0
     cpu: float = 0.0
     faults: int = 0
@@ -59,7 +57,6 @@ class Situation(NamedTuple):
     """For how long the worker has not moved."""
     waits_for_peers: bool = False
     waits_for_task: bool = False
-    polls: bool = False
     python_threads: Container[int] = ()
 
     def is_old(self, thread: Thread) -> bool:
@@ -96,10 +93,8 @@ class Activity:
                 work.setdefault("read", change.process)
             elif situation.waits_for_peers:
                 continue
-            elif number == situation.program and (change.read or change.wrote) and not situation.polls:
+            elif number == situation.program and (change.read or change.wrote):
                 work.setdefault("wrote" if change.wrote else "read", number)
-            elif situation.polls and change.wrote and self._is_new_child(change, situation):
-                work.setdefault("wrote", change.process)  # a poll may wait for its end
             elif _may_be_of_task(number, change, situation) and self._wakes_more(number, change, seconds):
                 work.setdefault("computed", change.process)
         return work
@@ -113,7 +108,7 @@ class Activity:
         for number, new in threads.items():
             if new.process in known:
                 old = self._threads.get(number, Thread(new.process, state=""))
-                counters = {name: max(0, getattr(new, name) - getattr(old, name)) for name in Thread._fields[5:]}
+                counters = {name: max(0, getattr(new, name) - getattr(old, name)) for name in Thread._fields[4:]}
                 yield number, new._replace(state=new.state if new.state == old.state else "", **counters)
 
     def _of_large_use(self, uses: Mapping[_Use, Counter[int]], situation: Situation, seconds: float) -> dict[Work, int]:
@@ -128,12 +123,6 @@ class Activity:
             if self._adds_up(use, uses[use].total(), least, seconds):
                 work["computed"] = _largest(uses[use], situation)
         return work
-
-    def _is_new_child(self, thread: Thread, situation: Situation) -> bool:
-        """Whether its process was started after the last move. A service, such as wandb's, leaves the session."""
-        main = self._threads.get(situation.program, thread)
-        is_child = thread.process != main.process and thread.session == main.session
-        return is_child and not self._usual_wakes.get(thread.process)
 
     def _wakes_more(self, number: int, change: Thread, seconds: float) -> bool:
         """A thread counts from its second look on. A heartbeat may start a new timer for each beat."""
@@ -196,5 +185,5 @@ def read_threads(pids: Iterable[int]) -> dict[int, Thread]:
                 age, cpu = uptime - stat.started / processes.TICKS, stat.ticks / processes.TICKS
                 io = processes.read_io(path, b"rchar", b"syscr", b"wchar")
                 wakes = processes.count_waits(path) or 0
-                threads[number] = Thread(pid, stat.name, stat.state, age, stat.session, wakes, cpu, stat.faults, *io)
+                threads[number] = Thread(pid, stat.name, stat.state, age, wakes, cpu, stat.faults, *io)
     return threads

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
@@ -15,6 +16,9 @@ _FORKED_WITHOUT_EXEC = 0x40
 
 _TRAINING_THREADS = (b"pt_gloo", b"gloo_", b"pt_nccl", b"pt_autograd")
 """How the names of the threads begin that torch starts for a process group, or for a backward pass on a GPU."""
+
+_FEW_THREADS = 64
+"""The lists of children of so many threads are read without counting the processes of the host."""
 
 TICKS = os.sysconf("SC_CLK_TCK")
 """The kernel gives times in ticks, so many in a second."""
@@ -119,27 +123,82 @@ def waits_for_child(pid: int) -> bool:
     return re.search(rb"do_wait|sigtimedwait|sigsuspend", read(f"{pid}/wchan")) is not None
 
 
+def read_cpu_clock(pid: int) -> int | None:
+    """Return the CPU time of all threads of a process in nanoseconds; None if the system does not tell."""
+    with suppress(OSError):
+        return time.clock_gettime_ns(~pid << 3 | 2)  # Linux's id of that clock, as clock_getcpuclockid() gives it
+    return None
+
+
+def read_own_busy_time() -> float:
+    """Return the seconds in which this thread has run, or has waited for a CPU. A suspension adds nothing to them."""
+    fields = read("thread-self/schedstat").split()
+    waited = int(fields[1]) / 1e9 if len(fields) > 1 else 0.0
+    return time.thread_time() + waited
+
+
 def open_files(pid: int) -> dict[int, str]:
-    """Return what the descriptors of a process stand for, such as a path or ``socket:[INODE]``."""
+    """Return what the descriptors of a process stand for, such as a path or ``socket:[INODE]``.
+
+    This takes a system call for each, and each process of a DataLoader may have inherited thousands.
+    """
     links = {}
     for number in list_numbers(f"{pid}/fd"):
-        with suppress(OSError):  # closed meanwhile
+        try:  # noqa: SIM105 - suppress() would cost as much as the call
             links[number] = os.readlink(f"/proc/{pid}/fd/{number}")
+        except OSError:  # closed meanwhile
+            pass
     return links
 
 
-def find_children() -> Children:
-    """Return what gives the children of any process during one look.
+def count_threads(pid: int) -> int:
+    """Return how many threads a process has, without listing them: each is a link to their folder."""
+    with suppress(OSError):
+        return max(1, os.stat(f"/proc/{pid}/task").st_nlink - 2)
+    return 0
 
-    The kernel lists them for each thread. Only if it was built without these lists, all processes are read.
-    """
-    if kernel_lists_children():
-        return _listed_children
+
+def count_descriptors(pid: int) -> int:
+    """Return how many descriptors a process has. Since Linux 6.2 that is the size of their folder."""
+    with suppress(OSError):
+        return os.stat(f"/proc/{pid}/fd").st_size or len(os.listdir(f"/proc/{pid}/fd"))
+    return 0
+
+
+def count_descriptor_slots(pid: int) -> int:
+    """Return an upper limit for its descriptors, which costs one read on any Linux; 0 if the system does not tell."""
+    found = re.search(rb"^FDSize:\s*(\d+)", read(f"{pid}/status"), re.MULTILINE)
+    return int(found[1]) if found else 0
+
+
+def find_children() -> Children:
+    """Return what gives the children of any process during one look."""
+    return _ChildFinder().find
+
+
+class _ChildFinder:
+    """The kernel lists children for each thread. If the host has fewer processes, reading those costs less."""
+
+    def __init__(self) -> None:
+        self._lists_read = 0
+        self._by_parent = None if kernel_lists_children() else _children_of_all()
+
+    def find(self, pid: int) -> list[int]:
+        if self._by_parent is None:
+            threads = count_threads(pid)
+            self._lists_read += threads
+            if threads <= _FEW_THREADS or self._lists_read <= len(list_numbers("")):
+                return _listed_children(pid)
+            self._by_parent = _children_of_all()
+        return self._by_parent.get(pid, [])
+
+
+def _children_of_all() -> dict[int, list[int]]:
     children: dict[int, list[int]] = {}
     for pid in list_numbers(""):
         if found := stat(pid):
             children.setdefault(found.parent, []).append(pid)
-    return lambda pid: children.get(pid, ())
+    return children
 
 
 @cache

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import linecache
+import os
 import re
 import threading
 import time
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from rdzv_launcher.proc import processes
-from rdzv_launcher.worker.evidence import STACKS_FILE
+from rdzv_launcher.worker.evidence import MAIN_STACK_FILE, STACKS_FILE
 
 PATIENCE = 1.0
 """Seconds for all processes to write their stacks. One that is stopped never does."""
+
+_MORE_THREADS = "\n...\n"
+"""How ``faulthandler`` ends if it has left threads out."""
 
 
 class _Offer(NamedTuple):
@@ -22,20 +27,32 @@ class _Offer(NamedTuple):
 
     pid: int
     signal: int
-    file: str
+    descriptor: int
+
+    @property
+    def file(self) -> str:
+        return f"{self.pid}/fd/{self.descriptor}"
 
 
 def collect(pids: Mapping[int, int]) -> dict[int, str]:
     """Return the stacks of these programs by rank, as ``faulthandler`` writes them; empty for one that gives none."""
-    return _ask({rank: _find_offer(pid, pid) for rank, pid in pids.items()})
+    stacks = _ask({rank: _find_offer(pid, STACKS_FILE) for rank, pid in pids.items()})
+
+    incomplete = [rank for rank, text in stacks.items() if text.endswith(_MORE_THREADS)]
+    main_stacks = _ask({rank: _find_offer(pids[rank], MAIN_STACK_FILE) for rank in incomplete})
+    for rank, main_stack in main_stacks.items():
+        # The last stack is taken for that of the main thread, so the others alone would mislead.
+        stacks[rank] = f"{stacks[rank]}\n{main_stack}" if main_stack else ""
+    return stacks
 
 
 def collect_of_forks(program: int, forks: Iterable[int]) -> Iterable[str]:
     """Return the stacks of processes that a program has forked, one after the other: they share one file."""
+    offer = _find_offer(program, STACKS_FILE)
     deadline = time.monotonic() + PATIENCE
     for pid in forks:
-        if time.monotonic() < deadline:
-            yield _ask({pid: _find_offer(pid, program)}, pause=0.02)[pid]
+        if offer is not None and time.monotonic() < deadline:
+            yield _ask({pid: _inherited_offer(offer, pid)}, pause=0.02)[pid]
 
 
 def read_lines(places: Collection[tuple[str, int]]) -> dict[tuple[str, int], str]:
@@ -54,14 +71,28 @@ def read_lines(places: Collection[tuple[str, int]]) -> dict[tuple[str, int], str
     return found.copy()
 
 
-def _find_offer(pid: int, program: int) -> _Offer | None:
-    name = re.compile("/" + STACKS_FILE.format(pid=program, signal=r"(\d+)"))
-    caught = re.search(rb"SigCgt:\s*(\w+)", processes.read(f"{pid}/status"))
-    for number, path in processes.open_files(pid).items():
-        # Without its handler, the signal would end the process.
-        if (offer := name.search(path)) and (caught is None or int(caught[1], 16) >> (int(offer[1]) - 1) & 1):
-            return _Offer(pid, int(offer[1]), f"{pid}/fd/{number}")
+def _find_offer(pid: int, file_name: str) -> _Offer | None:
+    name = re.compile("/" + file_name.format(pid=pid, signal=r"(\d+)"))
+    for descriptor, path in processes.open_files(pid).items():
+        if (found := name.search(path)) and _has_handler(pid, int(found[1])):
+            return _Offer(pid, int(found[1]), descriptor)
     return None
+
+
+def _inherited_offer(offer: _Offer, child: int) -> _Offer | None:
+    """Return the offer of a child that still has the file and the handler of its parent."""
+    inherited = offer._replace(pid=child)
+    with suppress(OSError):
+        is_same_file = os.readlink(f"/proc/{inherited.file}") == os.readlink(f"/proc/{offer.file}")
+        if is_same_file and _has_handler(child, offer.signal):
+            return inherited
+    return None
+
+
+def _has_handler(pid: int, number: int) -> bool:
+    """Without its handler, the signal would end the process."""
+    caught = re.search(rb"SigCgt:\s*(\w+)", processes.read(f"{pid}/status"))
+    return caught is None or bool(int(caught[1], 16) >> (number - 1) & 1)
 
 
 def _ask(offers: Mapping[int, _Offer | None], pause: float = 0.1) -> dict[int, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -20,6 +20,9 @@ _INODE = struct.Struct("=68xI")
 _BYTES = struct.Struct("=120xQQ")
 """In ``tcp_info``: those that the other end has acknowledged, and those that were received."""
 
+WORTH_A_SEARCH = 4 * 1024
+"""Bytes that connections must have carried together before their owners are looked for."""
+
 
 class Bytes(NamedTuple):
     """What a connection or a process has carried."""
@@ -34,36 +37,85 @@ class Connections:
     def __init__(self) -> None:
         self._by_name: dict[str, Bytes] | None = None
 
-    def find(self, name: str) -> Bytes | None:
-        """Return the bytes of the connection that a descriptor stands for; None for any other file."""
-        if not name.startswith("socket:"):
-            return None
+    def by_name(self) -> Mapping[str, Bytes]:
+        """Return the bytes of each connection, by what ``/proc`` shows for its descriptor."""
         if self._by_name is None:
             self._by_name = {}
             for family in (socket.AF_INET, socket.AF_INET6):
                 with suppress(OSError, AttributeError, struct.error):  # a sandbox may not tell
                     self._by_name.update(_dump(family))
-        return self._by_name.get(name)
+        return self._by_name
 
 
 class Traffic:
-    """Follows the connections of one worker."""
+    """Follows the connections of one worker.
+
+    Only the descriptors of a process show which connections it has, and reading them costs much. So this begins with
+    the host's connections, and looks for the owners only of those that carry data.
+    """
 
     def __init__(self) -> None:
-        self._before: Mapping[str, Bytes] | None = None
+        self._counted: dict[str, Bytes] | None = None
+        """By connection: its bytes at the first look, or when they were last added to its owner's."""
+        self._owners: dict[str, int | None] = {}
+        """By connection: a process of the worker that has it; None if it belongs to a stranger."""
+        self._sockets: dict[int, tuple[int | None, set[str]]] = {}
+        """By process: its CPU clock when its descriptors were read, and the sockets among them."""
 
-    def look(self, pids: Iterable[int], connections: Connections) -> dict[int, Bytes]:
+    def look(self, pids: Collection[int], connections: Connections) -> dict[int, Bytes]:
         """Return what each process has carried since the last look. A connection that several share counts once."""
-        owners = {name: pid for pid in sorted(pids, reverse=True) for name in processes.open_files(pid).values()}
-        now = {name: found for name in owners if (found := connections.find(name))}
-        before, self._before = now if self._before is None else self._before, now
+        now = connections.by_name()
+        if self._counted is None:
+            self._counted = dict(now)
+
+        news = {name: _subtract(total, self._counted.get(name)) for name, total in now.items()}
+        news = {name: new for name, new in news.items() if any(new)}
+        self._forget_ended(now, pids)
+        unknown = [name for name in news if name not in self._owners]
+        if sum(sum(news[name]) for name in unknown) >= WORTH_A_SEARCH:
+            self._find_owners(unknown, pids)
+
+        # The bytes of a connection whose owner is unknown stay uncounted, and add up.
         carried: dict[int, Bytes] = {}
-        for name, new in now.items():
-            old, total = before.get(name, Bytes()), carried.get(owners[name], Bytes())
-            carried[owners[name]] = Bytes(
-                total.sent + new.sent - old.sent, total.received + new.received - old.received
-            )
+        for name in news.keys() & self._owners.keys():
+            self._counted[name] = now[name]
+            if (owner := self._owners[name]) is not None:
+                total, new = carried.get(owner, Bytes()), news[name]
+                carried[owner] = Bytes(total.sent + new.sent, total.received + new.received)
         return carried
+
+    def _forget_ended(self, connections: Collection[str], pids: Collection[int]) -> None:
+        """A connection may outlive its owner: a fork has inherited it."""
+        assert self._counted is not None
+        possible_owners = {None, *pids}
+        self._counted = {name: total for name, total in self._counted.items() if name in connections}
+        self._owners = {
+            name: owner for name, owner in self._owners.items() if name in connections and owner in possible_owners
+        }
+        self._sockets = {pid: found for pid, found in self._sockets.items() if pid in possible_owners}
+
+    def _find_owners(self, names: Collection[str], pids: Collection[int]) -> None:
+        wanted = set(names)
+        for pid in sorted(pids):  # a parent comes before its forks
+            if not wanted:
+                break
+            own = wanted & self._sockets_of(pid)
+            self._owners |= dict.fromkeys(own, pid)
+            wanted -= own
+        self._owners |= dict.fromkeys(wanted)
+
+    def _sockets_of(self, pid: int) -> set[str]:
+        """A process that has not run since its descriptors were read still has the same ones."""
+        clock = processes.read_cpu_clock(pid)
+        clock_before, sockets = self._sockets.get(pid, (None, set()))
+        if clock is None or clock != clock_before:
+            sockets = {name for name in processes.open_files(pid).values() if name.startswith("socket:")}
+            self._sockets[pid] = clock, sockets
+        return sockets
+
+
+def _subtract(total: Bytes, before: Bytes | None) -> Bytes:
+    return total if before is None else Bytes(total.sent - before.sent, total.received - before.received)
 
 
 def kernel_lists_connections() -> bool:

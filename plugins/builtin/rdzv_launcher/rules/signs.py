@@ -44,7 +44,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     counted: float = NEVER
     """It began or ended a collective, or replayed a CUDA graph."""
     ran: float = NEVER
-    """Its main thread ran Python code that does more than to poll."""
+    """Its main thread ran Python code, other than a DataLoader's wait for a batch."""
     computed: float = NEVER
     read: float = NEVER
     wrote: float = NEVER

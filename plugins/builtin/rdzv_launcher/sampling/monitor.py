@@ -69,6 +69,7 @@ class Monitor:
         self._round: Round | None = None
         self._checked_at = self._timers_reset = self._changed_at = self._shown_at = NEVER
         self._has_timeout = bool(handler.options["hang_timeout"] or handler.options["stall_timeout"])
+        self._busy = processes.read_own_busy_time()
         self._seen: object = None
         self._has_explained = False
 
@@ -83,7 +84,8 @@ class Monitor:
         """Look at the workers. Call it regularly until they are stopped."""
         if self._round is None:
             return
-        if self._handler.notice or now - self._checked_at > self._round.check_interval + SUSPENDED_SECONDS:
+        was_suspended = self._has_timeout and self._was_suspended(self._round, now)
+        if self._handler.notice or was_suspended:
             self._timers_reset = now
         self._checked_at = now
         if self._is_calm(now) and now < self._shown_at + CALM_INTERVAL:
@@ -130,6 +132,12 @@ class Monitor:
             for watcher in self._watchers:
                 self._carry_out(watcher.end(scene))
         self.memory.close()
+
+    def _was_suspended(self, this: Round, now: float) -> bool:
+        """Whether this check comes much too late, and the launcher's own work does not explain that."""
+        busy_before, self._busy = self._busy, processes.read_own_busy_time()
+        idle = now - self._checked_at - (self._busy - busy_before)
+        return idle > this.check_interval + SUSPENDED_SECONDS
 
     def _is_calm(self, now: float) -> bool:
         """Whether the watchers have seen the same scene for a while, and wait for no time."""

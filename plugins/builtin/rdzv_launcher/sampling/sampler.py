@@ -52,7 +52,6 @@ class WorkerSampler:
         self._has_raised = False
         self._looked_at = self._looked_for_error_at = self._looked_for_save_at = NEVER
         self._ticks = 0
-        self._main_wrote: tuple[int, ...] = ()
         self._host_carried = 0
         self._saves = Saves()
         self._watch: tuple[Activity, Traffic] | None = None
@@ -177,9 +176,11 @@ class WorkerSampler:
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
         is_mute = is_late and bool(sample.begun) and not is_replaced and not self.signs.state
         has_rested = sample.at - max(sample.counted_at, sample.moved_at) >= BLOCKED_SECONDS
+        # A mute worker has run to take the GIL. One of an older release does not count its polls as moves.
+        has_run = is_mute or (sample.polls and sample.awaited != Awaited.LOADER)
         self._note(
             counted=sample.counted_at or NEVER,
-            ran=(sample.at if is_mute else sample.moved_at) or NEVER,  # it has run to take the GIL
+            ran=(sample.at if has_run else sample.moved_at) or NEVER,
             debugged=max(self.signs.debugged, sample.at if sample.is_in_debugger else NEVER),
             is_mute=is_mute,
             is_blocked=is_fresh and sample.is_blocked and has_rested,
@@ -217,18 +218,12 @@ class WorkerSampler:
             still_seconds=now - self.signs.last(MOVE),
             waits_for_peers=sample is not None and self.signs.awaited is Awaited.PEERS,
             waits_for_task=sample is None or self.signs.awaited is Awaited.TASK,
-            polls=sample is not None and sample.polls and now - sample.at < MUTE_SECONDS,
             python_threads=sample.threads if sample else (),
         )
         if self._may_work_unseen():
             self._note(unmeasured=now)
-        pids, main = self.family.living, situation.program
+        pids = self.family.living
         work = activity.find_work(read_threads(pids), traffic.look(pids, connections), situation, now)
-        if situation.polls:  # a loop that sleeps between its writes is no poll
-            self.look_for_save(now, connections)
-            before, self._main_wrote = self._main_wrote, processes.read_io(f"{main}/task/{main}", b"wchar")
-            if self._saves.advanced_at.get(main) == now and self._main_wrote != before:  # else it may be a heartbeat
-                work["wrote"] = main
         doers = {sign: self._name(pid) for sign, pid in work.items()}
         self._note(**dict.fromkeys(work, now), doers={**self.signs.doers, **doers})
 

@@ -20,7 +20,7 @@ from rdzv_launcher.private_torch.torch_errors import torch_errors
 from rdzv_launcher.proc.orphans import Orphans
 from rdzv_launcher.rules.supervise import Ending, Exit, Rejoin, Work, costs_restart
 from rdzv_launcher.sampling.monitor import Monitor
-from rdzv_launcher.supervisor.logs import prune_temporary_logs
+from rdzv_launcher.supervisor.logs import cut_temporary_logs, prune_temporary_logs
 from rdzv_launcher.supervisor.supervision import Supervision, limits_of
 from rdzv_launcher.supervisor.worker_processes import WorkerProcesses, failures_in
 from rdzv_launcher.watchers.interface import Round, Watcher
@@ -83,6 +83,7 @@ class Rounds:
 
     def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
         """Let the agent start its workers, and watch them from then on."""
+        cut_temporary_logs(torch_agent.printed_logs(self.agent))
         with torch_agent.telling_restarts(self.agent, self._handler.round - 1):
             ids = start(group)
         self._watch_workers(ids)

@@ -162,7 +162,8 @@ class Supervision:
         if workers is None:
             return facts(work=Work.FINISHED, has_workers=False, has_processes=False)
         is_calm = not (news.waiting or self.store_error or workers.work is Work.FAILED)
-        if is_calm and self.state.terminated_at is None:
+        must_report_end = self.state.work is Work.RUNNING and workers.work is Work.FAILED  # other nodes wait for that
+        if (is_calm or must_report_end) and self.state.terminated_at is None:
             return facts(work=workers.work, has_workers=workers.has_workers, died_of_sigterm=workers.died_of_sigterm)
         workers.look_at_processes(now)
         return facts(

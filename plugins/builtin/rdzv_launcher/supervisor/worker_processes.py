@@ -29,6 +29,7 @@ from rdzv_launcher.rules.exits import may_hang_at_exit
 from rdzv_launcher.rules.signs import NEVER, Signs, last_saving
 from rdzv_launcher.rules.supervise import Work
 from rdzv_launcher.sampling.sampler import ERROR_INTERVAL, WorkerSampler
+from rdzv_launcher.supervisor.logs import describe_full_folder
 from rdzv_launcher.supervisor.stderr import Stderr
 from rdzv_launcher.supervisor.worker_failures import (
     count_memory_kills,
@@ -104,6 +105,8 @@ class WorkerProcesses:
         self._result: Any = None
         """The agent's own last word about the workers, if it has said one."""
         self._looked_at = self._polled_at = NEVER
+        self._known: list[int] = []
+        """The processes that were found last, and have not been seen to end since."""
         are_children = bool(self._workers) and all(map(_is_child, self._workers))
         self._ends_leave_zombies = are_children and self._prints_errors and under_the_launcher()
         """Not so for a function, which returns before its process ends; nor in a program that may reap children."""
@@ -221,9 +224,14 @@ class WorkerProcesses:
     def _note_end(self, worker: _Worker, status: int, now: float, *, has_notice: bool) -> None:
         """A worker has ended when its program has. It has succeeded only if its wrapper has too."""
         worker.sampler.look(now, Connections())
-        worker.family.look()
-        self._looked_at, status, was_first = NEVER, status or worker.wrapper_status, worker.heir is None
-        worker.heir = None if self._is_stopping else _find_heir(worker, status, has_notice=has_notice)
+        status = status or worker.wrapper_status
+        was_first = worker.heir is None
+        worker.heir = None
+        if not self._is_stopping:
+            worker.family.look()
+            self._looked_at = NEVER
+            worker.heir = _find_heir(worker, status, has_notice=has_notice)
+
         if worker.heir is None:
             worker.status = status
             worker.sampler.note_exit(now)
@@ -250,6 +258,8 @@ class WorkerProcesses:
         trace = "" if self._prints_errors else recorded(worker.error_file)[1].rstrip()
         text = "The worker of local rank %d (process %d) %s: %s.%s"
         logger.warning(text, worker.local_rank, worker.family.first, how, failure.text, trace and f"\n{trace}")
+        if len(self._failed) == 1 and (full_folder := describe_full_folder(worker.error_file)):
+            logger.warning("%s", full_folder)
         if failure.evidence is Evidence.ABORTED and not worker.stderr.is_readable:
             logger.info(
                 "An abort counts as a host failure only if the launcher can read its error message. To allow that, "
@@ -266,8 +276,11 @@ class WorkerProcesses:
 
     def look_at_processes(self, now: float) -> None:
         """Find out which processes live, and whether they save. This costs more than :meth:`look`."""
-        if not self._is_stopping and now < self._looked_at + saves.INTERVAL:
+        is_due = now >= self._looked_at + saves.INTERVAL
+        may_all_have_ended = self._is_stopping and self._have_known_processes_ended()
+        if not (is_due or may_all_have_ended):
             return
+
         self._looked_at, connections = now, Connections()
         for worker in self._find_processes():
             if self._is_killing:  # one may have forked just before SIGKILL
@@ -277,6 +290,12 @@ class WorkerProcesses:
                 worker.sampler.look_for_save(now, connections)
                 worker.sampler.look(now, connections, closely=not self._is_stopping)
         self._reap(now)
+
+    def _have_known_processes_ended(self) -> bool:
+        """The next round waits for this, so it is asked very often. Most calls read only one process."""
+        while self._known and not processes.is_alive(self._known[-1]):
+            self._known.pop()
+        return not self._known
 
     @property
     def has_processes(self) -> bool:
@@ -335,6 +354,7 @@ class WorkerProcesses:
         left = [worker for worker in self._workers if worker.status is None or worker.family.attached]
         for worker in left:
             worker.family.look(children)
+        self._known = [pid for worker in left for pid in worker.family.attached]
         return [worker for worker in left if worker.family.attached]
 
     def _close(self, death_sig: signal.Signals, timeout: float = 30) -> None:

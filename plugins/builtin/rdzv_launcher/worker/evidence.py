@@ -25,6 +25,9 @@ from typing import Any
 STACKS_FILE = "rdzv-stacks-{pid}-{signal}-"
 """The name of the file for the stacks. The launcher finds it among the open files of the worker."""
 
+MAIN_STACK_FILE = "rdzv-main-stack-{pid}-{signal}-"
+"""The same for the main thread alone. ``faulthandler`` writes at most 100 threads, and the main thread comes last."""
+
 EXIT_SUFFIX = ".exit"
 """After the name of the error file: for the exception at a ``sys.exit()``. The program may have caught that exit, so
 this file counts only if the status shows a failure."""
@@ -92,6 +95,8 @@ def _write_error(error: BaseException, suffix: str = "") -> None:
     path = os.environ.get("TORCHELASTIC_ERROR_FILE")
     if not path or path == os.devnull:
         return
+    with suppress(OSError):  # a cleaner may have emptied the temporary folder
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
     with suppress(Exception):
         from rdzv_launcher.worker.collectives import has_given_up
 
@@ -145,12 +150,15 @@ def record_sigterm(record: Callable[[], None]) -> None:
 
 
 def offer_stacks() -> None:
-    """Let a real-time signal that has no handler write all stacks to a file. That needs no thread and no GIL."""
+    """Let two real-time signals that have no handler write the stacks to files. That needs no thread and no GIL."""
     with suppress(OSError, StopIteration):
         masks = re.findall(rb"Sig(?:Blk|Ign|Cgt):\s*(\w+)", Path("/proc/self/status").read_bytes())
         numbers = range(signal.SIGRTMAX - 5, signal.SIGRTMIN, -1)  # programs take theirs from either end
-        free = next(number for number in numbers if not any(int(mask, 16) >> (number - 1) & 1 for mask in masks))
-        faulthandler.register(free, _open_hidden(STACKS_FILE.format(pid=os.getpid(), signal=free)))
+        free = (number for number in numbers if not any(int(mask, 16) >> (number - 1) & 1 for mask in masks))
+        for name, all_threads in ((STACKS_FILE, True), (MAIN_STACK_FILE, False)):
+            number = next(free)
+            file = _open_hidden(name.format(pid=os.getpid(), signal=number))
+            faulthandler.register(number, file, all_threads=all_threads)
 
 
 def _open_hidden(name: str) -> int:

@@ -1,7 +1,7 @@
 """Finds out from another thread whether the main thread moves through its program.
 
 Its CPU time says nothing, because CUDA spins while it waits. Its line says little: a long evaluation is nearly always
-in the same one. So this asks whether it has run any Python code, and then whether it only polls.
+in the same one. So this asks whether it has run any Python code.
 """
 
 from __future__ import annotations
@@ -10,23 +10,11 @@ import ctypes
 import itertools
 import sys
 import threading
-import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from traceback import walk_stack
 from types import FrameType
-from typing import Any
 
-from rdzv_launcher.worker.frames import Poll, find_poll
-
-POLLING_CPU, BURST = 0.02, 0.05
-"""A loop that only polls uses less than this part of a core. Use above that adds up, and is work at so many seconds."""
-
-MISSES, FORGIVEN = 3.0, 0.25
-"""A poll is over when so many looks have missed it. Each look that finds it takes back a part of a miss.
-
-A look may catch the thread between two waits. In five minutes that happens often, and must not count as work.
-"""
+from rdzv_launcher.worker.frames import find_wait_for_batch
 
 MOST_FRAMES = 150
 
@@ -36,46 +24,27 @@ class MainThreadProbe:
 
     def __init__(self) -> None:
         self._thread = threading.main_thread().ident or 0
-        self._clock = time.pthread_getcpuclockid(self._thread)
-        self._pending_call, self._answers = _PendingCall(), _Answers(self._thread)
-        self._looked_at, self._cpu = time.monotonic(), time.clock_gettime(self._clock)
-        self._poll: Poll | None = None
-        self._excess_cpu = self._misses = 0.0
-
-    @property
-    def polls(self) -> bool:
-        """Whether it seemed to poll at the last call of :meth:`has_moved`."""
-        return self._poll is not None
+        self._pending_call = _PendingCall()
+        self._wait_for_batch: FrameType | None = None
 
     def frames(self) -> list[FrameType]:
         """Return its frames, from the innermost outwards."""
         innermost = sys._current_frames().get(self._thread)
         return [frame for frame, _ in itertools.islice(walk_stack(innermost), MOST_FRAMES)] if innermost else []
 
-    def has_moved(self, frames: Sequence[FrameType], now: float) -> bool:
-        """Return whether it has moved since the last call. It has these ``frames`` now."""
-        has_run, has_worked = self._pending_call.has_run(), any([self._is_busy(now), self._answers.take()])
-        before, poll = self._poll, find_poll(frames)
-        if before is not None and not has_worked and not before.has_ended_well(frames):
-            if poll is not None and poll.place is before.place:
-                self._poll, self._misses = poll, max(0.0, self._misses - FORGIVEN)
-                self._answers.listen()
-                return False
-            self._misses += 1
-            if self._misses < MISSES:
-                return False
-        self._poll, self._misses = poll, 0.0
-        return has_run or before is not None
+    def has_moved(self, frames: Sequence[FrameType]) -> bool:
+        """Return whether it has moved since the last call. It has these ``frames`` now.
+
+        A DataLoader wakes up every few seconds while it waits for a batch. That is no move, but the next batch is.
+        """
+        has_run = self._pending_call.has_run()
+        before, self._wait_for_batch = self._wait_for_batch, find_wait_for_batch(frames)
+        awaits_same_batch = before is not None and before is self._wait_for_batch
+        return has_run and not awaits_same_batch
 
     def forget(self) -> None:
-        """Let go of its frames, which would keep their tensors alive."""
-        self._poll = None
-
-    def _is_busy(self, now: float) -> bool:
-        cpu = time.clock_gettime(self._clock)
-        excess = max(0.0, self._excess_cpu + cpu - self._cpu - POLLING_CPU * (now - self._looked_at))
-        self._looked_at, self._cpu, self._excess_cpu = now, cpu, 0.0 if excess >= BURST else excess
-        return excess >= BURST
+        """Let go of its frame, which would keep a batch alive."""
+        self._wait_for_batch = None
 
 
 def describe(frames: Sequence[FrameType]) -> str:
@@ -100,35 +69,3 @@ class _PendingCall:
         if self._add_pending_call(self._libc.sem_post, self._semaphore):  # the queue is full: assume that it runs
             self._libc.sem_post(self._semaphore)
         return True
-
-
-class _Answers:
-    """Notices that one thread gets data from a socket. A loop that sleeps between its requests looks like a poll."""
-
-    def __init__(self, thread: int) -> None:
-        self._thread = thread
-        self._has_come = False
-        self._heard: set[tuple[str, str, str]] = set()
-
-    def listen(self) -> None:
-        """Wrap the methods that receive. No job pays for that unless it stands still in a poll."""
-        methods = {("socket", "socket", "recv"), ("socket", "socket", "recv_into"), ("ssl", "SSLSocket", "read")}
-        for module, name, method in methods - self._heard:
-            with suppress(KeyError, AttributeError, TypeError):  # the program has not imported that module so far
-                kind = getattr(sys.modules[module], name)
-                setattr(kind, method, self._wrap(getattr(kind, method)))
-                self._heard.add((module, name, method))
-
-    def take(self) -> bool:
-        """Return whether data has come since the last call."""
-        has_come, self._has_come = self._has_come, False
-        return has_come
-
-    def _wrap(self, receive: Callable[..., Any]) -> Callable[..., Any]:
-        def _receive(*args: Any, **kwargs: Any) -> Any:
-            data = receive(*args, **kwargs)
-            if data and threading.get_ident() == self._thread:
-                self._has_come = True
-            return data
-
-        return _receive

@@ -92,7 +92,7 @@ class Sample(NamedTuple):
     stage: int = Stage.JOINED
     awaited: int = Awaited.UNKNOWN
     polls: bool = False
-    """Its main thread seems to be in a loop that only polls."""
+    """Only workers before 0.1.16 set it: the main thread is in a loop that sleeps."""
     threads: Sequence[int] = ()
     """The kernel's ids of its Python threads."""
     gaps: Sequence[int] = ()

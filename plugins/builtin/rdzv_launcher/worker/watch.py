@@ -101,12 +101,9 @@ class Sampler:
             awaited, pending = Awaited.PEERS, pending or list(sample.begun)
         elif has_transfer and awaited is Awaited.UNKNOWN and is_native:
             awaited = Awaited.PEERS
-        if self._main_thread.has_moved(frames, sample.at):
+        if self._main_thread.has_moved(frames):
             self._moved_at = sample.at
-        polls = self._main_thread.polls
-        return sample._replace(
-            moved_at=self._moved_at, pending=pending, awaited=awaited, polls=polls, is_blocked=is_blocked
-        )
+        return sample._replace(moved_at=self._moved_at, pending=pending, awaited=awaited, is_blocked=is_blocked)
 
 
 def start(samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
@@ -164,7 +161,7 @@ class _Watch:
             self._has_ended.release()
 
     def _sample(self) -> None:
-        # Only one, because it wraps methods of torch and of sockets.
+        # Only one, because it wraps methods of torch.
         sampler = self._sampler = self._sampler or Sampler(MainThreadProbe(), self._samples.request.patience)
         due = 0.0
         while (stage := _own_stage()) is not Stage.JOINED:

@@ -1,0 +1,132 @@
+"""Rounds of any size in which all members send one kind of report, and what the leader does with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+from rdzv_engine.machine.decide import Fresh, Timers, decide
+from rdzv_engine.machine.overview import overview
+from rdzv_engine.machine.record import MINOR, Record
+from rdzv_engine.machine.register import Bootstrap, Register, Restart
+from rdzv_engine.machine.report import Evidence, Notice, Place, Position, Report, Stall, Standstill
+from rdzv_engine.machine.rules import Policy, Rules
+from rdzv_engine.machine.standing import View
+from rdzv_engine.node.leader_events import LeaderEvents
+from rdzv_engine.node.reporter import Reporter
+from rdzv_engine.node.settings import SessionSettings
+
+POLICY = Policy(placement="domain", max_node_failures=1, max_futile_rounds=9, drain_stragglers=True)
+FRESH = Fresh(life="life", round_id="second", write_id="write", by="leader", at="")
+NOTICE = Notice(seconds=30, reason="SIGTERM")
+
+
+class Crowd:
+    """A round of so many nodes. Each has one worker."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._rules = Rules(min_nodes=size // 4, max_nodes=size, interval=5, ttl=15)
+
+    def view(self, report: Callable[[int], Report | None], *, node: dict[str, Any] | None = None, **news: Any) -> View:
+        """``report`` gets a rank, and returns None for a member that has gone. ``news`` are fields of the register."""
+        nodes = [self._record(rank, node or {}) for rank in range(self._size)]
+        reports = map(report, range(self._size))
+        register = Register(
+            life="life",
+            revision=2,
+            write_id="last",
+            rules=self._rules,
+            round=1,
+            round_id="first",
+            world=self._size,
+            bootstrap=Bootstrap(addr="gpu-0", port=1),
+            **news,
+        )
+        return View(
+            register=register,
+            records=tuple(
+                replace(record, report=replace(said, round=1))
+                for record, said in zip(nodes, reports, strict=True)
+                if said is not None
+            ),
+            members={record.node_id: rank for rank, record in enumerate(nodes)},
+            hosts={record.node_id: record.addr for record in nodes},
+            fit=True,
+        )
+
+    def _record(self, rank: int, fields: dict[str, Any]) -> Record:
+        return Record(
+            node_id=f"{rank:012x}",
+            seq=1,
+            addr=f"gpu-{rank}",
+            pid=1,
+            local_id=0,
+            min_nodes=self._rules.min_nodes,
+            max_nodes=self._size,
+            minor=MINOR,
+            domain=f"rack-{rank // 16}",
+            **fields,
+        )
+
+
+def stands_still(rank: int, *, is_late: bool, works: bool = False) -> Report:
+    if is_late:
+        position = Position(rank=rank, where=f"save (train.py:{rank})", works=works, begun={"0": 8})
+    else:
+        position = Position(rank=rank, where="barrier (train.py:80)", waits=True, begun={"0": 9, f"{rank // 8}": 9})
+    return Report(standstill=Standstill(seconds=200, positions=(position,)))
+
+
+def stalls(rank: int) -> Report:
+    place = Place(rank=rank, where="barrier" if rank else "load", waits=rank > 0)
+    return Report(stall=Stall(rank=rank, step=7, seconds=200, places=(place,)))
+
+
+def fails(rank: int) -> Report:
+    return Report(failure="a rank exited", evidence=Evidence.LOST_PEER if rank else Evidence.CARD_FAULT, allowed=3)
+
+
+def vouches(rank: int) -> Report | None:
+    return None if rank % 2 else Report(vouches=(rank + 1,))
+
+
+BACK = {"last_round": 1}
+SITUATIONS: dict[str, Callable[[Crowd], View]] = {
+    "a third is slow": lambda crowd: crowd.view(lambda rank: Report(pace=1 if rank % 3 else 2)),
+    "rank 0 saves": lambda crowd: crowd.view(lambda rank: stands_still(rank, is_late=not rank, works=True)),
+    "half of the ranks save": lambda crowd: crowd.view(lambda rank: stands_still(rank, is_late=rank % 2, works=True)),
+    "a third hangs": lambda crowd: crowd.view(lambda rank: stands_still(rank, is_late=not rank % 3)),
+    "no step comes": lambda crowd: crowd.view(stalls),
+    "all are back from a stall": lambda crowd: crowd.view(stalls, node=BACK, restart=True, trouble=Restart.STALL),
+    "all crash": lambda crowd: crowd.view(fails),
+    "all are back from a crash": lambda crowd: crowd.view(fails, node=BACK, waiting=1),
+    "no restart is left": lambda crowd: crowd.view(lambda rank: replace(fails(rank), final=True, stopped=True)),
+    "none has reached rank 0": lambda crowd: crowd.view(lambda _: Report(unreachable="refused"), node=BACK),
+    "all give notice": lambda crowd: crowd.view(lambda _: Report(notice=NOTICE), notice=NOTICE),
+    "half have saved": lambda crowd: crowd.view(lambda rank: Report(saved=bool(rank % 2)), notice=NOTICE),
+    "all fail their checks": lambda crowd: crowd.view(lambda _: Report(unfit="no disk"), waiting=1),
+    "half are lost": lambda crowd: crowd.view(lambda rank: None if rank % 2 else Report()),
+    "half are cut off": lambda crowd: crowd.view(vouches),
+    "all finish": lambda crowd: crowd.view(lambda _: Report(rejoins=True), node={"done": True}),
+}
+
+
+def lead(view: View) -> None:
+    """Decide once, and report the events, as a leader does."""
+    assert view.register is not None
+    rules = view.register.rules
+    reporter = Reporter(SimpleNamespace(wall=str), lambda _: None, run_id="run", node_id="leader", backend="none")
+    events = LeaderEvents(SessionSettings(run_id="run", backend="none", rules=rules, policy=POLICY), reporter)
+
+    events.saw(view, 0.0)
+    decision = decide(view, rules, POLICY, Timers(), 0.0, FRESH)
+    if decision.register is not None:
+        events.wrote(decision.register, view, decision.seats, 0.0)
+
+
+def show(view: View) -> None:
+    """Describe the run, as ``rdzv show`` does."""
+    overview(view)

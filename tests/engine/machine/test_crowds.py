@@ -1,0 +1,22 @@
+"""The work for a decision grows in proportion to the number of nodes. Calls are counted, so no time is measured."""
+
+from __future__ import annotations
+
+import cProfile
+
+import pytest
+
+from tests.engine.machine.crowds import SITUATIONS, Crowd, lead, show
+
+
+def count_calls(work, view) -> int:
+    profile = cProfile.Profile()
+    profile.runcall(work, view)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+@pytest.mark.parametrize("work", [lead, show])
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_four_times_the_nodes_take_four_times_the_calls(name, work):
+    small, large = (count_calls(work, SITUATIONS[name](Crowd(size))) for size in (96, 384))
+    assert 2 * small < large < 4.5 * small
