@@ -127,7 +127,7 @@ def calls_of(pid: int) -> set[bytes]:
     return {processes.read(f"{pid}/task/{thread}/syscall").partition(b" ")[0] for thread in threads}
 
 
-OPENS_MANY_FILES = "shards = [os.open(sys.executable, os.O_RDONLY) for _ in range(200)]"
+OPENS_MANY_FILES = "shards = [os.open(sys.executable, os.O_RDONLY) for _ in range(600)]"
 
 LINGERS = """import _thread, socket, struct
 def prepare():
@@ -158,6 +158,23 @@ def test_a_fork_that_only_waits_in_close_saves(puppet, close):
 
     assert not saves(lambda: None, [worker.pid, saver], no_traffic)
     assert saves(begin_to_close, [worker.pid, saver], no_traffic)
+
+
+@pytest.mark.parametrize("who", ["the worker", "its fork"])
+@pytest.mark.parametrize(("path", "is_save"), [("model", True), (os.devnull, False)])
+def test_a_large_process_saves_if_it_opens_a_file_just_after_the_first_look(puppet, who, path, is_save):
+    worker, watch = puppet(), Saves()
+    worker.do(f"{OPENS_MANY_FILES}; log = open('log', 'wb', buffering=0); log.write(bytes(1000))")
+    worker.do(f"signal.signal(signal.SIGUSR1, lambda *_: os.open({path!r}, os.O_WRONLY | os.O_CREAT))")
+    pid = worker.pid if who == "the worker" else worker.fork()
+    watch.look([pid], 0.0, Connections())
+
+    before = processes.count_descriptors(pid)
+    os.kill(pid, signal.SIGUSR1)
+    eventually("it has opened it", lambda: processes.count_descriptors(pid) > before)
+    await_state(pid, "S")
+    watch.look([pid], 1.0, Connections())
+    assert (watch.last == 1.0) == is_save
 
 
 def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(puppet):

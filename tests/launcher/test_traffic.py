@@ -76,3 +76,12 @@ def test_the_connections_of_strangers_do_not_count(connected, puppet):
     traffic.look(pids, Connections())
     exchange(stranger, far, 5000, 70)
     assert traffic.look(pids, Connections()) == {}
+
+
+def test_the_connection_of_a_process_that_is_found_late_counts(connected):
+    (process, far), traffic = connected, Traffic()
+    traffic.look([], Connections())
+    exchange(process, far, 5000, 70)
+    assert traffic.look([], Connections()) == {}
+    exchange(process, far, 6000, 70)
+    assert traffic.look([process.pid], Connections()) == {process.pid: Bytes(6000, 70)}

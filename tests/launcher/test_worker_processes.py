@@ -354,10 +354,10 @@ def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, 
 
 @pytest.fixture
 def clock(monkeypatch) -> SimpleNamespace:
-    """Each sleep of the launcher takes a second, and calls ``tick``."""
+    """Each sleep of the launcher takes half a second, and calls ``tick``."""
 
     def sleep(_: float) -> None:
-        clock.now += 1
+        clock.now += 0.5
         clock.tick()
 
     clock = SimpleNamespace(now=0.0, tick=lambda: None, monotonic=lambda: clock.now, sleep=sleep)

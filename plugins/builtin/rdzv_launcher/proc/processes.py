@@ -13,12 +13,13 @@ from typing import NamedTuple
 STOPPED, DEBUGGED, IN_KERNEL = "stopped by a signal", "stopped by a debugger", "stuck in the kernel"
 _ODD_STATES = {"T": STOPPED, "t": DEBUGGED, "D": IN_KERNEL}
 _FORKED_WITHOUT_EXEC = 0x40
+_SCHEDULER_CLOCK = 2
 
 _TRAINING_THREADS = (b"pt_gloo", b"gloo_", b"pt_nccl", b"pt_autograd")
 """How the names of the threads begin that torch starts for a process group, or for a backward pass on a GPU."""
 
 _FEW_THREADS = 64
-"""The lists of children of so many threads are read without counting the processes of the host."""
+"""For a process with at most so many threads, the kernel's lists of children are always cheap enough."""
 
 TICKS = os.sysconf("SC_CLK_TCK")
 """The kernel gives times in ticks, so many in a second."""
@@ -126,7 +127,7 @@ def waits_for_child(pid: int) -> bool:
 def read_cpu_clock(pid: int) -> int | None:
     """Return the CPU time of all threads of a process in nanoseconds; None if the system does not tell."""
     with suppress(OSError):
-        return time.clock_gettime_ns(~pid << 3 | 2)  # Linux's id of that clock, as clock_getcpuclockid() gives it
+        return time.clock_gettime_ns((~pid << 3) | _SCHEDULER_CLOCK)  # the id that clock_getcpuclockid() gives
     return None
 
 
@@ -163,12 +164,6 @@ def count_descriptors(pid: int) -> int:
     with suppress(OSError):
         return os.stat(f"/proc/{pid}/fd").st_size or len(os.listdir(f"/proc/{pid}/fd"))
     return 0
-
-
-def count_descriptor_slots(pid: int) -> int:
-    """Return an upper limit for its descriptors, which costs one read on any Linux; 0 if the system does not tell."""
-    found = re.search(rb"^FDSize:\s*(\d+)", read(f"{pid}/status"), re.MULTILINE)
-    return int(found[1]) if found else 0
 
 
 def find_children() -> Children:

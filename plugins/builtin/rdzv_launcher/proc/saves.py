@@ -26,8 +26,8 @@ INTERVAL = 0.2
 DESCRIPTORS_PER_SECOND, THREADS_PER_SECOND = 5000, 1000
 """Of each process, at most so many are read. A larger process is left out of some looks."""
 
-FEW_IN_A_PROGRAM, FEW_IN_A_FORK = 512, 64
-"""A process with at most so many descriptors is read at the first look."""
+FEW_DESCRIPTORS = 512
+"""A program with at most so many is read at the first look."""
 
 WINDOW = 2.0
 """Seconds in which the next three amounts must be written."""
@@ -71,43 +71,57 @@ class _Process:
 
     def __init__(self, pid: int, written: _Written, now: float, *, is_old: bool) -> None:
         self._pid = pid
-        self.is_old = is_old
+        self._is_old = is_old
         """It was there at the first look."""
-        self.files: dict[int, _File] | None = None
-        """By descriptor: those that were open for writing when they were last read; None before that."""
         found = processes.stat(pid)
         self._is_fork = found is not None and found.is_fork
+
+        self.files: dict[int, _File] | None = None
+        """By descriptor: those that were open for writing when they were last read; None before that."""
+        self.old_paths: set[str] = set()
+        """Those that it had open at the first look. They are known once its files were read."""
         self._written = written
-        self._descriptors = 0
-        """These two are from when the files were last read."""
+        """When the files were last read, or at the first look."""
+        self._descriptors = processes.count_descriptors(pid)
+        """Their number at that time."""
         self._next_read = -math.inf
         self._threads_read_at = now
 
     def may_have_other_files(self, written: _Written, *, is_first_look: bool) -> bool:
-        """Whether its files are worth reading. A fork has those of its parent, and matters only when it writes."""
-        if written != self._written:
+        """Whether its files are worth reading."""
+        if is_first_look:  # most workers end within the first interval after SIGTERM
+            return not self._is_fork and self._descriptors <= FEW_DESCRIPTORS
+
+        has_only_inherited = self._is_fork and self._is_old
+        if self.files is None and not has_only_inherited:
             return True
-        if self.files is not None:
-            return processes.count_descriptors(self._pid) != self._descriptors
-
-        if self._is_fork:
-            return processes.count_descriptor_slots(self._pid) <= FEW_IN_A_FORK
-
-        # Most workers end within the first interval after SIGTERM, so the first look reads as little as it can.
-        return not is_first_look or processes.count_descriptors(self._pid) <= FEW_IN_A_PROGRAM
+        return written != self._written or processes.count_descriptors(self._pid) != self._descriptors
 
     def read_files(self, written: _Written, now: float) -> dict[int, _File]:
         """Bring :attr:`files` up to date and return them, unless they were read too recently."""
-        if self.files is None or now >= self._next_read:
-            links = processes.open_files(self._pid)
-            self.files = _written_files(self._pid, links)
-            self._written = written
-            self._descriptors = len(links)
-            self._next_read = now + len(links) / DESCRIPTORS_PER_SECOND
-        return self.files
+        if self.files is not None and now < self._next_read:
+            return self.files
+
+        links = processes.open_files(self._pid)
+        files = _written_files(self._pid, links)
+        if self.files is None and self._is_old:
+            self.old_paths = self._find_old_paths(files, written, len(links))
+
+        self.files = files
+        self._written = written
+        self._descriptors = len(links)
+        self._next_read = now + len(links) / DESCRIPTORS_PER_SECOND
+        return files
+
+    def _find_old_paths(self, files: Mapping[int, _File], written: _Written, descriptors: int) -> set[str]:
+        """A file may be newer than the first look, unless it has more bytes than the process has written since."""
+        if descriptors == self._descriptors:
+            return _paths(files)
+        new_bytes = written.anywhere - self._written.anywhere
+        return {file.path for file in files.values() if file.position > new_bytes}
 
     def waits_for_file_system(self, now: float) -> bool:
-        """Whether a thread does. No counter moves meanwhile, and in ``close()`` no file is open."""
+        """Whether one of its threads waits for that. No counter moves meanwhile, and in ``close()`` no file is open."""
         if self._is_sending_file(self._pid):
             return True
         if self.files and processes.odd_state(self._pid) == processes.IN_KERNEL:  # not every system tells the calls
@@ -171,15 +185,15 @@ class Saves:
         has_advanced = False
         for pid, process in self._processes.items():
             before = process.files
-            has_new_file = not _paths(before) <= self._old_paths  # no counter may show that it is closed again
-            if not (has_new_file or process.may_have_other_files(written[pid], is_first_look=is_first)):
+            had_new_file = bool(_paths(before) - self._old_paths)  # no counter may show that it is closed again
+            if not (had_new_file or process.may_have_other_files(written[pid], is_first_look=is_first)):
                 continue
             files = process.read_files(written[pid], now)
             if before is not None:
                 positions = dict(before.values())
                 has_advanced |= any(positions.get(path, at) != at for path, at in files.values())
-            elif process.is_old:
-                self._old_paths |= _paths(files)
+            else:
+                self._old_paths |= process.old_paths
 
         open_paths = set().union(*(_paths(process.files) for process in self._processes.values()))
         self._old_paths &= open_paths
@@ -226,7 +240,7 @@ def _written_files(pid: int, links: Mapping[int, str]) -> dict[int, _File]:
 
 
 def _find_written_file(pid: int, number: int) -> _File | None:
-    """The same for one descriptor. A fork may block in its first write, before any counter has moved."""
+    """Return the file of one descriptor, if it counts. A fork may block in a write before any counter has moved."""
     links = {}
     for each in (1, 2, number):
         with suppress(OSError):

@@ -59,6 +59,8 @@ class Traffic:
         """By connection: its bytes at the first look, or when they were last added to its owner's."""
         self._owners: dict[str, int | None] = {}
         """By connection: a process of the worker that has it; None if it belongs to a stranger."""
+        self._pids: set[int] = set()
+        """Those of the last look."""
         self._sockets: dict[int, tuple[int | None, set[str]]] = {}
         """By process: its CPU clock when its descriptors were read, and the sockets among them."""
 
@@ -85,9 +87,12 @@ class Traffic:
         return carried
 
     def _forget_ended(self, connections: Collection[str], pids: Collection[int]) -> None:
-        """A connection may outlive its owner: a fork has inherited it."""
         assert self._counted is not None
-        possible_owners = {None, *pids}
+        possible_owners: set[int | None] = {*pids}  # a connection may outlive its owner: a fork has inherited it
+        if self._pids.issuperset(pids):  # else a stranger's connection may be that of a process that was just found
+            possible_owners.add(None)
+        self._pids = {*pids}
+
         self._counted = {name: total for name, total in self._counted.items() if name in connections}
         self._owners = {
             name: owner for name, owner in self._owners.items() if name in connections and owner in possible_owners

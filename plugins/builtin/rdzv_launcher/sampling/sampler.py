@@ -176,7 +176,7 @@ class WorkerSampler:
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
         is_mute = is_late and bool(sample.begun) and not is_replaced and not self.signs.state
         has_rested = sample.at - max(sample.counted_at, sample.moved_at) >= BLOCKED_SECONDS
-        # A mute worker has run to take the GIL. One of an older release does not count its polls as moves.
+        # A mute worker has run to take the GIL. A worker of an older release does not count its polls as moves.
         has_run = is_mute or (sample.polls and sample.awaited != Awaited.LOADER)
         self._note(
             counted=sample.counted_at or NEVER,

@@ -277,7 +277,7 @@ class WorkerProcesses:
     def look_at_processes(self, now: float) -> None:
         """Find out which processes live, and whether they save. This costs more than :meth:`look`."""
         is_due = now >= self._looked_at + saves.INTERVAL
-        may_all_have_ended = self._is_stopping and self._have_known_processes_ended()
+        may_all_have_ended = self._is_stopping and self._forget_ended_processes()
         if not (is_due or may_all_have_ended):
             return
 
@@ -291,8 +291,8 @@ class WorkerProcesses:
                 worker.sampler.look(now, connections, closely=not self._is_stopping)
         self._reap(now)
 
-    def _have_known_processes_ended(self) -> bool:
-        """The next round waits for this, so it is asked very often. Most calls read only one process."""
+    def _forget_ended_processes(self) -> bool:
+        """Return whether all known ones have ended. This is called very often, and mostly reads one process."""
         while self._known and not processes.is_alive(self._known[-1]):
             self._known.pop()
         return not self._known
