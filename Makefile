@@ -117,7 +117,7 @@ test-compat: venv servers conda trainers ## Programs, plugins and nodes of the e
 	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces; needs root; CI has a part of them
-	$(PYTEST) tests/jobs/test_hosts.py $(ARGS)
+	$(PYTEST) tests/jobs/test_hosts.py tests/jobs/test_layouts.py $(ARGS)
 
 test-cluster: venv conda ## Not in CI: examples/kubernetes in containers, with a real kubelet; needs root
 	@sh scripts/cluster.sh $(RUN) $(ARGS)

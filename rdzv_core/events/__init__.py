@@ -23,6 +23,7 @@ __all__ = [
     "HostDrained",
     "HostKeptOut",
     "HostSilent",
+    "JobDiffers",
     "JoinGivenUp",
     "JoinVetoed",
     "LauncherDied",

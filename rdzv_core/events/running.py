@@ -99,6 +99,20 @@ class TrainingChanged(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class JobDiffers(Event):
+    """The job may not be what its owner thinks: its size or its script has changed, or its nodes are not alike."""
+
+    level = logging.WARNING
+    template = "{reason}"
+
+    round: int
+    """0 before this node's first one."""
+    rank: int
+    """That of this node; 0 before its first round."""
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NoticeReceived(Event):
     """The round restarts soon, so the workers of this node should save their work."""
 

@@ -1,4 +1,4 @@
-"""The addresses of this machine's network interfaces. Nothing is sent to find them."""
+"""The addresses of this machine's network interfaces. Nothing is sent to find them, except to DNS."""
 
 from __future__ import annotations
 
@@ -10,12 +10,18 @@ from ipaddress import IPv6Address
 from pathlib import Path
 
 from rdzv_core.endpoint import Address, is_loopback
+from rdzv_core.kit.dialling import ask_dns
 
 __all__ = ["address_of_other_version", "outer_address", "source_address"]
 
 _SIOCGIFADDR = 0x8915
 _SERVICES = "kube-ipvs0"
 """The interface on which kube-proxy in IPVS mode gives each machine the addresses of all Services."""
+
+_DNS_SECONDS = 2.0
+
+GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
+"""It tells gloo which interface to use."""
 
 ABROAD = (Address(host="192.0.2.1", port=9), Address(host="2001:db8::1", port=9))
 """Addresses that no machine has (RFC 5737, RFC 3849). Only the default route leads to them."""
@@ -47,6 +53,32 @@ def address_of_other_version(address: str) -> str | None:
     if ":" in address:
         same, other = other, same
     return min(other, key=lambda found: other[found] != same.get(address), default=None)
+
+
+def interface_of(address: str) -> str | None:
+    """The name of the interface that has this numeric address; None for loopback, or if that is unknown."""
+    return (_ipv6_interfaces() if ":" in address else _ipv4_interfaces()).get(address)
+
+
+def describe_useless_host_name() -> str:
+    """Say why other machines cannot use the address that gloo takes from this host's name; empty if they may.
+
+    gloo listens at the first address of the name that this machine has. Without one, it listens at loopback.
+    """
+    name = socket.gethostname()
+    try:
+        found = ask_dns(lambda: socket.getaddrinfo(name, None, type=socket.SOCK_STREAM), _DNS_SECONDS)
+    except TimeoutError:
+        return ""
+    except (OSError, UnicodeError):
+        found = []
+
+    for family, kind, _, _, target in found:
+        with suppress(OSError), socket.socket(family, kind) as probe:
+            probe.bind(target)
+            address = str(target[0])
+            return f"This host's name '{name}' leads to {address}" if is_loopback(address) else ""
+    return f"This host's name '{name}' leads to none of its addresses"
 
 
 def _ipv4_interfaces() -> dict[str, str]:

@@ -24,6 +24,7 @@ from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
 from tests.jobs.fork_server import ForkServer
+from tests.jobs.lan import Lan
 from tests.jobs.launcher import FEWER_AT_FIRST, MARK, TTL, Job, Node
 from tests.jobs.looking import history, rounds, wait_for_world, work_in_one_round
 from tests.jobs.test_reached import FORGETS
@@ -396,3 +397,29 @@ def test_a_job_under_the_variable_takes_replacements_of_the_other_release(start,
         train_together(job, *nodes)
     end_well(job, *nodes)
     assert all("RDZV_OVERRIDE replaces" in node.log() for node in job.nodes.values())
+
+
+@pytest.mark.needs_namespaces
+@pytest.mark.parametrize("store", ["redis"])
+@pytest.mark.parametrize(
+    ("begins", "nnodes"), [(LATEST, "1:2"), before_release(TODAY, "1:2"), before_release(TODAY, "2")]
+)
+def test_a_master_by_address_is_one_job_although_the_last_release_looks_its_name_up(
+    start, job, tmp_path, begins, nnodes
+):
+    """The job of the last release trains already. That of today still waits for its first round."""
+    follows = TODAY if begins == LATEST else LATEST
+    with Lan(tmp_path, "gpu-a", "gpu-b") as lan:
+        lan.name(*lan.hosts, as_debian=False)
+        master, other = lan.hosts.values()
+        job.environment = {"RDZV_OVERRIDE": str(tmp_path / "rdzv"), MARK: job.run_id}
+        job.backend, job.endpoint, job.nnodes = "c10d", f"{master.address}:29500", nnodes
+        job.run_id, job.local_addr = "none", None
+        job.conf = {**job.conf, "last_call_timeout": 0.2 if begins == LATEST else 50}
+
+        first = start(job, begins, **master.environment)
+        job.wait(first.lives if begins == LATEST else lambda: re.search("waits (for|up to)", first.log()), "its start")
+        second = start(job, follows, **other.environment)
+        train_together(job, first, second)
+        end_well(job, first, second)
+    assert "joins their run 'gpu-a:29500'" in (first if begins == TODAY else second).log()

@@ -90,16 +90,16 @@ class Host:
 
 
 class Lan:
-    """The hosts; use as a context manager."""
+    """The hosts; use as a context manager. The address of each is ``prefix`` and its number."""
 
-    def __init__(self, folder: Path, *names: str) -> None:
+    def __init__(self, folder: Path, *names: str, prefix: str = "10.77.0.") -> None:
         self._switch = f"rdzv{os.getpid()}"
         self._folder = folder
         self._ends = ExitStack()
         self.hosts = {
             name: Host(
                 name=name,
-                address=f"10.77.0.{number}",
+                address=f"{prefix}{number}",
                 namespace=f"{self._switch}-{name}",
                 names=folder / f"hosts-{name}",
             )
@@ -116,7 +116,8 @@ class Lan:
                 cable = ("link", "add", host.name, "type", "veth", "peer", "name", "eth0", "netns", host.namespace)
                 ip(*cable, within=self._switch)
                 ip("link", "set", host.name, "master", "bridge", "up", within=self._switch)
-                ip("address", "add", f"{host.address}/24", "dev", "eth0", within=host.namespace)
+                address = [f"{host.address}/64", "nodad"] if ":" in host.address else [f"{host.address}/24"]
+                ip("address", "add", "dev", "eth0", *address, within=host.namespace)
                 ip("link", "set", "eth0", "up", within=host.namespace)
                 ip("link", "set", "lo", "up", within=host.namespace)
             self.name(*self.hosts)
@@ -130,10 +131,29 @@ class Lan:
         ip("netns", "add", name)
         ends.callback(ip, "netns", "delete", name)
 
-    def name(self, *names: str) -> None:
-        """Let all hosts know these names, and no others."""
+    def add_management_network(self, server: Host) -> None:
+        """Give each other host a default route to ``server`` by a second card. Nothing else leads there."""
+        ip("link", "delete", "eth0", within=server.namespace)
+        ip("address", "add", server.address, "dev", "lo", within=server.namespace)
+        for number, host in enumerate(host for host in self.hosts.values() if host is not server):
+            own, gateway = f"10.78.{number}.1", f"10.78.{number}.2"
+            cable = ("link", "add", host.name, "type", "veth", "peer", "name", "eth1", "netns", host.namespace)
+            ip(*cable, within=server.namespace)
+            for card, address, namespace in ((host.name, gateway, server.namespace), ("eth1", own, host.namespace)):
+                ip("address", "add", f"{address}/24", "dev", card, within=namespace)
+                ip("link", "set", card, "up", within=namespace)
+            for target in ("default", server.address):
+                ip("route", "add", target, "via", gateway, within=host.namespace)
+            ip("rule", "add", "ipproto", "udp", "dport", "53", "unreachable", within=host.namespace)  # it has no DNS
+
+    def name(self, *names: str, as_debian: bool = True) -> None:
+        """Let all hosts know these names, and no others. Without ``as_debian``, each also knows its real address."""
         for host in self.hosts.values():
-            known = {name: "127.0.1.1" if name == host.name else self.hosts[name].address for name in names}
+            known = {name: self.hosts[name].address for name in names}
+            if not as_debian:
+                known[host.name] = host.address
+            elif host.name in known:
+                known[host.name] = "127.0.1.1"
             host.names.write_text("".join(f"{a} {n}\n" for n, a in {"localhost": "127.0.0.1", **known}.items()))
 
     def forget_connections(self, host: Host) -> None:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from rdzv_launcher.private_torch.agent import printed_logs
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, cut_temporary_logs, describe_full_folder, prune_temporary_logs
 
 
@@ -43,3 +44,16 @@ def test_a_full_folder_is_named(tmp_path, monkeypatch, total, free, is_full):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=free))
     assert (f"{tmp_path} is full" in describe_full_folder(str(tmp_path / "error.json"))) == is_full
     assert not describe_full_folder("/dev/null")
+
+
+@pytest.mark.needs_torch
+@pytest.mark.parametrize(("encoding", "is_printed"), [("utf-8", True), ("ascii", False)])
+def test_a_log_was_not_printed_if_torch_has_failed_at_that(tmp_path, encoding, is_printed):
+    from torch.distributed.elastic.multiprocessing.tail_log import TailLog
+
+    (log := tmp_path / "stderr.log").write_text("loss: 0.5 ± 0.1\n")
+    with (tmp_path / "output").open("w", encoding=encoding) as output:
+        tail = TailLog("worker", {0: str(log)}, output).start()
+        tail.stop()
+    agent = SimpleNamespace(_pcontext=SimpleNamespace(_tail_logs=[tail]))
+    assert printed_logs(agent) == [str(log)] * is_printed

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from rdzv_core import rendezvous_handler_registry
+from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.options import OptionError
 from rdzv_engine.machine.jobs import Job, compare
-from rdzv_launcher.launch import master, schedulers
+from rdzv_launcher.launch import job_identity, master, schedulers
 from rdzv_launcher.launch.job_identity import with_arguments
 from rdzv_launcher.launch.master import Master
 from rdzv_launcher.launch.override import read_override
@@ -164,7 +166,7 @@ def test_a_node_0_that_names_itself_hosts_the_store_for_all(host):
     ("endpoint", "given", "variables", "run_ids"),
     [
         ("bert-master-0:23456", "none", POD, ["bert-master-0:23456", "bert-master-0:23456@bert-master-0.team:23456"]),
-        ("10.0.0.1:29500", "none", {}, ["node1:29500"]),
+        ("10.0.0.1:29500", "none", {}, ["10.0.0.1:29500"]),
         ("Node1.example", "101", {}, ["101", "101@29400", "101@node1:29400", "101@node1.example:29400"]),
         ("node1:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500", "101@29500", "101@node1:29500"]),
         ("localhost:29500", "101", {"SLURM_JOB_ID": "8"}, ["101", "101@slurm-8:29500", "101@29500"]),
@@ -286,3 +288,73 @@ def test_only_a_time_stamp_may_differ_between_two_starts_of_a_command(member, ne
     began, two_months_later = 1_798_296_735, 1_803_500_005
     job = with_arguments(Job(port=1), member.split(), began)
     assert compare(with_arguments(Job(port=1), newcomer.split(), two_months_later), job).may_join == are_alike
+
+
+# --- the master's spellings, and the way to it ---------------------------------------------------------------
+
+BY_ADDRESS, BY_NAME = "10.0.0.1:29500", "node1:29500"
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "variables", "run_id", "same_runs"),
+    [
+        (BY_ADDRESS, {}, BY_ADDRESS, (BY_ADDRESS, BY_NAME)),
+        (BY_NAME, {}, BY_NAME, (BY_ADDRESS, BY_NAME)),
+        ("not-known-yet:29500", {}, "not-known-yet:29500", ()),
+        (BY_ADDRESS, {"SLURM_JOB_ID": "7"}, "slurm-7", (f"slurm-7@{BY_ADDRESS}", f"slurm-7@{BY_NAME}")),
+        (BY_ADDRESS, {"RDZV_RUN_ID": "mine"}, "mine", ()),
+    ],
+)
+def test_a_new_run_takes_the_typed_text(endpoint, variables, run_id, same_runs):
+    override = read_override(typed(endpoint=endpoint), {**STORE, **variables})
+    assert (override.run_id, override.same_runs) == (run_id, same_runs)
+
+
+OURS = Job(port=29500, addresses=("10.0.0.1",))
+STRANGER = Job(port=29500, host="node1", addresses=("10.9.9.9",))
+RUNS = {"empty": {}, "waits": {OURS: False}, "settled": {OURS: True}, "stranger": {STRANGER: True}}
+
+
+@pytest.mark.parametrize(
+    ("by_address", "by_name", "found"),
+    [
+        ("empty", "empty", "as typed"),
+        ("empty", "forbidden", "as typed"),
+        ("empty", "stranger", "as typed"),
+        ("waits", "empty", BY_ADDRESS),
+        ("empty", "waits", BY_NAME),
+        ("waits", "waits", BY_ADDRESS),
+        ("waits", "settled", BY_NAME),
+        ("settled", "settled", BY_ADDRESS),
+    ],
+)
+def test_all_spellings_come_to_one_run(monkeypatch, by_address, by_name, found):
+    def jobs_in(_parameters, run_id, _own):
+        state = by_address if run_id == BY_ADDRESS else by_name
+        if state == "forbidden":
+            raise RendezvousConnectionError("no permission", permanent=True)
+        return RUNS[state]
+
+    monkeypatch.setattr(job_identity, "_jobs_in", jobs_in)
+    for own in [BY_ADDRESS] if by_name in ("forbidden", "stranger") else [BY_ADDRESS, BY_NAME]:
+        run_id = job_identity.find_run(None, [own], OURS, [BY_ADDRESS, BY_NAME])
+        assert run_id == (own if found == "as typed" else found)
+
+
+@pytest.mark.parametrize(
+    ("store", "route", "local_addr", "chosen"),
+    [
+        pytest.param("redis://store", "10.0.0.2", None, "10.0.0.2", id="a server"),
+        pytest.param("/shared/rdzv", "10.0.0.2", None, "10.0.0.2", id="a folder"),
+        pytest.param("redis://store", "10.0.0.2", "10.1.0.2", "10.1.0.2", id="--local-addr"),
+        pytest.param("redis://127.0.0.1", "10.0.0.2", None, None, id="a server on this machine"),
+        pytest.param("redis://store", "127.0.0.1", None, None, id="loopback"),
+        pytest.param("redis://store", "fe80::2", None, None, id="link-local"),
+        pytest.param("redis://store", OSError("no route"), None, None, id="no route"),
+    ],
+)
+def test_a_node_uses_the_interface_that_leads_to_the_master(monkeypatch, store, route, local_addr, chosen):
+    monkeypatch.setattr(master, "source_address", Mock(side_effect=[route]))
+    params = typed(endpoint=BY_NAME)
+    params.local_addr = local_addr
+    assert read_override(params, {"RDZV_OVERRIDE": store}).parameters.local_addr == chosen

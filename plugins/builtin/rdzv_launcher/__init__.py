@@ -15,7 +15,8 @@
 ================= =====================================================================================================
 
 ``log`` chooses which events get a line, and sums the job up in the last one. ``run_switching`` takes a launcher to
-another run if its id is taken. ``custom_handler`` serves a backend with its own protocol.
+another run if its id is taken. ``comparison`` warns if the members differ. ``custom_handler`` serves a backend with its
+own protocol.
 
 This package is private. It reaches the engine only through ``rdzv_engine.for_launcher``. The leader judges the reports
 of all nodes, in ``rdzv_engine/machine``.

@@ -80,11 +80,12 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
     if not override.is_single_node:  # its search for a run may wait for the backend
         logger.info("%s: %s", name_release(), override.summary)
     try:
-        if len(override.run_ids) == 1:
+        if len(override.run_ids) == 1 and not override.same_runs:
             return _build_for_run(override, params.backend, override.run_ids[0])
         from rdzv_launcher.run_switching import RunSwitchingHandler
 
-        return RunSwitchingHandler(partial(_find_run, override), partial(_build_for_run, override, params.backend))
+        build = partial(_build_for_run, override, params.backend)
+        return RunSwitchingHandler(partial(_find_run, override), build, override.same_runs)
     except ValueError as error:
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from error
 
@@ -93,20 +94,22 @@ def _find_run(override: Override) -> str:
     from rdzv_launcher.private_torch.torch_errors import torch_errors
 
     with torch_errors():
-        return find_run(override.parameters, override.run_ids, override.job)
+        return find_run(override.parameters, override.run_ids, override.job, override.same_runs)
 
 
 def _build_for_run(override: Override, name: str, run_id: str) -> Any:
     parameters = copy(override.parameters)
     parameters.run_id = run_id
-    if run_id != override.run_ids[0]:
+    if run_id not in override.run_ids:
+        logger.info("Other nodes of this job spell its master differently, so this node joins their run '%s'.", run_id)
+    elif run_id != override.run_ids[0]:
         logger.info(
             "Another job has or had the run id '%s', so this one is run '%s'. If they are one job, give all its nodes "
             "the same RDZV_RUN_ID.",
             override.run_id,
             run_id,
         )
-    return _build(parameters, name, has_default_id=override.may_share_id, override=override)
+    return _build(parameters, name, has_default_id=override.may_share_id, override=override.in_run(run_id))
 
 
 def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, override: Override | None = None) -> Any:

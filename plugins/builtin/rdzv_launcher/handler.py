@@ -18,9 +18,12 @@ from rdzv_core.events import EventSink
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Relay
 from rdzv_launcher.barriers.arrival import Shared
 from rdzv_launcher.barriers.joining import Joining
+from rdzv_launcher.comparison import Comparison, reread_script
 from rdzv_launcher.launch.arguments import check_without_agent
+from rdzv_launcher.launch.gloo import GlooInterface
 from rdzv_launcher.launch.override import Override
 from rdzv_launcher.launch.preparation import prepare_launch
+from rdzv_launcher.launch.script import Script, find_script
 from rdzv_launcher.private_torch import agent, assumptions
 from rdzv_launcher.private_torch.torch_errors import log_last_line, torch_errors
 from rdzv_launcher.rules.supervise import Exit
@@ -56,6 +59,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._undo = ExitStack()
         self._prepare = partial(prepare_launch, stack=self._undo, override=override, has_default_id=has_default_id)
         self._relay: Relay | None = None
+        self._comparison: Comparison | None = None
+        self._gloo = GlooInterface()
         self._watchers = create_watchers(handler)
         if override and (instead := override.describe_alternative(handler.options, agent.max_restarts())):
             self._watchers.append(RestartWarning(handler.options, instead))
@@ -99,6 +104,10 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         os.environ["RDZV_ROUND"] = str(self._handler.round)  # for the workers
         bootstrap = info.bootstrap_store_info
         assert bootstrap is not None  # our handler always sets it
+        if self._comparison is not None and info.world_size > 1:
+            is_typed = bool(getattr(self._rounds.agent.get_worker_group().spec, "local_addr", None))
+            members = [bootstrap.master_addr, *self._comparison.addresses]
+            self._gloo.choose(self._handler.local_addr, members, is_typed=is_typed)
         if self._relay is not None:
             self._relay.target = bootstrap.master_addr, bootstrap.master_port
         return torch_api.RendezvousInfo(
@@ -164,10 +173,17 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             return
         self._rounds.close()
         self._rounds = self._rounds_of(caller)
+        self._comparison = None
         if caller is not None:
+            self._comparison = self._compare(caller.get_worker_group().spec)
             self._relay = self._prepare(self._handler, caller)
             if self._override is not None:
                 self._preemption.watch_parent()
+
+    def _compare(self, spec: Any) -> Comparison:
+        script = Script(find_script(spec))
+        self.observe(partial(reread_script, script))
+        return Comparison(self._handler, script, spec.local_world_size)
 
     def _rounds_of(self, caller: Any) -> Rounds:
         is_known, preemption = isinstance(caller, SimpleElasticAgent), self._preemption
@@ -182,10 +198,16 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def _start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
         with self._signals.held_back():
-            return self._rounds.start_workers(start, group)
+            ids = self._rounds.start_workers(start, group)
+        if self._comparison is not None and self._rounds.has_ranks:
+            self._comparison.compare(group.group_rank, group.group_world_size, group.workers[0].world_size)
+        return ids
 
     def _shared(self) -> list[Shared]:
-        return [*self._watchers] if self._handler.round > 1 else []
+        shared: list[Shared] = [] if self._comparison is None else [self._comparison]
+        if self._handler.round > 1:
+            shared += self._watchers
+        return shared
 
     def _take_sigterm(self) -> bool:
         """Return whether the node stays."""
@@ -198,6 +220,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
     def _let_go(self) -> None:
         self._preemption.close()
         self._undo.close()
+        self._gloo.close()
         self._rounds.close()
         self._signals.restore()
         for watcher in self._watchers:

@@ -60,6 +60,7 @@ VALUES: dict[str, Any] = {
     "step": 1,
     "reached": 420,
     "left_out": 160,
+    "by_hand": False,
     "idle": 2.5,
     "short": 1.5,
     "seconds": 61.0,
@@ -123,6 +124,10 @@ class TestEveryEvent:
             elsewhere.add("left_out")  # its reason names it
         if kind in (events.ProgressResumed, events.StartedOver, events.TrainingChanged):
             elsewhere.add("rank")  # it says which nodes write the history
+        if kind is events.NoticeGiven:
+            elsewhere.add("by_hand")  # its reason says so
+        if kind is events.JobDiffers:
+            elsewhere |= {"rank", "round"}  # its reason names the round
         if kind is events.RoundDecided:
             elsewhere |= {"round", "world", "joined", "joined_ids", "keep", "addr"}  # its reason names the first two
         for field in dataclasses.fields(kind):

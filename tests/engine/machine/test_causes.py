@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from rdzv_engine.machine.bad_nodes import cause_of_end
@@ -105,6 +107,14 @@ def test_the_kind_of_an_error_decides_whether_it_counts_against_a_host(kinds, ho
     reports = ({} if kind == "-" else {"failure": "any", "evidence": Evidence[kind]} for kind in kinds.split())
     cause = failure_cause(members(reports), 1)
     assert (cause.host, words in cause.reason) == (host, True)
+
+
+def test_without_a_recorded_error_the_first_to_fail_is_named_and_not_blamed():
+    first, second = members([{"failure": BARE, "evidence": Evidence.UNEXPLAINED}] * 2)
+    cause = failure_cause([second, replace(first, addr="h9")], 1)
+    assert cause.reason.startswith("the workers on h9 failed first")
+    assert cause.reason.endswith("the log of that node has the traceback")
+    assert cause.node is None
 
 
 @pytest.mark.parametrize(

@@ -182,6 +182,7 @@ def test_the_first_look_finds_a_job_with_any_key_until_it_has_left(theirs, own, 
     hall.advance(30)
     found = read_jobs(SignedBackend(hall.back_door, RUN, own) if own else hall.back_door, Job())
     assert [job.port for job in found] == [1] * is_there
+    assert any(found.values()) == (state == "runs"), "only a job that has begun is settled"
 
 
 AUTHOR = {"run_id": RUN, "node_id": "n0", "backend": "memory", "at": Clock().wall(), "reason": ""}
@@ -209,7 +210,7 @@ def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, i
 def test_the_first_look_leaves_damaged_data_to_the_join():
     hall = Hall()
     hall.store.poke(RUN, b"of another program")
-    assert read_jobs(hall.back_door, Job()) == []
+    assert read_jobs(hall.back_door, Job()) == {}
 
 
 def refuse(_call: object) -> None:
@@ -267,4 +268,4 @@ def test_the_first_look_does_without_a_history_only_if_it_may_not_read_it(is_ref
     backend = Hall().back_door
     backend.history = Mock(side_effect=RendezvousConnectionError("No history.", permanent=is_refused))
     with nullcontext() if is_refused else pytest.raises(RendezvousConnectionError):
-        assert read_jobs(backend, Job()) == []
+        assert read_jobs(backend, Job()) == {}

@@ -42,6 +42,7 @@ def test_the_error_names_both_nodes_the_cause_and_the_remedy():
         (TimeoutError(), "192.0.2.1", "a firewall drops"),
         (REFUSED, "192.0.2.1", "a firewall rejects"),
         (REFUSED, "127.0.1.1", "127.0.1.1 is the loopback address"),
+        (REFUSED, "192.0.2.2", "--network=host"),
         (REFUSED, "localhost", "the name resolves to"),
         (OSError(errno.ENETUNREACH, "Network is unreachable"), "2001:db8::1", "IPv4 and the other IPv6"),
         (socket.gaierror(-2, "Name or service not known"), "node0", "DNS does not know"),

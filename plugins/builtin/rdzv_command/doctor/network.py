@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -14,6 +15,7 @@ from rdzv_core.backend import CoordinationBackend, Finding
 from rdzv_core.endpoint import Address, Endpoint, is_loopback
 from rdzv_core.errors import RendezvousError
 from rdzv_core.kit.dialling import ask_dns, dial
+from rdzv_core.kit.interfaces import GLOO_VARIABLE, describe_useless_host_name, interface_of
 from rdzv_engine.for_command import DynamicRendezvousHandler, check_own_address, own_address
 
 SLOW_DNS = 0.5
@@ -105,6 +107,22 @@ def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str
             advice="If there are others, use an endpoint that all can reach. If a tunnel leads to the backend, give "
             "torchrun --local-addr.",
         )
+    if not is_loopback(own):
+        yield from _check_host_name(own, is_typed=bool(local_addr))
+
+
+def _check_host_name(own: str, *, is_typed: bool) -> Iterator[Finding]:
+    """gloo takes its address from the host's name."""
+    if os.environ.get(GLOO_VARIABLE) or not (cause := describe_useless_host_name()):
+        return
+    text = f"{cause}, so gloo would fail between machines."
+    interface = interface_of(own)
+    if interface is None or is_typed:
+        advice = f"If the script uses gloo on several machines, set {GLOO_VARIABLE}={interface or 'INTERFACE'}."
+        yield Finding(level="warning", check="address", text=text, advice=advice)
+    else:
+        remedy = f"In a job on several machines, the launcher sets {GLOO_VARIABLE}={interface}."
+        yield Finding(level="ok", check="address", text=f"{text} {remedy}")
 
 
 def _look_up(question: Callable[[], T]) -> tuple[float, T | OSError]:

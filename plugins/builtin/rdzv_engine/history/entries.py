@@ -11,6 +11,7 @@ import msgspec
 from rdzv_core.events import (
     Event,
     HostDrained,
+    JobDiffers,
     JoinGivenUp,
     JoinVetoed,
     MembersLost,
@@ -50,6 +51,7 @@ class JobStopped(Event):
 
 KINDS: tuple[type[Event], ...] = (
     HostDrained,
+    JobDiffers,
     JobStopped,
     JoinGivenUp,
     JoinVetoed,

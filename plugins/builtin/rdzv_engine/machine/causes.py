@@ -63,13 +63,20 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
         return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
     # An exit without a word may be the result of another worker's abort.
     if strongest is Evidence.UNEXPLAINED and sum(record.report.evidence > Evidence.LOST_PEER for record in failed) > 1:
-        return Cause(reason=f"{who} failed, and recorded no error (add `import rdzv_core.worker`): {failure}")
+        return _first_to_fail(suspects)
     is_card_fault = strongest is Evidence.CARD_FAULT
     if not _are_few(suspects, members):
         verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
         return Cause(reason=f"{who} failed, so {verdict}: {failure}")
     reason, symptom = f"{who} failed: {failure}", node.report.symptom
     return Cause(reason=reason, node=node, symptom=symptom, suspects=count, is_card_fault=is_card_fault)
+
+
+def _first_to_fail(suspects: Sequence[Record]) -> Cause:
+    """Tell people where to look. The order is too weak as evidence, so it blames no host."""
+    first = min(suspects, key=lambda record: (record.report.lasted, record.addr))
+    who = f"the workers on {first.addr} failed first, and recorded no error"
+    return Cause(reason=f"{who}: {first.report.failure}; the log of that node has the traceback")
 
 
 def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True) -> Cause | None:

@@ -14,7 +14,14 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta, Struct, structs
 
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, ORIGIN_ATTRIBUTE, Record
+from rdzv_engine.machine.record import (
+    COMMAND_ATTRIBUTE,
+    JOB_ATTRIBUTE,
+    NODE_RANK_ATTRIBUTE,
+    ONCE_ATTRIBUTE,
+    ORIGIN_ATTRIBUTE,
+    Record,
+)
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.standing import View
@@ -54,13 +61,14 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         host, program = self.host[:LONGEST_NAME], self.program[:LONGEST_NAME]
         return structs.replace(self, host=host, program=program, addresses=self.addresses[:MOST_ADDRESSES])
 
-    def attributes(self, *, fails_at_loss: bool) -> dict[str, str]:
+    def attributes(self, *, fails_at_loss: bool, node_rank: int | None = None) -> dict[str, str]:
         """The attributes that a node of this job has in its record."""
         attributes = {
             COMMAND_ATTRIBUTE: self.command,
             JOB_ATTRIBUTE: self.tag,
             ORIGIN_ATTRIBUTE: self.origin,
             ONCE_ATTRIBUTE: "1" if fails_at_loss else "",
+            NODE_RANK_ATTRIBUTE: "" if node_rank is None else str(node_rank),
         }
         return {name: value for name, value in attributes.items() if value}
 

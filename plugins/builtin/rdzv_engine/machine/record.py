@@ -25,6 +25,9 @@ ORIGIN_ATTRIBUTE = "rdzv-origin"
 ONCE_ATTRIBUTE = "rdzv-once"
 """A launcher has this attribute if its job has a fixed size and ``--max-restarts=0``."""
 
+NODE_RANK_ATTRIBUTE = "rdzv-node-rank"
+"""The attribute for the ``--node-rank`` that a launcher has typed."""
+
 MINOR = 9
 """The minor version of the stored format that this code knows. ``docs/internals/wire.md`` says what each one adds."""
 

@@ -22,33 +22,44 @@ FEW = 64
 LONGEST_SUSPENSION = 7 * 86_400.0
 """Seconds after its last sign of life for which a job keeps its run. Its namesakes keep renewing the history."""
 
+FIRST_MINOR_THAT_MOVES = 9
+"""Since then, a node that waits for its first round also looks under the other spellings of its master."""
 
-def read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
+
+def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, bool]:
     """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job.
+
+    The value says whether the job is *settled*: it has live nodes that would not move to another run.
 
     A job without records counts too, because it may be suspended. It does not if it has the same scheduler job as
     ``own``: the scheduler has then requeued it.
     """
     with suppress(RendezvousStateError):  # a node that joins this run says what is wrong with it
         return _read_jobs(backend.unsigned if isinstance(backend, SignedBackend) else backend, own)
-    return []
+    return {}
 
 
-def _read_jobs(backend: CoordinationBackend, own: Job) -> list[Job]:
+def _read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, bool]:
     held, jobs = backend.get_state(), []
     register = decode_register(without_signature(held[0])) if held else None
     if register is not None and register.closed is None and register.round_id and register.lost < register.world:
         jobs = [job_of(register)]
     if (count := backend.count()) and (jobs or count > FEW):
-        return jobs or [Job()]
+        return dict.fromkeys(jobs or [Job()], True)
+
     roster = backend.roster() if count else None
     if roster is None or not roster.records:  # a count may include nodes that have expired
         silent = jobs if held else _remembered_jobs(backend)
-        return [job for job in silent if not own.scheduler or job.scheduler != own.scheduler]
+        return {job: False for job in silent if not own.scheduler or job.scheduler != own.scheduler}
+
     entries = tuple(replace(entry, record=without_signature(entry.record)) for entry in roster.records)
     ended = register.life if register is not None and register.closed is not None else None
-    staying = (record for record in readable_records(replace(roster, records=entries)) if ended in (None, record.after))
-    return [*{job_of(record): None for record in staying}]
+    waiting: dict[Job, bool] = {}
+    for record in readable_records(replace(roster, records=entries)):
+        if ended in (None, record.after):
+            job = job_of(record)
+            waiting[job] = waiting.get(job, False) or record.minor < FIRST_MINOR_THAT_MOVES
+    return waiting
 
 
 def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:

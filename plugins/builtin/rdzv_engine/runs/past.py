@@ -13,6 +13,7 @@ from rdzv_core.errors import visible
 from rdzv_core.events import (
     Event,
     HostDrained,
+    JobDiffers,
     JoinGivenUp,
     JoinVetoed,
     MembersLost,
@@ -50,10 +51,11 @@ def read_events(entries: Iterable[bytes], *, has_nodes: bool = True) -> Iterator
     for event in _find_stops([*_put_decisions_first(events)], has_nodes=has_nodes):
         if isinstance(event, RoundDecided):  # the next job under this run id has the same numbers
             seen, left = set(), set()
-        elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged):  # several nodes write it
-            if (event.name, event.round) in seen:
+        elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged | JobDiffers):  # several nodes write it
+            topic = event.reason if isinstance(event, JobDiffers) else event.name
+            if (topic, event.round) in seen:
                 continue
-            seen.add((event.name, event.round))
+            seen.add((topic, event.round))
         elif isinstance(event, MembersLost | NoticeGiven) and event.node_ids:  # a new leader may report them again
             new = [pair for pair in zip(event.node_ids, event.hosts, strict=False) if pair[0] not in left]
             left.update(event.node_ids)

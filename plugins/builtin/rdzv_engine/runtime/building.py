@@ -26,6 +26,7 @@ from rdzv_engine.runtime import slurm
 from rdzv_engine.runtime.bootstrap import TCPBootstrap, ports_of_stores
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.runtime.history import History
+from rdzv_engine.runtime.leftovers import Leftovers
 from rdzv_engine.runtime.lockfiles import LockFiles
 from rdzv_engine.runtime.peers import Peers
 from rdzv_engine.runtime.runner import Runner
@@ -79,6 +80,8 @@ def build_runner(
         chance=Random(SystemRandom().getrandbits(128)),  # its own: a fork would share the global one
         emit=fan_out(history) if history else fan_out(),
     )
+    session.reporter.also_tell(Leftovers(level2, lambda: session.presence.identity, session.reporter.tell))
+
     peers = None
     if stores is None:
         ports = values["bootstrap_ports"]

@@ -13,6 +13,7 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import (
     Event,
+    JobDiffers,
     JoinGivenUp,
     JoinVetoed,
     LeaveKind,
@@ -140,7 +141,7 @@ def _is_author(event: Event, *, has_led: bool) -> bool:
     match event:
         case RoundCompleted():
             return event.rank == 0
-        case ProgressResumed() | StartedOver() | TrainingChanged():
+        case ProgressResumed() | StartedOver() | TrainingChanged() | JobDiffers():
             return event.rank.bit_count() <= 1  # not every node knows: ranks 0, 1, 2, 4, ... write, readers keep one
         case RunClosed(by=by):
             return by == event.node_id

@@ -59,6 +59,9 @@ def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
     if isinstance(error, socket.gaierror):
         return f"DNS does not know the name ({cause})", f"Repair DNS, or {_OTHER_ADDRESS}."
     found, here = _resolve(other), _resolve(own)
+    if found == here and not is_loopback(here):
+        cause += "; both nodes have this address, as containers on Docker's default bridge do"
+        return cause, "If they are on two machines, start the containers with --network=host."
     if is_loopback(found) and not is_loopback(here):
         cause += f"; {found} is the loopback address, which leads to no other machine"
     elif (":" in found) != (":" in here):

@@ -9,10 +9,11 @@ from contextlib import contextmanager
 from importlib.resources import files
 from typing import Any
 
+from rdzv_core.kit.interfaces import GLOO_VARIABLE
 from rdzv_launcher import worker
 from rdzv_launcher.private_torch import assumptions
 
-PREFIXES = ("RDZV_", "TORCH_TCPSTORE_")
+PREFIXES = ("RDZV_", "TORCH_TCPSTORE_", GLOO_VARIABLE)
 
 
 class _WithVariables:

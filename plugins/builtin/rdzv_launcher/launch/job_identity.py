@@ -94,20 +94,30 @@ def _is_recent_time(number: int, now: float) -> bool:
     return now - 30 * DAY < number < now + DAY and number % 100_000 != 0
 
 
-def find_run(parameters: RendezvousParameters, run_ids: Sequence[str], own: Job) -> str:
-    """Return the run that this job has, or else the first that no other job has.
+def find_run(parameters: RendezvousParameters, run_ids: Sequence[str], own: Job, same_runs: Sequence[str] = ()) -> str:
+    """Return the run that this job has, or else the first of ``run_ids`` that no other job has.
 
     Two jobs that begin together may both find the first one free. The leader then gives it to one of them.
+    ``same_runs`` count only if the job is there already.
 
     Raises:
         RendezvousError: The store refuses this node, or has not answered within ``connect_timeout``.
     """
-    if len(run_ids) == 1:
-        return run_ids[0]
     jobs = {run_id: _jobs_in(parameters, run_id, own) for run_id in run_ids}
-    for run_id in reversed(run_ids):
-        if not all(map(own.needs_other_run_than, jobs[run_id])):
-            return run_id
+    for run_id in set(same_runs) - set(run_ids):
+        jobs[run_id] = _jobs_if_allowed(parameters, run_id, own)
+
+    # For each run with nodes of this job: whether they would stay there.
+    is_settled: dict[str, bool] = {}
+    for run_id, found in jobs.items():
+        if ours := [job for job in found if not own.needs_other_run_than(job)]:
+            is_settled[run_id] = any(found[job] for job in ours)
+
+    own_run = next((run_id for run_id in reversed(run_ids) if run_id in is_settled), None)
+    if own_run is not None and own_run not in same_runs:
+        return own_run
+    if occupied := [run_id for run_id in same_runs if run_id in is_settled]:
+        return next((run_id for run_id in occupied if is_settled[run_id]), occupied[0])
     return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
 
 
@@ -134,7 +144,17 @@ def _looking_at(own: RendezvousParameters, run_id: str) -> Iterator[DynamicRende
         yield handler
 
 
-def _jobs_in(parameters: RendezvousParameters, run_id: str, own: Job) -> list[Job]:
+def _jobs_if_allowed(parameters: RendezvousParameters, run_id: str, own: Job) -> dict[Job, bool]:
+    """The store may let this user see only the run that has the typed id."""
+    try:
+        return _jobs_in(parameters, run_id, own)
+    except RendezvousConnectionError as error:
+        if not error.permanent:
+            raise
+    return {}
+
+
+def _jobs_in(parameters: RendezvousParameters, run_id: str, own: Job) -> dict[Job, bool]:
     """It waits for the store: a replacement that joined the wrong run could train beside its own job."""
     began, warn_at = time.monotonic(), 0.0
     with _looking_at(parameters, run_id) as handler:

@@ -10,11 +10,10 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
 from ipaddress import ip_address
 
-from rdzv_core.endpoint import is_loopback
-from rdzv_core.kit.interfaces import outer_address
+from rdzv_core.endpoint import Address, is_loopback
+from rdzv_core.kit.interfaces import is_service_address, outer_address, source_address
 from rdzv_core.text import clean
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -57,14 +56,38 @@ class Master:
             addresses = _own_addresses()
         return cls(typed=host, port=port, name=host, addresses=addresses)
 
-    @cached_property
+    @property
     def short_name(self) -> str:
-        """What most spellings of this host have in common: the first part of its name. Empty if it ``is_local``."""
+        """The typed address, or the first part of the typed name. Empty if it ``is_local``.
+
+        It asks no DNS, because equal text must give an equal run id on all nodes.
+        """
         if self.name or self.is_local:
             return self.name.partition(".")[0]
+        return self.addresses[0]
+
+    def find_spellings(self) -> list[str]:
+        """Return each :attr:`short_name` that nodes of one job may have for this master. Addresses come first."""
+        if self.is_local:
+            return []
+        if self.name:
+            return [*self.addresses, self.short_name]
+
+        name = self.typed
         with suppress(OSError):
-            return socket.gethostbyaddr(self.typed)[0].lower().partition(".")[0]
-        return self.typed
+            name = socket.gethostbyaddr(self.typed)[0].lower().partition(".")[0]
+        return [*dict.fromkeys([self.short_name, name])]
+
+    def find_own_address(self) -> str | None:
+        """Return the address of the interface that leads to the typed host; None if others cannot use that."""
+        ipv4_first = sorted(_resolve(self.typed), key=lambda address: ":" in address)
+        for address in ipv4_first:
+            with suppress(OSError):  # no route
+                own = source_address(Address(host=address, port=self.port))
+                needs_zone = ":" in own and ip_address(own).is_link_local
+                if not (is_loopback(own) or is_service_address(own) or needs_zone):
+                    return own
+        return None
 
     @property
     def is_this_machine(self) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rdzv_core.api import RendezvousParameters
-from rdzv_core.endpoint import mask_endpoint
+from rdzv_core.endpoint import mask_endpoint, parse_endpoint
 from rdzv_core.options import HANDLER_OPTIONS, OptionError, environment_name
 from rdzv_core.options.plugins import describe_missing_plugins
 from rdzv_core.options.reading import OF_TORCHS_BACKENDS
@@ -60,6 +60,8 @@ class Override:
     """The id that workers get, whichever run the job has on the store."""
     run_ids: tuple[str, ...]
     """Those that it may have there, best first. There are several if another job may have the first."""
+    same_runs: tuple[str, ...] = ()
+    """The ids that the job has with each spelling of its master. Nodes that wait in several go to the first."""
     wanted_id: str
     """The id under which the owner looks for the job in the store; empty if there is none."""
     max_restarts: int | None
@@ -78,6 +80,12 @@ class Override:
     def is_single_node(self) -> bool:
         """The job has at most one node."""
         return self.parameters.max_nodes == 1
+
+    def in_run(self, run_id: str) -> Override:
+        """Return this for a job in that run. All workers of a job get one id, however their nodes spell the master."""
+        if self.run_id in self.same_runs and run_id in self.same_runs:
+            return replace(self, run_id=run_id, wanted_id=run_id)
+        return self
 
     def describe_alternative(self, options: Mapping[str, Any], restarts: int | None) -> str:
         """Say how to end the job in place of a restart; nothing if it is set to. ``restarts`` is the typed number."""
@@ -154,13 +162,18 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
     run_id, origin = _choose_run_id(params, variables, master, has_own_store=keeps_endpoint)
     min_nodes, max_nodes = _read_nnodes(variables) or (params.min_nodes, params.max_nodes)
     config = _choose_config(params, variables, has_own_store=keeps_endpoint)
+    local_addr = params.local_addr
+    if not (local_addr or keeps_endpoint or _is_on_this_machine(endpoint)):
+        local_addr = master.find_own_address()  # the command has said which network the nodes share
+
     may_share_id = not keeps_endpoint and RUN_ID not in variables
     changes = [f"run id '{run_id}' ({origin})"]
     changes += [f"{name}={variables[name]}" for name in (NNODES, MAX_RESTARTS) if name in variables]
     return Override(
-        parameters=RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, params.local_addr, **config),
+        parameters=RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, local_addr, **config),
         run_id=run_id,
         run_ids=_run_ids(run_id, master, scheduler) if may_share_id else (run_id,),
+        same_runs=_same_runs(run_id, master) if may_share_id else (),
         wanted_id=run_id,
         max_restarts=_read_max_restarts(variables),
         typed_endpoint=clean(params.endpoint),
@@ -213,6 +226,24 @@ def _run_ids(run_id: str, master: Master, scheduler: str) -> tuple[str, ...]:
     of_hosts = [f"{host}:{port}" for host in (master.short_name, master.name) if host]
     marks = [*of_scheduler, *([] if run_id in of_hosts else [port]), *of_hosts]
     return (run_id, *(f"{run_id}@{mark}" for mark in dict.fromkeys(marks) if mark != run_id))
+
+
+def _same_runs(run_id: str, master: Master) -> tuple[str, ...]:
+    masters = [f"{spelling}:{master.port}" for spelling in master.find_spellings()]
+    if len(masters) < 2:
+        return ()
+    if run_id in masters:
+        return tuple(masters)
+    return tuple(f"{run_id}@{one}" for one in masters)
+
+
+def _is_on_this_machine(endpoint: str) -> bool:
+    """Whether loopback or a socket file leads to the store. A job on one machine then stays on loopback."""
+    scheme, is_url, _ = endpoint.partition("://")
+    if is_url and scheme.lower() != "file":
+        with suppress(ValueError):
+            return parse_endpoint(endpoint, default_port=1, schemes=[scheme], allow_list=True).is_loopback
+    return False
 
 
 def _read_store(endpoint: str) -> tuple[str, str]:
@@ -296,7 +327,11 @@ def _choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: 
         config = {"placement": placement, "rank_hint": params.config["rank"], **config}
     config |= _typed_waits(params.config, has_own_store=has_own_store)
     config = {name: value for name, value in config.items() if environment_name(name) not in variables}
-    return {**config, "allow_default_run_id": True} if has_own_store else config
+    if has_own_store:
+        config["allow_default_run_id"] = True
+    if has_own_store and params.backend == STATIC and str(params.config.get("rank")) == "0":
+        config["rank"] = 0  # with torch, this node would listen
+    return config
 
 
 def _typed_waits(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[str, float]:

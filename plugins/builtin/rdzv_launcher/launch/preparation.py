@@ -22,7 +22,7 @@ from rdzv_launcher.launch.master import watching_for_callers
 from rdzv_launcher.launch.override import Override
 from rdzv_launcher.launch.plugins import enter_plugins
 from rdzv_launcher.launch.variables import OVERRIDE
-from rdzv_launcher.private_torch.agent import has_set_exit_barrier_timeout
+from rdzv_launcher.private_torch.agent import has_set_exit_barrier_timeout, typed_node_rank
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
@@ -54,7 +54,7 @@ def prepare_launch(
     # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
     restarts = spec.max_restarts if override is None else override.max_restarts
     fails_at_loss = settings.min_nodes == settings.max_nodes and restarts == 0
-    handler.observe(Observers(attributes=job.attributes(fails_at_loss=fails_at_loss)))
+    handler.observe(Observers(attributes=job.attributes(fails_at_loss=fails_at_loss, node_rank=typed_node_rank())))
     if has_default_id and (override is None or override.master.is_local):
         handler.observe(Observers(events=warn_of_idle_spare))
     return relay

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import weakref
 from argparse import Namespace
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from types import FrameType
@@ -37,6 +39,15 @@ def is_made_up(run_id: str) -> bool:
 def is_standalone() -> bool:
     """Return whether torchrun runs with ``--standalone``, which makes up the endpoint and the run id."""
     return bool(getattr(_find(Namespace), "standalone", False))
+
+
+def typed_node_rank() -> int | None:
+    """Return the launcher's ``--node-rank``; None if it has none, and its backend needs none."""
+    arguments = _find(Namespace)
+    rank: int | None = getattr(arguments, "node_rank", None)
+    own_words = sys.argv[: len(sys.argv) - len(getattr(arguments, "training_script_args", ()))]
+    is_typed = "PET_NODE_RANK" in os.environ or any(re.match("--node[-_]rank", word) for word in own_words)
+    return rank if rank or is_typed or getattr(arguments, "rdzv_backend", "") == "static" else None
 
 
 def calling_agent() -> Any:
@@ -91,10 +102,11 @@ def first_error_file(agent: Any) -> str:
 
 def printed_logs(agent: Any) -> list[str]:
     """Return the logs of the agent's last workers that ``--tee`` has printed to their end; none if that is unknown."""
-    with suppress(AttributeError):
+    with suppress(AttributeError, futures.TimeoutError, futures.CancelledError):
         context = agent._pcontext
         tails = getattr(context, "_tail_logs", None) or (context._stdout_tail, context._stderr_tail)  # of older torch
-        return [path for tail in tails if tail.stopped() for path in tail._log_files.values()]
+        complete = [tail for tail in tails if tail.stopped() and not any(one.exception(0) for one in tail._futs)]
+        return [path for tail in complete for path in tail._log_files.values()]
     return []
 
 

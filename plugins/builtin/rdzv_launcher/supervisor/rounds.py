@@ -69,6 +69,11 @@ class Rounds:
         has_started = self._monitor is not None and bool(self._monitor.samplers)  # the agent notes that a little later
         return Work.RUNNING if has_started or self.state_of_workers == "HEALTHY" else None
 
+    @property
+    def has_ranks(self) -> bool:
+        """Whether all members have said how many workers they have. Otherwise the ranks are only assumed."""
+        return self._store is not None and self._store.has_ranks
+
     def begin(self, info: RendezvousInfo) -> AgentStore:
         """A round has formed, and the agent starts its workers next. Return the store for it."""
         self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self.await_outcome)

@@ -175,12 +175,20 @@ class StoreConnection:
         if since > self._connect_timeout:
             self._connect_timeout = min(2 * self._connect_timeout, LONGEST_CONNECT_TIMEOUT)
             self._drop(thread)
-        raise RendezvousConnectionError(
-            f"Could not {what}: still connecting to {self.source.where} after {since:.1f} s. The usual reason is slow "
-            "reverse DNS, which torch needs for each connection; 'rdzv doctor' measures it. If DNS is fast, another "
-            "program has the port, or the host of the store hangs.",
-            backend="c10d",
-        ) from None
+
+        if self.source.is_port_taken:
+            cause = (
+                "This node would host it, but the port is taken by another process of this machine, which does not "
+                "answer. Find it with 'ss -ltnp', or choose another port. If it is a node of this job, it hangs, or "
+                "reverse DNS is slow."
+            )
+        else:
+            cause = (
+                "The usual reason is slow reverse DNS, which torch needs for each connection; 'rdzv doctor' measures "
+                "it. If DNS is fast, another program has the port, or the host of the store hangs."
+            )
+        text = f"Could not {what}: still connecting to {self.source.where} after {since:.1f} s. {cause}"
+        raise RendezvousConnectionError(text, backend="c10d") from None
 
     def broken(self, what: str, error: Exception, *, maybe_applied: bool) -> RendezvousConnectionError:
         """The error for a connection that broke."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -61,6 +62,9 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
         RendezvousConnectionError: The file of a FileStore cannot be used.
     """
     params = copy(params)
+    is_rank_0 = str(params.config.get("rank")) == "0"  # of a command for torch's static, under RDZV_OVERRIDE
+    if is_rank_0:
+        params.config = {name: value for name, value in params.config.items() if name != "rank"}
     sinks: list[EventSink] = []
 
     def open_backend(_: OptionValues) -> tuple[RendezvousBackend, Endpoint | None]:
@@ -68,7 +72,7 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
         if options["store_type"] == "file":
             sinks.append(partial(_ask_whether_shared, params.endpoint))
             return _file_backend(params, options)[0], None
-        source = _source(params, options)
+        source = _source(params, options, may_be_translated=is_rank_0)
         sinks.append(source.stay.note)
         if len(source.target.addresses) > 1:
             sinks.append(partial(_warn_of_halves, params))
@@ -103,10 +107,11 @@ def _ask_whether_shared(path: str, event: Event) -> None:
         logger.warning(text, event.run_id, show(path))
 
 
-def _source(params: RendezvousParameters, options: OptionValues) -> EndpointSource:
+def _source(params: RendezvousParameters, options: OptionValues, *, may_be_translated: bool = False) -> EndpointSource:
     import torch.distributed  # noqa: F401 - takes seconds, which would count against the timeout of the first call
 
     target = target_of(params.endpoint, params.max_nodes, options, params.local_addr)
+    target = replace(target, may_be_translated=may_be_translated)
     stay = Stay(
         for_first_node=options["last_call_timeout"] if params.max_nodes > 1 else 0.0,
         for_silent_nodes=options["store_outage_timeout"],

@@ -1,7 +1,8 @@
 """Connects to the store at an endpoint, and hosts it if no other process does.
 
 With one address, the process that can listen there hosts the store. If several can, the first one hosts, and the others
-connect to it.
+connect to it. An address may also be translated. So a node of rank 0 opens a store *on trial*, and dials the endpoint
+as all others do. It hosts if it arrives at its own store, and otherwise closes that.
 
 With several addresses, a node connects to the first that answers. If none answers, the node of the first address hosts
 the store at once, that of the second after one ``failover_timeout``, and so on. Two nodes may do so at the same moment.
@@ -47,6 +48,8 @@ logger = logging.getLogger("rdzv_core.c10d")  # torchrun shows what is logged be
 
 ESTABLISHED = "rdzv/established"
 """The key that marks a store as established."""
+ON_TRIAL = "rdzv/trial"
+"""The key with a random word by which a node knows its own store."""
 TLS_PURPOSE = "endpoint"
 """Without the run id: runs with one key may share a store, and ``rdzv doctor`` has a run of its own."""
 PROBE_INTERVAL = 1.0
@@ -88,6 +91,9 @@ class EndpointSource(Source):
         self._had_failure = False
         self._has_checked_tls = False
         self._hosted: HostedStore | None = None
+        self._may_try = target.may_be_translated and target.is_host is None
+        self._on_trial: HostedStore | None = None
+        self._is_port_taken = False
         self._closed = False
         self._keys = RunKeys(run_id)
         self._sockets: WeakSet[ClientSocket] = WeakSet()
@@ -105,6 +111,11 @@ class EndpointSource(Source):
     def hosts(self) -> bool:
         """Whether this process hosts the store."""
         return self._hosted is not None and self._hosted.server is not None
+
+    @property
+    def is_port_taken(self) -> bool:
+        """Whether this process would host the store, if another one of this machine did not have the port."""
+        return self._is_port_taken and not self.hosts
 
     def open(self, *, keeps_localhost: bool = False) -> tuple[Any, ClientSocket | None]:
         """Connect a client; hosts the store first if this process should.
@@ -128,6 +139,7 @@ class EndpointSource(Source):
             client, client_socket = create_with_socket(lambda: self._client(host, address.port))
             if len(self.target.addresses) > 1:
                 self._note_client(address, client, client_socket)
+            self._end_trial(client)
             return client, client_socket
         except RuntimeError as error:
             self.report_failure()
@@ -156,10 +168,32 @@ class EndpointSource(Source):
         self._address = address
         if check.may_host and self._host(address):
             return
+        if check.may_host is False and self._may_try:
+            self._begin_trial(address)
+        self._is_port_taken = bool(check.may_host)
+
         error = probe_port(address, detect_reset=self._had_failure)
         if error is not None:
             raise self._unreachable({address: error})
         self._found(address)
+
+    def _begin_trial(self, address: Address) -> None:
+        with suppress(OSError):  # another node of this machine may have the port
+            self._on_trial = self._open_store(address, everywhere=True)[0]
+            self._on_trial.server.set(ON_TRIAL, random_word())
+            self._may_try = False
+
+    def _end_trial(self, client: Any) -> None:
+        """``client`` has come through the endpoint. Keep the store on trial if that is where it has arrived."""
+        with self._lock:
+            if self._on_trial is None:
+                return
+            is_own = peek(client, ON_TRIAL) == peek(self._on_trial.server, ON_TRIAL)
+            store, self._on_trial = self._on_trial, None
+            if is_own:
+                self._begin_hosting(store, "that address leads to this machine")
+            else:
+                store.stop()
 
     # --- several addresses
 
@@ -277,25 +311,30 @@ class EndpointSource(Source):
 
     def _host(self, address: Address) -> bool:
         """Host a store at ``address``; returns False if another process listens there and this one need not host."""
-        if not self._tls.is_offered and self._tls.is_required:
-            self._tls.do_without(self.where)
-        tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
         try:
-            server, self._address, own_host = host_store(
-                address, use_libuv=self.target.use_libuv, everywhere=self.target.opens_localhost, tls=tls
-            )
+            store, self._address = self._open_store(address, everywhere=self.target.opens_localhost)
         except OSError as error:
             if error.errno == errno.EADDRINUSE and not self.target.is_host:
                 return False
             raise self._cannot_host(address, error) from error
+        self._begin_hosting(store, self._checks[address].reason)
+        return True
+
+    def _open_store(self, address: Address, *, everywhere: bool) -> tuple[HostedStore, Address]:
+        """Return a new store, and its address with the port that it has got."""
+        if not self._tls.is_offered and self._tls.is_required:
+            self._tls.do_without(self.where)
+        tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
+        server, address, own_host = host_store(address, use_libuv=self.target.use_libuv, everywhere=everywhere, tls=tls)
+        return HostedStore(server, own_host, self._run_id, self.stay), address
+
+    def _begin_hosting(self, store: HostedStore, reason: str) -> None:
+        self._hosted = store
         self._had_store, self._lost_since = True, None
-        self._hosted = HostedStore(server, own_host, self._run_id, self.stay)
-        reason = self._checks[address].reason
         level = logging.INFO if self.target.max_nodes > 1 else logging.DEBUG
         logger.log(level, "run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
         if self.target.max_nodes > 1:
             self._advise_host()
-        return True
 
     def _advise_host(self) -> None:
         """Say what the other nodes must be given, and whether this process can serve them all."""
@@ -401,8 +440,9 @@ class EndpointSource(Source):
     def close(self) -> None:
         """Open no more clients. A store that is hosted here stays until all nodes have left, or the process exits."""
         was_closed, self._closed = self._closed, True
-        if self._hosted is not None and not was_closed:
-            self._hosted.stop_when_unused()
+        store = self._hosted or self._on_trial
+        if store is not None and not was_closed:
+            store.stop_when_unused()
 
 
 def connect(source: EndpointSource, timeout: float) -> Any:

@@ -21,6 +21,11 @@ class Source(ABC):
         """Whether this process hosts the store."""
         return False
 
+    @property
+    def is_port_taken(self) -> bool:
+        """Whether this process would host the store, if another one of this machine did not have the port."""
+        return False
+
     @abstractmethod
     def open(self) -> tuple[Any, ClientSocket | None]:
         """Connect a new client; returns it, and its socket if that is known.

@@ -26,6 +26,8 @@ class Target:
     max_nodes: int = 1
     opens_localhost: bool = False
     """The endpoint is ``localhost``, but nodes on other machines may come, by another address of this one."""
+    may_be_translated: bool = False
+    """The endpoint may lead to this node although its machine lacks that address, as a Service or a NAT does."""
 
     @property
     def addresses(self) -> tuple[Address, ...]:
