@@ -121,7 +121,8 @@ class RendezvousConnectionError(RendezvousError):
 
     A ``permanent`` error fails a node's first join immediately. Examples are a wrong password, a rejected certificate,
     a missing library, or a different kind of server at the address. Once the backend has accepted the node, such an
-    error is an outage like any other, and the log repeats its cause every minute.
+    error is an outage like any other, and the log repeats its cause every minute. Before the run's first round, it
+    ends the join after ``store_outage_timeout`` even if the backend answers other calls.
 
     Attributes:
         maybe_applied: Whether a write may have reached the store. If so, read before you repeat it.

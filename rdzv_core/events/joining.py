@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from dataclasses import dataclass
 
 from rdzv_core.events.base import MANY_NODES, Event, named_nodes
@@ -81,7 +82,7 @@ class RoundAwaited(Event):
         elif self.present:
             return (
                 f"Run '{self.run_id}' has {named_nodes(self.here, self.present)}, but its next round cannot start yet. "
-                f"For the reason, run `rdzv show {self.run_id}`"
+                f"For the reason, run `rdzv show {shlex.quote(self.run_id)}`"
             )
         else:
             return f"Run '{self.run_id}' has {count_nodes(self.here)}. The leader's log says what it waits for"
@@ -90,7 +91,7 @@ class RoundAwaited(Event):
         if self.after_loss:
             what += (
                 ". A lost node needs a replacement: start the same torchrun command on any machine, or end the job "
-                f"with `rdzv close {self.run_id}`"
+                f"with `rdzv close {shlex.quote(self.run_id)}`"
             )
         return f"{what}. Giving up in {_duration(self.patience)}"
 

@@ -182,10 +182,14 @@ class StoreLost(Event):
     at_work: bool
     """Whether workers run on this node."""
     patience: float
-    """Seconds until this node gives up; 0.0 if it does not retry."""
+    """Seconds until this node gives up; 0.0 if it does not retry, or can go on without the call."""
+    is_partial: bool = False
+    """The backend answers other calls, as a full one does."""
 
     def _text(self) -> str:
         lost = f"This node cannot reach the {self.backend} backend"
+        if self.is_partial:
+            lost = f"The {self.backend} backend refuses some calls of this node"
         workers = "; its workers keep running" if self.at_work else ""
         retries = f"; retrying for {self.patience:.0f} s" if self.patience > 0 else ""
         return f"{lost}{workers}{retries}: {self.error}"

@@ -55,6 +55,22 @@ def address_of_other_version(address: str) -> str | None:
     return min(other, key=lambda found: other[found] != same.get(address), default=None)
 
 
+def interface_addresses() -> list[str]:
+    """The addresses of this machine's interfaces, without loopback and those of Services."""
+    interfaces = _ipv4_interfaces() | _ipv6_interfaces()
+    return sorted(address for address, name in interfaces.items() if name != _SERVICES)
+
+
+def is_on_link(address: str) -> bool:
+    """Whether packets to a numeric address need no gateway. Linux says so of any IPv6 address that has a route."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_DONTROUTE, 1)
+        probe.connect((address, 9))
+        return True
+    return False
+
+
 def interface_of(address: str) -> str | None:
     """The name of the interface that has this numeric address; None for loopback, or if that is unknown."""
     return (_ipv6_interfaces() if ":" in address else _ipv4_interfaces()).get(address)

@@ -31,6 +31,8 @@ _EXPECTED: dict[Kind, str] = {
 _PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 
+_OFF = ("off", "false", "no", "none", "never")
+
 
 @dataclass(frozen=True, slots=True)
 class Derived:
@@ -124,6 +126,8 @@ class Option:
         more = ""
         if not self.secret and unexpanded(str(value)):
             more = ": a variable was not expanded"
+        elif self.default is None and (result == 0 or clean(str(value)).lower() in _OFF):
+            more = "; to switch it off, do not set it"
         elif self.kind == "duration" and result is None:
             more = "; write it as 90, 90s, 5m or 1h30m"
         elif self.kind == "duration" and result > LONGEST and self.maximum is None:

@@ -183,8 +183,10 @@ def test_a_run_of_any_size_fits_the_terminal(columns: int, rows: int, shown: int
     monkeypatch.setenv("COLUMNS", str(columns))
     monkeypatch.setenv("LINES", str(rows))
     lines = screen("job-7", seen)
-    assert lines[0] == "Run 'job-7': Round 1 runs on 1000 nodes."
-    assert (lines[-1], len(lines)) == (f"and {1000 - shown} more", shown + 4)
+    assert " ".join(" ".join(lines).split()).startswith("Run 'job-7': Round 1 runs on 1000 nodes.")
+    assert lines[-1] == f"and {1000 - shown} more"
+    assert sum("gpu-" in line for line in lines) == shown
+    assert max(map(len, lines)) <= columns
 
 
 @pytest.mark.parametrize("shell", ["{} <&- >&- 2>&-", "PYTHONIOENCODING=ascii {}"])
@@ -284,3 +286,26 @@ def test_a_node_is_drained_by_the_name_of_its_pod(endpoint: str, join, monkeypat
     assert drain("pod") == (1, [])
     assert drain("pod-2") == (0, ["pod-2-bbbb"])
     assert drain("pod-2", "--undo") == (0, [])
+
+
+@pytest.mark.parametrize(("words", "said"), [([], "List the runs"), (["histroy", "job"], "Did you mean 'history'?")])
+def test_a_missing_or_misspelled_command_gets_help(capsys, words, said):
+    with pytest.raises(SystemExit) as caught:
+        main(words)
+    assert caught.value.code == 2
+    assert said in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("words", [["restart", "job"], ["drain", "job", "gpu-07"]])
+def test_a_change_without_a_round_says_that_it_did_nothing(tmp_path, capsys, words):
+    assert main([*words, f"--endpoint={tmp_path / 'rdzv'}", "--yes"]) == 1
+    assert capsys.readouterr().err.startswith("rdzv: Nothing was")
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_only_a_terminal_gets_lines_that_break_between_words(monkeypatch, is_terminal):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    monkeypatch.setenv("COLUMNS", "30")
+    lines = screen("job", Overview(state="lost", sentence="All nodes are lost: gpu-node-07, gpu-node-08.", nodes=()))
+    broken = ["Run 'job': All nodes are lost:", "  gpu-node-07, gpu-node-08."]
+    assert lines == (broken if is_terminal else [" ".join(map(str.strip, broken))])

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from rdzv_core.endpoint import Address
-from tests.jobs.lan import Host, Lan
+from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import Job, Node
 from tests.jobs.looking import history
 
@@ -177,6 +177,7 @@ def test_what_trains_with_torch_trains_with_the_variable(job, tmp_path, layout, 
         job.expect_to_end_well()
         for node in job.nodes.values() if way != "torch" else ():
             assert not UNEXPECTED_WARNING.search(node.log())
+            assert node.log().count("WARNING The password") <= 1
             assert node.log().count(f"The workers get {GLOO}=eth0") == (layout.names == "127.0.1.1")
 
 
@@ -279,3 +280,26 @@ def test_a_spare_with_fewer_workers_and_a_newer_script_gets_a_warning_for_each(j
         for text in (stays.log, spare.log, entries):
             job.wait(lambda warning=warning, text=text: warning in text(), warning)
     assert entries().count('"job_differs"') == 2
+
+
+@pytest.mark.before_release
+def test_a_node_hosts_the_backend_of_the_variable_although_it_first_looks_for_its_job(job, lan):
+    first, second, _ = lan.hosts.values()
+    for rank, host in enumerate([first, second]):
+        launch(job, host, rank, first.name, TRAINS, RDZV_OVERRIDE=f"rdzv-c10d://{first.address}:29400")
+    job.expect_to_end_well()
+
+
+@pytest.mark.before_release
+def test_a_master_behind_the_default_gateway_says_nothing_about_the_shared_network(job, lan):
+    """Each node has an uplink of its own, and a public address for the master."""
+    first, second, server = lan.hosts.values()
+    with server.serve("rdzv_redis.server") as endpoint:
+        for rank, host in enumerate([first, second]):
+            ip("link", "add", "uplink", "up", "type", "veth", "peer", "name", "nowhere", within=host.namespace)
+            ip("address", "add", f"10.80.{rank}.1/24", "dev", "uplink", within=host.namespace)
+            ip("link", "set", "nowhere", "up", within=host.namespace)
+            ip("route", "add", "default", "via", f"10.80.{rank}.2", within=host.namespace)
+            ip("rule", "add", "ipproto", "udp", "dport", "53", "unreachable", within=host.namespace)
+            launch(job, host, rank, "10.99.0.1", TRAINS, RDZV_OVERRIDE=endpoint)
+        job.expect_to_end_well()

@@ -33,7 +33,7 @@ from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.torchrun.entry import create_handler_for_torchrun
 from rdzv_engine.machine.jobs import ONCE_ATTRIBUTE
-from rdzv_launcher.launch import job_identity
+from rdzv_launcher.launch import run_search
 from rdzv_launcher.launch.arguments import check_without_agent
 from rdzv_launcher.launch.variables import COMPANIONS
 from rdzv_launcher.private_torch import assumptions
@@ -251,11 +251,11 @@ class Launch:
     @property
     def error_of_first_look(self) -> str:
         with (
-            mock.patch.object(job_identity, "read_jobs", side_effect=RendezvousConnectionError("It is away.")),
-            mock.patch.object(job_identity, "time", **{"monotonic.side_effect": range(0, 1000, 10)}),
+            mock.patch.object(run_search, "read_jobs", side_effect=RendezvousConnectionError("It is away.")),
+            mock.patch.object(run_search, "time", **{"monotonic.side_effect": range(0, 1000, 10)}),
             pytest.raises(RendezvousConnectionError) as caught,
         ):
-            job_identity.find_run(self.params, ("job", "job@1"), job_identity.Job())
+            run_search.RunSearch(self.params, run_search.Job(), ("job", "job@1")).find_first()
         return str(caught.value)
 
     @property

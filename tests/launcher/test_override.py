@@ -9,13 +9,13 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv_core import rendezvous_handler_registry
-from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.options import OptionError
 from rdzv_engine.machine.jobs import Job, compare
-from rdzv_launcher.launch import job_identity, master, schedulers
+from rdzv_launcher.launch import master, schedulers
 from rdzv_launcher.launch.job_identity import with_arguments
 from rdzv_launcher.launch.master import Master
 from rdzv_launcher.launch.override import read_override
+from rdzv_launcher.launch.run_search import choose_run
 from rdzv_launcher.rules.signs import Signs
 from rdzv_launcher.watchers.interface import Round
 from rdzv_launcher.watchers.restart_warning import RestartWarning
@@ -37,6 +37,7 @@ def _outside_any_pod(monkeypatch, tmp_path):
 def _without_dns(monkeypatch):
     known = {"node1": ("10.0.0.1",), "me": ("127.0.1.1",)}
     monkeypatch.setattr(master, "_resolve", lambda host: known.get(host, ()))
+    monkeypatch.setattr(master, "is_on_link", lambda address: address.startswith("10.0."))
     monkeypatch.setattr(master, "outer_address", lambda: "10.0.0.9")
     monkeypatch.setattr(master.socket, "gethostbyaddr", lambda _: ("node1.example", [], []))
 
@@ -312,33 +313,28 @@ def test_a_new_run_takes_the_typed_text(endpoint, variables, run_id, same_runs):
 
 OURS = Job(port=29500, addresses=("10.0.0.1",))
 STRANGER = Job(port=29500, host="node1", addresses=("10.9.9.9",))
-RUNS = {"empty": {}, "waits": {OURS: False}, "settled": {OURS: True}, "stranger": {STRANGER: True}}
+RUNS = {"empty": {}, "stranger": {STRANGER: "settled"}} | {
+    state: {OURS: state} for state in ("silent", "waiting", "settled")
+}
 
 
 @pytest.mark.parametrize(
-    ("by_address", "by_name", "found"),
+    ("by_address", "by_name", "with_address", "with_name"),
     [
-        ("empty", "empty", "as typed"),
-        ("empty", "forbidden", "as typed"),
-        ("empty", "stranger", "as typed"),
-        ("waits", "empty", BY_ADDRESS),
-        ("empty", "waits", BY_NAME),
-        ("waits", "waits", BY_ADDRESS),
-        ("waits", "settled", BY_NAME),
-        ("settled", "settled", BY_ADDRESS),
+        ("empty", "empty", BY_ADDRESS, BY_NAME),
+        ("waiting", "empty", BY_ADDRESS, BY_ADDRESS),
+        ("empty", "waiting", BY_NAME, BY_NAME),
+        ("waiting", "waiting", BY_ADDRESS, BY_ADDRESS),
+        ("waiting", "settled", BY_NAME, BY_NAME),
+        ("settled", "settled", BY_ADDRESS, BY_ADDRESS),
+        pytest.param("silent", "empty", BY_ADDRESS, BY_NAME, id="a killed job draws no name away"),
+        pytest.param("empty", "silent", BY_NAME, BY_NAME, id="an older job may be suspended"),
+        pytest.param("empty", "stranger", BY_NAME, BY_NAME, id="rather refused than twice"),
     ],
 )
-def test_all_spellings_come_to_one_run(monkeypatch, by_address, by_name, found):
-    def jobs_in(_parameters, run_id, _own):
-        state = by_address if run_id == BY_ADDRESS else by_name
-        if state == "forbidden":
-            raise RendezvousConnectionError("no permission", permanent=True)
-        return RUNS[state]
-
-    monkeypatch.setattr(job_identity, "_jobs_in", jobs_in)
-    for own in [BY_ADDRESS] if by_name in ("forbidden", "stranger") else [BY_ADDRESS, BY_NAME]:
-        run_id = job_identity.find_run(None, [own], OURS, [BY_ADDRESS, BY_NAME])
-        assert run_id == (own if found == "as typed" else found)
+def test_all_spellings_come_to_one_run(by_address, by_name, with_address, with_name):
+    jobs = {BY_ADDRESS: RUNS[by_address], BY_NAME: RUNS[by_name]}
+    assert [choose_run(jobs, OURS, [own], [*jobs]) for own in jobs] == [with_address, with_name]
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ from tests.simulator.plan import (
     Fault,
     ForgetPages,
     ForgetRound,
+    FullStore,
     GiveNotice,
     HangHost,
     HangWorkers,
@@ -140,6 +141,9 @@ def _strike(world: World, fault: Fault) -> None:
             world.network.turn(fault)
             world.refresh_fine()
             world.agenda.after(fault.seconds, _cleared, world, fault)
+        case FullStore():
+            _fill(world, 1)
+            world.agenda.after(fault.seconds, _fill, world, -1)
         case Stall():
             world.network.stall(fault)
             world.refresh_fine()
@@ -147,6 +151,11 @@ def _strike(world: World, fault: Fault) -> None:
         case _:
             _spoil(world, fault)
             world.store_changed()
+
+
+def _fill(world: World, change: int) -> None:
+    world.network.full += change
+    world.refresh_fine()
 
 
 def _sped_up(world: World, fault: SlowStore) -> None:

@@ -23,7 +23,7 @@ from rdzv_engine.node.orders import Call, Close, Joined
 from rdzv_engine.node.presence import stretch_for
 from rdzv_engine.wire import decode_page, decode_record, decode_register
 from tests.simulator.journal import Broken
-from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, Rollback, SlowStore, Stall, Weather
+from tests.simulator.plan import CALL_SECONDS, Deaf, FailWorkers, FullStore, Rollback, SlowStore, Stall, Weather
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -337,7 +337,9 @@ class Laws:
             return  # its owner has asked for no restart at a loss
         # Without its store, a node can neither say why it leaves, nor learn that its peer was lost.
         was_cut_off = self.world.data_lost_at is not None or any(n.unwell_at > 0 for n in self.world.by_id.values())
-        is_blind = was_cut_off or any(isinstance(fault, Stall | Weather | Deaf) for fault in self.plan.faults)
+        is_blind = was_cut_off or any(
+            isinstance(fault, Stall | FullStore | Weather | Deaf) for fault in self.plan.faults
+        )
         if after.fails_at_loss and gone and (is_blind or not all(m.agent.was_preempted for m in gone)):
             return
         if (is_blind or self.plan.closes_at_once) and any(member.agent.has_no_restart for member in members):

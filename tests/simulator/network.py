@@ -18,18 +18,22 @@ __all__ = ["Network"]
 WRITES = frozenset({"announce", "keep_alive", "withdraw", "set_state", "set_state_for", "publish"})
 """Calls that a bad network may apply late, or twice."""
 
+NEED_SPACE = WRITES - {"keep_alive", "withdraw"}
+
 
 class Network:
     """Carries each call to the store and its answer back, each way in its own time.
 
     Attributes:
         stalled: The store answers nobody.
+        full: How many faults keep the store full.
     """
 
     def __init__(self, world: World, chance: Random) -> None:
         self.world = world
         self.chance = chance
         self.stalled = False
+        self.full = 0
         self._drops_while_stalled = False
         self._queue: list[tuple[Node, int, Call, Any]] = []
         self._partitions: dict[int, list[Partition]] = {}
@@ -94,6 +98,11 @@ class Network:
         for node in self.world.nodes:
             node.state_watcher.check()
             node.roster_watcher.check()
+
+    @property
+    def is_failing(self) -> bool:
+        """The store answers nobody, or refuses writes."""
+        return self.stalled or self.full > 0
 
     def pause_next_decider(self, seconds: float) -> None:
         """Stop the next leader that publishes pages, before it writes the round."""
@@ -192,6 +201,8 @@ class Network:
         answer: Any = None
         error: RendezvousError | None = None
         try:
+            if self.full and call.name in NEED_SPACE:
+                raise RendezvousConnectionError("the store is full")
             answer = world.apply(node, call, context)
         except RendezvousError as failure:
             error = failure

@@ -23,6 +23,7 @@ __all__ = [
     "Fault",
     "ForgetPages",
     "ForgetRound",
+    "FullStore",
     "GiveNotice",
     "HangHost",
     "HangWorkers",
@@ -168,6 +169,13 @@ class Stall(Fault):
     tail: ClassVar[float] = 2.0
 
     drop: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FullStore(Fault):
+    """The store reads, renews and deletes, but refuses all that needs space."""
+
+    tail: ClassVar[float] = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -376,6 +384,7 @@ FAULTS: dict[str, type[Fault]] = {
         PowerOff,
         Preempt,
         SilentLink,
+        FullStore,
     )
 }
 """The kinds of fault, by name."""

@@ -209,7 +209,7 @@ class World:
         self.by_id[node.node_id] = node
         self.laws.disturb()
         node.unwell = not self.network.fair(node)
-        if node.unwell or self.network.stalled:
+        if node.unwell or self.network.is_failing:
             node.fine_since = None
             self._refresh_served(node)
         node.start()
@@ -397,7 +397,7 @@ class World:
             if node.fine_since is None and node.unwell:
                 node.unwell_at = self.agenda.now
             node.unwell = node.paused or not self.network.fair(node)
-            if node.unwell or self.network.stalled:
+            if node.unwell or self.network.is_failing:
                 node.fine_since = None
             elif node.fine_since is None:
                 node.fine_since = self.agenda.now
@@ -406,7 +406,7 @@ class World:
             self._refresh_served(node)
 
     def _refresh_served(self, node: Node) -> None:
-        if node.paused or self.network.stalled or not self.network.is_whole(node):
+        if node.paused or self.network.is_failing or not self.network.is_whole(node):
             node.served_since = None
         elif node.served_since is None:
             node.served_since = self.agenda.now

@@ -29,7 +29,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             import argcomplete
 
             argcomplete.autocomplete(make_parser("".join(os.environ.get("COMP_LINE", "").split()[1:2])))
-        given = make_parser(words[0] if words else "").parse_args(words)
+        parser = make_parser(words[0] if words else "")
+        if not words:
+            parser.print_help()
+            parser.exit(2)
+        given = parser.parse_args(words)
         log.setLevel(logging.CRITICAL)  # what is wrong is in the error
         return int(given.do(given) or 0)
     except KeyboardInterrupt:

@@ -10,6 +10,7 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 
 from rdzv_command.namesakes import find_successors, look_with_namesakes
 from rdzv_command.parser import Action, add_store_arguments
+from rdzv_command.screen import print_lines
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.options import Option
 from rdzv_core.runs import NodeOverview, Overview, open_run, visible
@@ -35,7 +36,7 @@ def _restart(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         seen = _look_before_change(given, handler.backend)
         if seen.state != "running":
-            raise ValueError(seen.sentence)
+            raise ValueError(f"Nothing was restarted, because no round is running. {seen.sentence}")
         _confirm(given, f"Restart the workers of run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
         notice = restart(handler.backend, f"{_who()} ran `rdzv restart`", given.notice)
     first = f"get up to {show_duration(notice.seconds)} to save, and then " if notice else ""
@@ -65,7 +66,7 @@ def _drain(given: Namespace) -> None:
     with open_run(given.endpoint, given.run, given.backend) as handler:
         seen = _look_before_change(given, handler.backend)
         if seen.state not in ("running", "restarting", "lost") and not (seen.state == "stopped" and seen.nodes):
-            raise ValueError(seen.sentence)
+            raise ValueError(f"Nothing was changed, because the run has no round. {seen.sentence}")
         given.node = _completed(given.node, seen.kept_out if given.undo else seen.nodes)
         if given.undo:
             drained = [
@@ -154,7 +155,7 @@ def _look_before_change(given: Namespace, backend: CoordinationBackend) -> Overv
 
 
 def _say(text: str) -> None:
-    sys.stdout.write(f"{visible(text)}\n")
+    print_lines([visible(text)])
 
 
 def _add_arguments(parser: ArgumentParser) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
+from difflib import get_close_matches
 from importlib import import_module
 from typing import NoReturn, TypeAlias
 
@@ -34,6 +36,9 @@ OWN = {
 
 class _Parser(ArgumentParser):
     def error(self, message: str) -> NoReturn:
+        if found := re.search(r"invalid choice: '(.*)' \(choose from (.*)\)", message):
+            choices = re.findall(r"[\w-]+", found[2])
+            message += "".join(f". Did you mean '{near}'?" for near in get_close_matches(found[1], choices, n=1))
         super().error(mask_secrets(message))
 
 

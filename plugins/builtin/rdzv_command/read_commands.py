@@ -13,7 +13,7 @@ from typing import Any
 
 from rdzv_command.namesakes import find_successors, if_readable, look_with_namesakes, name_namesakes
 from rdzv_command.parser import Action, add_store_arguments
-from rdzv_command.screen import account_lines, print_json, run_table, screen
+from rdzv_command.screen import account_lines, print_json, print_lines, run_table, screen
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
 from rdzv_core.kit.dialling import in_thread
@@ -47,7 +47,7 @@ def _list(given: Namespace) -> None:
     if given.json:
         print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, (seen, _) in found.items()])
     elif found:
-        sys.stdout.write("\n".join(run_table(found)) + "\n")
+        print_lines(run_table(found))
     else:
         sys.stderr.write(f"rdzv: there are no runs{'' if given.all else '; --all lists those that have ended'}\n")
 
@@ -146,8 +146,8 @@ def _history(given: Namespace) -> int:
         listed = [{**event.to_dict(), "sentence": sentence} for event, sentence in told]
         print_json([*listed, _as_entry(account, listed[-1])] if account and listed else listed)
     elif events:
-        sys.stdout.writelines(f"{visible(event.at)}  {sentence}\n" for event, sentence in told)
-        sys.stdout.writelines(f"{line}\n" for line in (account_lines(account) if account else ()))
+        print_lines(f"{visible(event.at)}  {sentence}" for event, sentence in told)
+        print_lines(account_lines(account) if account else ())
     elif seen.state == "unreadable":
         sys.stderr.write(f"rdzv: {seen.sentence}\n")
     else:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
-from textwrap import shorten
+from textwrap import TextWrapper, shorten
 
 from rdzv_core.errors import visible
 from rdzv_core.runs import Account, NodeOverview, Overview
@@ -21,15 +21,29 @@ LONGEST_SENTENCE = 160
 
 def screen(run: str, seen: Overview) -> list[str]:
     """One screen, for any number of nodes."""
-    lines = _lines(run, seen, MANY)
+    lines = wrapped(_lines(run, seen, MANY))
     if sys.stdout.isatty():
         columns, rows = shutil.get_terminal_size()
         many = MANY
-        # The terminal breaks long lines, and the cursor needs a line too.
+        # The terminal breaks long words, and the cursor needs a line too.
         while many > 1 and sum(1 + max(0, len(line) - 1) // columns for line in lines) >= rows:
             many -= 1
-            lines = _lines(run, seen, many)
+            lines = wrapped(_lines(run, seen, many))
     return lines
+
+
+def wrapped(lines: Iterable[str]) -> list[str]:
+    """Break long lines between words for a terminal. A program that reads the output gets them whole."""
+    if not sys.stdout.isatty():
+        return list(lines)
+    columns = shutil.get_terminal_size().columns
+    wrapper = TextWrapper(columns, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    return [part for line in lines for part in wrapper.wrap(line) or [""]]
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print the answer of a command for people."""
+    sys.stdout.writelines(f"{line}\n" for line in wrapped(lines))
 
 
 def _lines(run: str, seen: Overview, many: int) -> list[str]:
@@ -68,7 +82,8 @@ def _run_row(run: str, seen: Overview, account: Account | None) -> tuple[str, ..
     nodes, figures = seen.alive or (account and account.nodes) or 0, account.row if account else ("", "", "")
     is_all_said = seen.since and seen.label in ("succeeded", "lost", "stopped") and not seen.alive
     remark = "" if is_all_said else shorten(seen.sentence, LONGEST_SENTENCE, placeholder=" ...")
-    return visible(run), seen.label, str(nodes), *figures, visible(seen.since[: len("2026-01-02 03:04")]), remark
+    size = "" if seen.state == "unreadable" else str(nodes)
+    return visible(run), seen.label, size, *figures, visible(seen.since[: len("2026-01-02 03:04")]), remark
 
 
 def account_lines(account: Account) -> list[str]:

@@ -17,8 +17,8 @@ from rdzv_core.registry import rendezvous_handler_registry, require_backend
 from rdzv_core.text import clean
 from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.launch import arguments
-from rdzv_launcher.launch.job_identity import find_run, tell_wanted_run
 from rdzv_launcher.launch.override import Override, read_override
+from rdzv_launcher.launch.run_search import RunSearch, tell_wanted_run
 from rdzv_launcher.launch.variables import MAX_RESTARTS, OVERRIDE, warn_of_unused_variables
 from rdzv_launcher.log import log_of
 from rdzv_launcher.private_torch import agent, assumptions
@@ -84,24 +84,17 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
             return _build_for_run(override, params.backend, override.run_ids[0])
         from rdzv_launcher.run_switching import RunSwitchingHandler
 
-        build = partial(_build_for_run, override, params.backend)
-        return RunSwitchingHandler(partial(_find_run, override), build, override.same_runs)
+        search = RunSearch(override.parameters, override.job, override.run_ids, override.same_runs)
+        return RunSwitchingHandler(search, partial(_build_for_run, override, params.backend), override.same_runs)
     except ValueError as error:
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from error
-
-
-def _find_run(override: Override) -> str:
-    from rdzv_launcher.private_torch.torch_errors import torch_errors
-
-    with torch_errors():
-        return find_run(override.parameters, override.run_ids, override.job, override.same_runs)
 
 
 def _build_for_run(override: Override, name: str, run_id: str) -> Any:
     parameters = copy(override.parameters)
     parameters.run_id = run_id
     if run_id not in override.run_ids:
-        logger.info("Other nodes of this job spell its master differently, so this node joins their run '%s'.", run_id)
+        logger.info("Other nodes have spelt this master differently, so this node joins their run '%s'.", run_id)
     elif run_id != override.run_ids[0]:
         logger.info(
             "Another job has or had the run id '%s', so this one is run '%s'. If they are one job, give all its nodes "

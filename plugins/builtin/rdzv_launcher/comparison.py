@@ -24,7 +24,7 @@ LAST = "last "
 
 
 class Comparison:
-    """That of one launcher, whose node has so many ``workers``."""
+    """The part of one launcher in the comparison. ``workers`` is the number of its workers."""
 
     def __init__(self, handler: DynamicRendezvousHandler, script: Script, workers: int) -> None:
         self._handler = handler
@@ -38,7 +38,7 @@ class Comparison:
 
     @property
     def addresses(self) -> list[str]:
-        """Those of some members. If the members have several, so has this list."""
+        """Up to four different addresses of the members."""
         return [*self._samples.get(ADDRESS, ())]
 
     def offer(self, store: Any) -> None:
@@ -62,7 +62,7 @@ class Comparison:
             if difference not in self._told:
                 self._told.add(difference)
                 self._handler.report_event(JobDiffers, rank=node_rank, reason=visible(reason))
-        self._last = {LAST + topic: values for topic, values in now.items() if topic not in (ADDRESS, WORKERS)}
+        self._last = {LAST + topic: values for topic, values in now.items() if topic != ADDRESS}
 
     def _own_samples(self) -> Samples:
         host = self._handler.local_addr
@@ -79,7 +79,7 @@ def reread_script(script: Script, event: Event) -> None:
 
 
 def _differences(now: Samples, samples: Samples, number: int) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield what tells each difference from any other, and its sentence."""
+    """Yield a key and a sentence for each difference. The same difference has the same key in each round."""
     for topic, values in now.items():
         before = samples.get(LAST + topic, {})
         has_changed = bool(before) and not values.keys() <= before.keys()
@@ -90,7 +90,8 @@ def _differences(now: Samples, samples: Samples, number: int) -> Iterator[tuple[
         if topic == WORLD:
             reason = (
                 f"The world size of round {number} is {min(values)}, but was {min(before)}, although the number of "
-                f"nodes is fixed. That may change the global batch. Workers on each node: {_list(now.get(WORKERS, {}))}"
+                f"nodes is fixed. That may change the global batch. Nodes have {_count_workers(now, WORKERS)}, and had "
+                f"{_count_workers(samples, LAST + WORKERS)}"
             )
         elif len(values) > 1:
             reason = f"In round {number}, {what} differs between the nodes: {_list(values)}"
@@ -103,3 +104,8 @@ def _differences(now: Samples, samples: Samples, number: int) -> Iterator[tuple[
 
 def _list(values: Mapping[str, str]) -> str:
     return ", ".join(f"{value} on {host}" for value, host in values.items())
+
+
+def _count_workers(samples: Samples, topic: str) -> str:
+    counts = (f"{number} (as {host})" for number, host in samples.get(topic, {}).items())
+    return f"{' or '.join(counts)} workers"

@@ -164,6 +164,10 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         """From another thread: end the wait for a round with an error."""
         self._handler.abandon()
 
+    def leave_for(self, run_id: str) -> None:
+        """Leave this run before its first round, because the job has another one."""
+        self._leaving.leave(None, f"its job is in run '{run_id}'")
+
     def _serve(self, caller: Any) -> None:
         """Get to know the agent that calls; None is a program without one."""
         self._handler.note_launcher()

@@ -6,15 +6,28 @@ import threading
 import weakref
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from torch.distributed.elastic.rendezvous import api as torch_api
 
-from rdzv_core.events import Event, NodeLeft, OtherJobFound, RoundAwaited
+from rdzv_core.errors import RendezvousError
+from rdzv_core.events import (
+    Event,
+    NodeJoining,
+    NodeLeft,
+    NodeSpare,
+    OtherJobFound,
+    RoundAwaited,
+    RoundCompleted,
+    StoreBack,
+)
 from rdzv_launcher.handler import TorchrunHandler
+from rdzv_launcher.launch.run_search import RunSearch
 from rdzv_launcher.private_torch import agent
+from rdzv_launcher.private_torch.torch_errors import torch_errors
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.5, 5.0
+FIRST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
 """Seconds between two looks for nodes that spell the master differently. They must meet before the last call ends."""
 
 
@@ -22,55 +35,59 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
     """Passes all calls to the handler of one run. Until its first round, that may change.
 
     Args:
-        find: Returns the id of the run that this job should use now.
+        search: Finds the run that this job should use now.
         build: Returns the handler for a run id.
         same_runs: The ids that the job has with each spelling of its master.
     """
 
-    def __init__(
-        self, find: Callable[[], str], build: Callable[[str], TorchrunHandler], same_runs: Collection[str] = ()
-    ) -> None:
-        self._find, self._build = find, build
+    def __init__(self, search: RunSearch, build: Callable[[str], TorchrunHandler], same_runs: Collection[str]) -> None:
+        self._search = search
+        self._build = build
         self._same_runs = same_runs
         self._tried: list[str] = []
-        self._has_met, self._must_move = threading.Event(), threading.Event()
-        self._handler = self._enter(find())
+        self._has_met = False
+        self._enter(self._find())
 
     def next_rendezvous(self) -> Any:
         """Wait for a round. If the run refuses this node, or the job's other nodes are in another one, go there."""
         caller = agent.calling_agent()
-        while not self._has_met.is_set():
+        while not self._has_met:
             unwrap = agent.keep_methods(caller)
             try:
                 info = self._handler.next_rendezvous()
             except torch_api.RendezvousError as error:
-                if not (isinstance(error, torch_api.RendezvousStateError) or self._must_move.is_set()):
+                run_id = self._lookout.better_run
+                if run_id is None and isinstance(error, torch_api.RendezvousStateError):
+                    run_id = self._find_untried()
+                if run_id is None:
                     raise
-                if (run_id := self._find()) in self._tried and not self._must_move.is_set():
-                    raise
-                self._handler.shutdown()
             else:
-                self._has_met.set()
+                self._has_met = True
                 return info
+            self._handler.leave_for(run_id)
             unwrap()
-            self._handler = self._enter(run_id)
+            self._enter(run_id)
         return self._handler.next_rendezvous()
 
-    def _enter(self, run_id: str) -> TorchrunHandler:
+    def _find(self) -> str:
+        with torch_errors():
+            return self._search.find_first()
+
+    def _find_untried(self) -> str | None:
+        run_id = self._find()
+        return None if run_id in self._tried else run_id
+
+    def _enter(self, run_id: str) -> None:
         self._tried.append(run_id)
-        handler = self._build(run_id)
-        self._must_move = threading.Event()
-        lookout = _Lookout(
-            self._find,
+        self._handler = self._build(run_id)
+        self._lookout = _Lookout(
+            partial(self._search.find, run_id),
             # A node may go back to another spelling, because an older node has come there.
             stays_for={run_id, *(tried for tried in self._tried if tried not in self._same_runs)},
             keeps_looking=run_id in self._same_runs,
-            has_met=self._has_met,
-            must_move=self._must_move,
-            handler=handler,
+            handler=self._handler,
         )
-        handler.observe(lookout.hear)
-        return handler
+        self._handler.observe(self._lookout.hear)
 
     def get_backend(self) -> str:
         """Return the name that the launcher has asked for."""
@@ -106,46 +123,38 @@ class _Lookout:
     """While a node waits for its first round in one run: looks again, and ends the wait if another run is better."""
 
     def __init__(
-        self,
-        find: Callable[[], str],
-        *,
-        stays_for: Collection[str],
-        keeps_looking: bool,
-        has_met: threading.Event,
-        must_move: threading.Event,
-        handler: TorchrunHandler,
+        self, find: Callable[[], str], *, stays_for: Collection[str], keeps_looking: bool, handler: TorchrunHandler
     ) -> None:
         self._find = find
         self._stays_for = stays_for
         self._keeps_looking = keeps_looking
-        self._has_met = has_met
-        self._must_move = must_move
         self._interrupt = weakref.WeakMethod(handler.interrupt)  # a handler that is dropped must leave its run
-        self._has_left = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._is_over = threading.Event()
+        self._has_begun = False
+        self.better_run: str | None = None
+        """Set before the wait is ended."""
 
     def hear(self, event: Event) -> None:
         """Take an event of the node. Another job may have begun or ended just after its first look."""
-        if isinstance(event, NodeLeft):
-            self._has_left.set()
-        is_looking = self._keeps_looking and self._thread is not None
-        if isinstance(event, OtherJobFound | RoundAwaited) and not is_looking:
-            self._thread = threading.Thread(target=self._look, name="rdzv-moving", daemon=True)
-            self._thread.start()
+        if isinstance(event, RoundCompleted | NodeLeft) or (self._keeps_looking and isinstance(event, NodeSpare)):
+            self._is_over.set()
+        elif self._keeps_looking and isinstance(event, NodeJoining) and not self._has_begun:
+            self._has_begun = True
+            threading.Thread(target=self._keep_looking, name="rdzv-moving", daemon=True).start()
+        elif isinstance(event, OtherJobFound | RoundAwaited | StoreBack) and not self._is_over.is_set():
+            threading.Thread(target=self._look, name="rdzv-moving", daemon=True).start()
 
-    def _look(self) -> None:
+    def _keep_looking(self) -> None:
         pause = FIRST_PAUSE
-        while not self._has_met.is_set():
-            with suppress(torch_api.RendezvousError):
-                if self._find() not in self._stays_for:
-                    self._end_wait()
-                    return
-            if not self._keeps_looking or self._has_left.wait(pause):
-                return
+        while not self._is_over.wait(pause):
+            self._look()
             pause = min(2 * pause, LONGEST_PAUSE)
 
-    def _end_wait(self) -> None:
-        interrupt = self._interrupt()
-        if interrupt is not None and not self._has_met.is_set():
-            self._must_move.set()
-            interrupt()
+    def _look(self) -> None:
+        with suppress(RendezvousError):
+            run_id = self._find()
+            interrupt = self._interrupt()
+            if run_id not in self._stays_for and interrupt is not None and not self._is_over.is_set():
+                self._is_over.set()
+                self.better_run = run_id
+                interrupt()

@@ -192,8 +192,14 @@ def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, 
         return real(backend)
 
     monkeypatch.setattr(RedisRendezvousBackend, damaged, read)
-    assert sorted(run[:2] for run in next(watch(dashboard))["runs"]) == [["bad", state], ["good", "waiting"]]
-    assert get(dashboard, "/metrics")[0] == 200
+    is_readable = state != "unreadable"
+    rows = sorted(run[:3] for run in next(watch(dashboard))["runs"])
+    assert rows == [["bad", state, 1 if is_readable else ""], ["good", "waiting", 1]]
+
+    status, metrics = get(dashboard, "/metrics")
+    assert status == 200
+    assert 'rdzv_nodes{run="good"} 1' in metrics
+    assert ('rdzv_nodes{run="bad"}' in metrics) == ('rdzv_rounds_total{run="bad"}' in metrics) == is_readable
 
 
 def test_a_store_that_is_away_is_a_sentence_until_it_is_back(dashboard: Dashboard, redis: RedisServer, monkeypatch):

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import etcd
 import pytest
 from rdzv_etcd import EtcdRendezvousBackend, EtcdV3RendezvousBackend
+from rdzv_etcd.gateway.client import Gateway
 from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.access import clients_of
 from rdzv_etcd.v2.names import RunNames
@@ -121,7 +122,18 @@ class EtcdLaws(BetweenWaits, CoordinationConformance):
 
 
 class TestOnEtcd35(EtcdLaws):
-    pass
+    @pytest.fixture(autouse=True)
+    def _answer_as_etcd_37(self, monkeypatch):
+        """etcd 3.7 leaves the leases out of an answer with ``keys_only``."""
+        read = Gateway.range
+
+        def read_without_leases(gateway, what, range):
+            found, revision = read(gateway, what, range)
+            if range.keys_only:
+                found = replace(found, kvs=tuple(replace(kv, lease=0) for kv in found.kvs))
+            return found, revision
+
+        monkeypatch.setattr(Gateway, "range", read_without_leases)
 
 
 # A connection that is reset before the TLS handshake: CPython leaves that socket to the garbage collector.

@@ -8,14 +8,16 @@ import trustme
 from rdzv_redis import RedisServer, lua
 from rdzv_testing.conformance import Waiting, eventually
 
+from rdzv_command.doctor.diagnosis import diagnose
 from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.api import Observers
 from rdzv_core.backend import Audience
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import StoreBack
 from rdzv_core.kit.patience import in_thread
+from rdzv_core.runs import open_run
 
-from .deployments import VERSIONS, Sentinel, Single
+from .deployments import VERSIONS, Sentinel, Single, rules_of
 
 LONG = 60.0
 EXHAUSTIVE = [pytest.param(*one.values, id=one.id, marks=[*one.marks, pytest.mark.exhaustive]) for one in VERSIONS]
@@ -268,3 +270,27 @@ def test_a_server_that_is_named_by_address_may_show_the_name_of_the_endpoint(con
         assert connect(f"rediss+sentinel://localhost:{sentinel.port}/jobs", **options).get_state() is None
         for endpoint in (f"rediss+sentinel://{sentinel.endpoint}/jobs", server.endpoint):
             assert "certificate is not accepted" in str(refusal(connect(endpoint, **options).get_state))
+
+
+# --- the doctor, and servers that lack a command
+
+NEEDED_BY_A_JOB_OR_A_STORE = [word for rule in rules_of("trainer")[1:4] for word in rule if word != "+unsubscribe"]
+
+
+@pytest.mark.parametrize("permission", NEEDED_BY_A_JOB_OR_A_STORE)
+def test_the_doctor_finds_each_missing_permission(hosted, admin, permission):
+    def complaints() -> set[str]:
+        with open_run(hosted.url(), "doctor", hosts=True) as handler:
+            return {finding.text for finding in diagnose(handler, 2) if finding.level != "ok"}
+
+    usual = complaints()
+    change_user(admin, permission.replace("+", "-"))
+    assert complaints() - usual
+
+
+def test_a_server_that_refuses_time_in_scripts_says_so_for_good(connect):
+    """TIME is here another name for a command that no script may call."""
+    with RedisServer(arguments=["--rename-command", "TIME", "CLOCK", "--rename-command", "ROLE", "TIME"]) as server:
+        error = refusal(lambda: connect(server.endpoint).announce("n1", 1, b"record", LONG))
+    assert error.permanent
+    assert "does not let scripts call TIME" in str(error)

@@ -21,6 +21,7 @@ REPLIES = {
         "ERR ACL failure in script: User ann has no permissions to run the 'hget' command": "The README",
         "NOPERM User ann has no permissions to run the 'fcall' command": "install them",
         "NOPERM User ann has no permissions to run the 'function|load' command": "only an administrator",
+        "ERR This Redis command is not allowed from script": "does not let scripts call TIME",
         "ERR Function not found": "install them",
         "ERR unknown command `FCALL`": "+eval +evalsha",
         "ERR unknown command `FUNCTION`": "need Redis 7 or Valkey",

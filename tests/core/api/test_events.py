@@ -61,6 +61,7 @@ VALUES: dict[str, Any] = {
     "reached": 420,
     "left_out": 160,
     "by_hand": False,
+    "is_partial": False,
     "idle": 2.5,
     "short": 1.5,
     "seconds": 61.0,
@@ -126,6 +127,8 @@ class TestEveryEvent:
             elsewhere.add("rank")  # it says which nodes write the history
         if kind is events.NoticeGiven:
             elsewhere.add("by_hand")  # its reason says so
+        if kind is events.StoreLost:
+            elsewhere.add("is_partial")  # it chooses the words
         if kind is events.JobDiffers:
             elsewhere |= {"rank", "round"}  # its reason names the round
         if kind is events.RoundDecided:
@@ -328,3 +331,9 @@ def test_the_log_gets_sentence_level_and_values(caplog: pytest.LogCaptureFixture
     assert record.levelno == logging.WARNING
     assert record.getMessage() == sample(events.MembersLost).log_line
     assert record.rdzv_event["lost"] == 2
+
+
+def test_a_suggested_command_quotes_the_run_id():
+    facts = {"min_nodes": 2, "here": 1, "present": (), "others": (), "patience": 9.0, "after_loss": True}
+    event = events.RoundAwaited(run_id="sweep (lr=3e-4)", node_id="n1", backend="redis", **facts)
+    assert "`rdzv close 'sweep (lr=3e-4)'`" in event.sentence

@@ -140,6 +140,12 @@ def test_what_is_no_duration(given: Any):
     assert "\n" not in text
 
 
+@pytest.mark.parametrize("given", ["0", 0, "0s", "off", "OFF", "false"])
+def test_only_an_option_that_can_be_off_says_how_to_switch_it_off(given: Any):
+    assert "to switch it off, do not set it" in refusal({"hang_timeout": given})
+    assert "switch it off" not in refusal({"close_timeout": given})
+
+
 def test_a_duration_that_no_clock_can_express_is_refused_with_the_limit():
     assert read({"close_timeout": 1e9})["close_timeout"] == 1e9
     text = refusal({"close_timeout": 2e9})

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from rdzv_command.screen import account_lines
 from rdzv_core.events import (
     Event,
+    JoinGivenUp,
     MembersLost,
     NodeFailed,
     NoticeGiven,
@@ -29,6 +30,8 @@ from rdzv_core.text import show_duration
 from rdzv_engine.history.entries import KINDS, encode_event
 from rdzv_engine.history.stored_totals import add_up
 from rdzv_engine.machine.overview import overview
+from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.standing import View
 from rdzv_engine.runs.past import past_of
 
@@ -335,3 +338,41 @@ def test_older_releases_skip_the_totals():
 )
 def test_a_duration_has_at_most_two_units(seconds: float, text: str):
     assert show_duration(seconds) == text
+
+
+def waiting_job(*more: Event) -> list[bytes]:
+    """It begins at second 100, and has waited since second 103."""
+    first = event(RoundDecided, 100, round=1, round_id="a1", world=2, reason="")
+    return [*map(encode_event, [first, lost(1, "b"), event(JobStopped, 148, round=1, reason="", waited=45.0), *more])]
+
+
+@pytest.mark.parametrize(
+    ("more", "now", "sentence"),
+    [
+        ([], 150.0, "So far 1 round in 50 s; 47 s were lost waiting for the next round."),
+        ([], None, "Stopped after 1 round in 48 s; 45 s were lost waiting for the next round."),
+        (
+            [ends(153, "closed")],
+            None,
+            "Closed by hand after 1 round in 53 s; 50 s were lost waiting for the next round.",
+        ),
+        (
+            [event(JoinGivenUp, 148, error="RendezvousTimeoutError", reason="nobody came", waited=45.0)],
+            None,
+            "Gave up after 1 round in 48 s; 45 s were lost waiting for the next round.",
+        ),
+    ],
+)
+def test_a_wait_that_no_round_follows_is_lost_time(more, now, sentence):
+    account = read_account(waiting_job(*more), now)
+    assert account.sentence == sentence
+    assert account.causes["waiting"].seconds == account.lost_seconds == account.last_wait
+
+
+def test_a_node_that_has_given_up_is_not_lost():
+    gives_up = event(JoinGivenUp, 148, error="RendezvousTimeoutError", reason="nobody came", waited=45.0)
+    events = [*read_events(waiting_job(gives_up), has_nodes=False)]
+    rules = Rules(min_nodes=2, max_nodes=2, interval=5, ttl=15)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="a1", world=2)
+    seen = overview(View(register=register, records=(), members={"id-a": 0, "id-b": 1}), past_of(events))
+    assert (seen.label, [node.label for node in seen.rows], seen.alive) == ("gave up", ["gave up", "lost"], 0)

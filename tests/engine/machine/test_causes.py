@@ -93,7 +93,7 @@ def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, hos
     [
         ("WAITED -", "", "h0 lost a peer"),
         ("WAITED ABORTED", "", "h1 aborted"),
-        ("WAITED UNEXPLAINED", "", "recorded no error"),
+        ("WAITED UNEXPLAINED", "", "h1 failed first"),
         ("WAITED OWN_ERROR", "h1", "h1 failed"),
         ("OUT_OF_MEMORY -", "", "h0 ran out of memory"),
         ("OWN_ERROR OUT_OF_MEMORY - - -", "", "h1 ran out of memory"),
@@ -113,7 +113,7 @@ def test_without_a_recorded_error_the_first_to_fail_is_named_and_not_blamed():
     first, second = members([{"failure": BARE, "evidence": Evidence.UNEXPLAINED}] * 2)
     cause = failure_cause([second, replace(first, addr="h9")], 1)
     assert cause.reason.startswith("the workers on h9 failed first")
-    assert cause.reason.endswith("the log of that node has the traceback")
+    assert "the log of that node has the traceback" in cause.reason
     assert cause.node is None
 
 

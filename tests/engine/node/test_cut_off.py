@@ -207,7 +207,7 @@ def test_when_a_node_lags(seconds: list[float | None], lags: bool):
     for number, took in enumerate(seconds):
         sent = 10.0 * number
         if took is None:
-            contact.failed("no answer", sent)
+            contact.failed("keep_alive", "no answer", sent)
         else:
             contact.time_keep_alive(sent, sent + took)
             contact.kept_alive(sent)

@@ -182,7 +182,7 @@ def test_the_first_look_finds_a_job_with_any_key_until_it_has_left(theirs, own, 
     hall.advance(30)
     found = read_jobs(SignedBackend(hall.back_door, RUN, own) if own else hall.back_door, Job())
     assert [job.port for job in found] == [1] * is_there
-    assert any(found.values()) == (state == "runs"), "only a job that has begun is settled"
+    assert [*found.values()] == [{"waits": "waiting", "runs": "settled"}.get(state, "silent")] * is_there
 
 
 AUTHOR = {"run_id": RUN, "node_id": "n0", "backend": "memory", "at": Clock().wall(), "reason": ""}

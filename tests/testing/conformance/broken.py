@@ -1025,3 +1025,10 @@ class DeletesAllEntries(MemoryBackend):
     def replace_entry(self, *_):
         with self._writing() as run:
             run.history = []
+
+
+@breaks("test_an_empty_entry_renews_the_history")
+class IgnoresAnEmptyEntry(MemoryBackend):
+    def remember(self, entry, keep):
+        if entry:
+            super().remember(entry, keep)

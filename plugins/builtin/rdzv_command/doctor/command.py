@@ -11,12 +11,13 @@ from time import monotonic, sleep
 
 from rdzv_command.doctor import diagnose, torchrun
 from rdzv_command.doctor.capacity import check_capacity
-from rdzv_command.doctor.network import address_of
+from rdzv_command.doctor.network import address_of, check_host_name
 from rdzv_command.doctor.paths import check_paths
 from rdzv_command.parser import Action, add_store_arguments
 from rdzv_command.screen import print_json
 from rdzv_core.backend import CoordinationBackend, Finding
 from rdzv_core.errors import RendezvousError, visible
+from rdzv_core.kit.interfaces import outer_address
 from rdzv_core.options import HANDLER_OPTIONS, read_options
 from rdzv_core.runs import open_run
 from rdzv_core.text import clean, show
@@ -76,6 +77,8 @@ def _examine(given: Namespace) -> Iterator[Finding]:
     ports = read_options(HANDLER_OPTIONS, config=config, environ={})["bootstrap_ports"]
     if not (given.endpoint or given.backend or given.json):  # open_run() then asks for an endpoint
         yield from torchrun.check_installed_backends()
+        if own := given.local_addr or outer_address():
+            yield from check_host_name(own, is_typed=bool(given.local_addr))
     run_id = f"doctor-{secrets.token_hex(8)}"
     with open_run(given.endpoint, run_id, given.backend, nodes=given.nodes, hosts=True) as handler:
         ports = ports or handler.options["bootstrap_ports"]

@@ -108,10 +108,10 @@ def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str
             "torchrun --local-addr.",
         )
     if not is_loopback(own):
-        yield from _check_host_name(own, is_typed=bool(local_addr))
+        yield from check_host_name(own, is_typed=bool(local_addr))
 
 
-def _check_host_name(own: str, *, is_typed: bool) -> Iterator[Finding]:
+def check_host_name(own: str, *, is_typed: bool) -> Iterator[Finding]:
     """gloo takes its address from the host's name."""
     if os.environ.get(GLOO_VARIABLE) or not (cause := describe_useless_host_name()):
         return

@@ -66,9 +66,17 @@ def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
     backend.remember(b"entry", TTL)
     held = backend.wait_state(None, TIMEOUT)
     page = backend.page("group", 0)
-    is_known = backend.keep_alive(node, 1, TTL).known
+
+    # A leader also renews the register, and reads what has changed in the roster.
+    is_known = backend.keep_alive(node, 1, TTL, keep=TTL, group="group").known
     roster = backend.roster()
-    backend.withdraw(node, 2, TTL)
+    backend.announce(node, 2, b"changed", TTL)
+    backend.roster(roster and roster.version)
+
+    backend.count()
+    backend.replace_entry(b"entry", b"later entry", TTL)
+    backend.history()
+    backend.withdraw(node, 3, TTL, keep=TTL)
     backend.forget()
     if held and held[0] == b"register" and page == b"page" and is_known and roster and roster.records:
         yield Finding(level="ok", check="round trip", text="A node joined a trial run, and left it.")

@@ -234,6 +234,15 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """The last sign of life in the last round, in seconds since 1970; 0 without one."""
         return self.notes.get(self.rounds, Notes()).alive_at
 
+    def last_wait(self, until: float | None) -> float:
+        """Return for how long the job has waited after its last round. Without ``until``, its nodes have gone."""
+        notes = self.notes.get(self.rounds, Notes())
+        if not notes.waited:
+            return 0.0
+        if until is None:
+            return notes.waited if notes.waited >= TOGETHER else 0.0
+        return round(notes.waited + max(0.0, until - notes.alive_at), 3)
+
     @property
     def was_interrupted(self) -> bool:
         """Ctrl-C has ended the job. The run was closed as failed only so that no node goes on."""

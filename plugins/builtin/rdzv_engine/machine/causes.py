@@ -75,8 +75,8 @@ def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
 def _first_to_fail(suspects: Sequence[Record]) -> Cause:
     """Tell people where to look. The order is too weak as evidence, so it blames no host."""
     first = min(suspects, key=lambda record: (record.report.lasted, record.addr))
-    who = f"the workers on {first.addr} failed first, and recorded no error"
-    return Cause(reason=f"{who}: {first.report.failure}; the log of that node has the traceback")
+    advice = "the log of that node has the traceback (to get the cause here, add `import rdzv_core.worker`)"
+    return Cause(reason=f"the workers on {first.addr} failed first: {first.report.failure}; {advice}")
 
 
 def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True) -> Cause | None:

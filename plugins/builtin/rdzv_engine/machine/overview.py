@@ -87,6 +87,8 @@ class Overview:
                 nodes.append(replace(node, state=drain.state, reason=drain.reason))
             elif (self.state, node.state, node.rank) == ("running", "waiting", None):
                 nodes.append(replace(node, state="spare"))
+            elif (self.outcome, node.state) == (GAVE_UP, "stopped"):
+                nodes.append(replace(node, state=GAVE_UP))
             else:
                 nodes.append(node)
         return [*nodes, *(out for out in self.kept_out if out not in merged)]
@@ -108,6 +110,8 @@ class Past:
     end: Closed | None = None
     gave_up_at: str = ""
     """When nodes that came after the end last gave up waiting for others."""
+    gone: frozenset[str] = frozenset()
+    """The ids of the members of the last round that were lost, or have given notice."""
     last_heard: str = ""
     """The time of the last entry in the history."""
     lost_at: str = ""
@@ -198,6 +202,8 @@ def _without_nodes(view: View, past: Past) -> Overview:
     nodes = _nodes(view, {})
     if (end := past.end) is not None:
         sentence = _describe_end(end)
+        if end.outcome == GAVE_UP:
+            nodes = tuple(node if node.node_id in past.gone else replace(node, state="stopped") for node in nodes)
         if past.gave_up_at:
             sentence += f" Nodes that came later formed no round, and gave up at {past.gave_up_at}."
         return Overview(state="ended", sentence=sentence, nodes=nodes, outcome=end.outcome, since=end.at)

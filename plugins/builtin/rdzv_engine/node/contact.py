@@ -1,4 +1,9 @@
-"""How well a node reaches the store: outages, retries, and whether it may declare others dead."""
+"""How well a node reaches the store: outages, retries, and whether it may declare others dead.
+
+An *outage* lasts until the store answers any call. It ends a node after ``store_outage_timeout``. A *trouble* begins
+with an outage, but lasts until the call that failed works again: a full store reads, and refuses writes. People hear
+of each trouble once, and then each minute.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,12 @@ LAG = 0.25
 LONGEST_GAP = 1.5
 """Intervals without contact after which a node is no longer informed (rule 3)."""
 
+FORGOTTEN_AFTER = 2
+"""TTLs after which a failed call that was not needed again is no trouble any more. A leader tries again after one."""
+
+_IN_EACH_OUTAGE = ("keep_alive", "get_state")
+"""A turn that goes well has made these calls, or has not needed them."""
+
 
 class Contact:
     """Remembers which calls the store has answered."""
@@ -36,10 +47,16 @@ class Contact:
         self._chance = chance
         self.outage_since: float | None = None
         """When the current outage began, with its first failed call; None if the last call was answered."""
+        self.trouble_since: float | None = None
+        """When the current trouble began; None if there is none."""
+        self.failed_call = ""
+        """The name of the call that failed last; empty once such a call was answered."""
+        self.failed_call_since = 0.0
+        """Since when that call has only failed."""
         self.has_succeeded = False
         """The store has answered at least once."""
         self.attempts = 0
-        """How many calls have failed in a row."""
+        """How many calls have failed in this trouble."""
         self.cause = ""
         """Why the last failed call failed."""
         self.retry_at = 0.0
@@ -72,18 +89,33 @@ class Contact:
             "of the backend and of this host, or raise join_timeout and keep_alive_interval."
         )
 
-    def answered(self, sent: float, now: float) -> float | None:
-        """The store has answered a call. Returns the length of the outage that this ends, if there was one."""
+    @property
+    def last_refusal(self) -> str:
+        """A sentence for the error of a timeout if there is a trouble; otherwise empty."""
+        if self.trouble_since is None:
+            return ""
+        return f" The backend has failed a call of this node: {self.cause.rstrip('.')}."
+
+    def answered(self, call: str, sent: float, now: float) -> bool:
+        """The store has answered a call. Returns whether this ends an outage."""
         self._call_seconds.append(now - sent)
         self.has_succeeded = True
-        self.attempts = 0
-        since, self.outage_since = self.outage_since, None
-        return None if since is None else now - since
+        if call == self.failed_call:
+            self.failed_call = ""
 
-    def failed(self, cause: str, now: float) -> bool:
+        was_outage = self.outage_since is not None
+        self.outage_since = None
+        return was_outage
+
+    def failed(self, call: str, cause: str, now: float) -> bool:
         """The store has not answered a call. Returns whether to report that: at once, and then each minute."""
         if self.outage_since is None:
-            self.outage_since = self._report_at = now
+            self.outage_since = now
+        if self.trouble_since is None:
+            self.trouble_since = self._report_at = now
+        if call != self.failed_call:
+            self.failed_call, self.failed_call_since = call, now
+
         self.attempts += 1
         self.cause, self.failed_at = cause, now
         self.retry_within(min(SLOWEST_RETRY, FIRST_RETRY * 2 ** min(self.attempts, 10)), now)
@@ -92,18 +124,32 @@ class Contact:
         self._report_at = now + REMINDER
         return True
 
+    def went_well(self, now: float) -> float | None:
+        """A whole turn has had no failure. Returns the length of the trouble that this ends, if it ends one."""
+        if self.trouble_since is None or self.outage_since is not None:
+            return None
+        is_untried = self.failed_call not in ("", *_IN_EACH_OUTAGE)
+        if is_untried and now < self.failed_at + FORGOTTEN_AFTER * self._rules.ttl:
+            return None
+
+        seconds = now - self.trouble_since
+        self.trouble_since = None
+        self.failed_call = ""
+        self.attempts = 0
+        return seconds
+
     def begin_join(self) -> None:
         """Start ``connect_timeout`` again if the store has never answered."""
         if not self.has_succeeded:
-            self.outage_since = None
+            self.outage_since = self.trouble_since = None
 
     def retry_within(self, seconds: float, now: float) -> None:
         """Pause for half to all of ``seconds``, at random, so that not all nodes retry at the same moment."""
         self.retry_at = now + self._chance.uniform(0.5, 1.0) * seconds
 
-    def retry_at_once(self, now: float) -> None:
-        """There is no time for a pause."""
-        self.retry_at = min(self.retry_at, now)
+    def retry_by(self, at: float) -> None:
+        """The pause must end by then."""
+        self.retry_at = min(self.retry_at, at)
 
     def kept_alive(self, sent: float, stretch: int = 1) -> None:
         """The store has renewed this node's record, for ``stretch`` times the run's TTL."""

@@ -64,7 +64,8 @@ class JoinTimeout:
             yield from self._withdraw()
         if not (yield from self._find_seat()):
             text = yield from self._waiting.explain_timeout(view)
-            self._follower.fail(RendezvousTimeoutError(f"{text}{self._contact.slowness} {see('It waits')}"))
+            text += self._contact.last_refusal + self._contact.slowness
+            self._follower.fail(RendezvousTimeoutError(f"{text} {see('It waits')}"))
 
     def _find_seat(self) -> Steps[bool]:
         """Look whether a round lists this node by now; if so, give it the time to go into it."""

@@ -58,10 +58,10 @@ class Lease:
         return self._clock.monotonic() >= self._declines_until
 
     def decline(self, why: str) -> None:
-        """Let others lead for one TTL."""
-        ttl = self._settings.rules.ttl
-        self._declines_until = self._clock.monotonic() + ttl
-        self._reporter.note(f"does not lead for {ttl:g} s: {why}")
+        """Let others lead for one TTL. A refused decision is tried again before ``store_outage_timeout`` is over."""
+        seconds = min(self._settings.rules.ttl, self._settings.store_outage_timeout)
+        self._declines_until = self._clock.monotonic() + seconds
+        self._reporter.note(f"does not lead for {seconds:g} s: {why}")
 
     def give_way_if_slow(self, addr: str, contact: Contact) -> None:
         """Before a keep-alive: let a faster node lead if this one cannot stay informed. If all are slow, stay."""

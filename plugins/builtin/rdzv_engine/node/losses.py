@@ -86,6 +86,7 @@ class Losses:
         self._has_looked_on_this_host = False
         self._dead: set[str] = set()
         """Still to be withdrawn."""
+        self._withdrawing = ""
         self._retry_at = 0.0
         self._silent: dict[str, float] = {}
         """Still to be asked, and since when."""
@@ -228,5 +229,8 @@ class Losses:
         return False
 
     def _withdraw(self, record: Record, event: type[LauncherDied | HostSilent]) -> Steps[None]:
-        self._reporter.tell(event, dead=record.node_id, addr=record.addr)
+        if record.node_id != self._withdrawing:  # else the store has refused the last attempt
+            self._reporter.tell(event, dead=record.node_id, addr=record.addr)
+        self._withdrawing = record.node_id
         yield from ask(CoordinationBackend.withdraw, record.node_id, record.seq, self._ttl)
+        self._withdrawing = ""

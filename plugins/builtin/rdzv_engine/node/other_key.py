@@ -6,6 +6,7 @@ register is not authentic, so it only says how long to wait: whoever can forge i
 
 from __future__ import annotations
 
+import shlex
 from random import Random
 
 from rdzv_core.backend import CoordinationBackend
@@ -94,7 +95,7 @@ class OtherKey:
             f"Run '{run}' {'has nodes' if has_nodes else 'had a job'} with another run key than this node, or only one "
             "of the two has a key. To join that job, set the RDZV_RUN_KEY or RDZV_RUN_KEY_FILE of its nodes, or "
             f"remove it if they have none. When its nodes have gone, a new job waits at most {seconds:g} s "
-            f"(closed_ttl) for the id; `rdzv free {run}` frees it at once."
+            f"(closed_ttl) for the id; `rdzv free {shlex.quote(run)}` frees it at once."
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rdzv_core.backend import CoordinationBackend, KeepAliveAnswer
+from rdzv_core.errors import RendezvousConnectionError
 from rdzv_engine.machine.record import LONGEST_DOMAIN, MINOR, Claim, Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.node.clock import Clock
@@ -40,6 +41,8 @@ class Presence:
         self._built_from: object = None
         self._record: Record | None = None
         """The record that the store holds, without its ``seq``; None if it holds none, or an old one."""
+        self._stored_seq: int | None = None
+        """That of the record which the store holds; None if that is not certain."""
         self._answered = ""
         """The last write of the register that asked this node."""
         self.is_there = False
@@ -115,17 +118,30 @@ class Presence:
         record, sent = self._record_of(stage), self._clock.monotonic()
         data = encode_record(replace(record, seq=self._seq))
         self.is_there = True  # also if the answer is lost
-        answer = yield from ask(CoordinationBackend.announce, record.node_id, self._seq, data, self._ttl, lead=lead)
+        try:
+            answer = yield from ask(CoordinationBackend.announce, record.node_id, self._seq, data, self._ttl, lead=lead)
+        except RendezvousConnectionError as error:
+            if error.maybe_applied:
+                self._stored_seq = None
+            raise
+
         self._took(answer, sent)
         if answer.known:
             self._record, self.is_there = record, True
+            self._stored_seq = self._seq
         return answer
+
+    @property
+    def can_keep_old_record(self) -> bool:
+        """After a failed :meth:`announce`: whether the store has kept the record before it."""
+        return self._stored_seq is not None
 
     def keep_alive(self, group: str, *, lead: bool) -> Steps[KeepAliveAnswer]:
         """Renew the record."""
         sent, node_id, keep = self._clock.monotonic(), self.identity.node_id, max(self._settings.keep, 2 * self._ttl)
+        seq = self._seq if self._stored_seq is None else self._stored_seq
         answer = yield from ask(
-            CoordinationBackend.keep_alive, node_id, self._seq, self._ttl, lead=lead, keep=keep, group=group
+            CoordinationBackend.keep_alive, node_id, seq, self._ttl, lead=lead, keep=keep, group=group
         )
         self._took(answer, sent)
         return answer
@@ -138,7 +154,7 @@ class Presence:
         if not answer.leads and answer.lease_remaining > 0:
             self.keep_alive_soon(answer.lease_remaining + 0.01)  # the lease may be vacant then
         if not answer.known:
-            self._record = None
+            self._record = self._stored_seq = None
 
     def keep_alive_soon(self, delay: float = 0.0) -> None:
         """Send the next keep-alive within ``delay`` seconds."""
@@ -154,5 +170,6 @@ class Presence:
     def withdraw(self, keep: float | None) -> Steps[None]:
         """Remove the record. With ``keep`` the run's keys expire in so many seconds."""
         self._seq += 1
+        self._stored_seq = None
         yield from ask(CoordinationBackend.withdraw, self.identity.node_id, self._seq, self._ttl, keep=keep)
         self._record, self.is_there = None, False

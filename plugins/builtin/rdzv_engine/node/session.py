@@ -159,6 +159,12 @@ class Session:
         self._was_accepted = False
         """A whole turn has gone well with this node's record in the store. So its settings are right, and a later
         refusal is an outage: a password is being changed, or a proxy reloads."""
+        self._failed_call = ""
+        """The name of the last call that has raised an error."""
+        self._refused_record: RendezvousConnectionError | None = None
+        """Why the store has not taken this member's new record in this turn. The turn goes on with the old one."""
+        self._unreported_since: float | None = None
+        """Since when the store refuses a record that the leader needs."""
         self._is_over = False
         self._faulty_since: float | None = None
         """Since when no turn has gone well, by a fault of our own."""
@@ -175,9 +181,9 @@ class Session:
                 self.follower.vouch(self.cut_off_members.ranks(self.follower.stage, self._clock.monotonic()))
                 if self._clock.monotonic() >= self.contact.retry_at:
                     yield from self._probe()
+                    self._refused_record = None
                     yield from self._noting_answers(self._turn())
-                    self._faulty_since = None
-                    self._was_accepted |= self.presence.is_there
+                    self._end_turn()
             except RendezvousConnectionError as error:
                 self._lost_store(error)
             except RendezvousStateError as error:
@@ -190,12 +196,25 @@ class Session:
         self.follower.fail(gone)
         self.requests.fail(gone)
 
+    def _end_turn(self) -> None:
+        self._faulty_since = None
+        if self._refused_record is not None:
+            self._failed_call = "announce"
+            raise self._refused_record
+
+        self._was_accepted |= self.presence.is_there
+        self._forget_unreported()
+        if (seconds := self.contact.went_well(self._clock.monotonic())) is not None:
+            self.reporter.note(f"the backend answers again after {seconds:.1f} s")
+            self.reporter.tell(StoreBack, outage=seconds)
+
     def _probe(self) -> Steps[None]:
         """In a long outage, read first: a keep-alive might renew the lease of a node that hears nothing (rule 11).
 
         The answer does not end the outage, because the store may still refuse all writes.
         """
         if self.leaving is None and self.contact.is_unanswered(self._clock.monotonic()):
+            self._failed_call = "get_state"
             with suppress(RendezvousStateError):  # the turn's own read raises it
                 yield from ask(CoordinationBackend.get_state)
 
@@ -233,18 +252,18 @@ class Session:
                 answer = yield order
             except RendezvousError as failure:
                 error = failure
+                self._failed_call = order.name if isinstance(order, Call) else type(order).__name__
                 self.trace.add(failure)
             else:
                 if isinstance(order, Call):
-                    self._store_answers(sent)
+                    self._store_answers(order.name, sent)
 
-    def _store_answers(self, sent: float) -> None:
-        outage = self.contact.answered(sent, self._clock.monotonic())
-        if outage is not None:
-            self.failure = None
+    def _store_answers(self, call: str, sent: float) -> None:
+        ends_outage = self.contact.answered(call, sent, self._clock.monotonic())
+        if ends_outage:
             self.replica.read_soon()
-            self.reporter.note(f"the backend answers again after {outage:.1f} s")
-            self.reporter.tell(StoreBack, outage=outage)
+        if ends_outage and self._unreported_since is None:
+            self.failure = None
 
     def _turn(self) -> Steps[None]:
         if self.leaving is not None:
@@ -323,7 +342,7 @@ class Session:
                         message = Leave(message.reason, message.timeout)  # it has not stopped the job
                     self.leaving = self.leaving or message
                     self.leave_by = now + message.timeout
-                    self.contact.retry_at_once(now)
+                    self.contact.retry_by(now)
                 case Close() | Look():
                     self.requests.pending[message] = now + message.timeout
                 case Finish():
@@ -361,15 +380,34 @@ class Session:
             if self.follower.stage.is_idle:
                 yield from self._withdraw()
             else:
-                yield from self._announce()
+                yield from self._try_to_announce()
+
         due = self._clock.monotonic() >= self._keep_alive_at or self._must_give_up_lease
-        if self.presence.is_there and due:
-            self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
-            if self.contact.lags == self.presence.identity.lags:
-                yield from self._keep_alive()
-            else:  # a new record renews this node too
-                self.follower.claim()
-                yield from self._announce()
+        if not (self.presence.is_there and due):
+            return
+        self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
+        if self.contact.lags != self.presence.identity.lags:
+            self.follower.claim()
+            if (yield from self._try_to_announce()):  # a new record renews this node too
+                return
+        yield from self._keep_alive()
+
+    def _try_to_announce(self) -> Steps[bool]:
+        """Returns False if a member must go on with its old record, as on a full store.
+
+        A store that may be stale refuses the keep-alive too. That ends each turn before a read, so it is an outage.
+        """
+        if self._refused_record is not None:
+            return False
+        try:
+            yield from self._announce()
+        except RendezvousConnectionError as error:
+            if self.follower.stage.member_of is None or not self.presence.can_keep_old_record:
+                raise
+            self._refused_record = error
+            self.replica.read_soon()  # shows whether the store answers at all
+            return False
+        return True
 
     @property
     def _keep_alive_at(self) -> float:
@@ -511,42 +549,73 @@ class Session:
     # --- what goes wrong ---------------------------------------------------------------------------------
 
     def _lost_store(self, error: RendezvousConnectionError) -> None:
-        now = self._clock.monotonic()
-        if self.contact.outage_since is None:
+        now, contact = self._clock.monotonic(), self.contact
+        is_repeated = self._failed_call == contact.failed_call or error is self._refused_record
+        answers_other_calls = is_repeated and contact.outage_since is None and contact.has_succeeded
+        if contact.trouble_since is None:
             self.reporter.note(f"the backend does not answer: {error.message}")
-        is_news = self.contact.failed(error.message, now)
+        is_news = contact.failed(self._failed_call, error.message, now)
         self.replica.read_soon()
-        assert self.contact.outage_since is not None
-        outage = now - self.contact.outage_since
-        if self.contact.has_succeeded:
+        if answers_other_calls and self.presence.keep_alive_at > now:
+            contact.retry_by(self.presence.keep_alive_at)
+
+        if contact.has_succeeded:
             name, patience = "store_outage_timeout", self._settings.store_outage_timeout
         else:
             name, patience = "connect_timeout", self._settings.connect_timeout
             self.follower.newcomer.begins_in_outage()
-        has_had_round = self.replica.known is not None and bool(self.replica.known.round_id)
-        is_final = error.permanent and (not self._was_accepted or (error.is_final and not has_had_round))
+        outage = now - self._count_outage_from(error, now)
+        is_final = error.permanent and (not self._was_accepted or (error.is_final and not self._has_had_round))
         if is_news:
-            self._tell_outage(error, 0.0 if is_final else patience - outage)
+            is_harmless = answers_other_calls and self.follower.stage.join is None and self._unreported_since is None
+            left = 0.0 if is_final or is_harmless else patience - outage
+            self._tell_outage(error, left, is_partial=answers_other_calls)
+
         if is_final:
             self._fail_all(error)
         if outage > patience:
-            what = "refused this node" if error.permanent else "not answered"
+            what = "refused this node" if error.permanent or answers_other_calls else "not answered"
             gone = RendezvousConnectionError(
                 f"The {self._settings.backend} backend of run '{self._settings.run_id}' has {what} for "
-                f"{outage:.0f} s, longer than {name}; the last cause: {self.contact.cause.rstrip('.')}. "
-                + see("It waits")
+                f"{outage:.0f} s, longer than {name}; the last cause: {contact.cause.rstrip('.')}. " + see("It waits")
             )
             self.failure = self.reporter.sign(gone)
             self._fail_all(gone)
-        if self.leaving is not None and (is_final or not self.contact.has_succeeded):
+        if self.leaving is not None and (is_final or not contact.has_succeeded):
             self._is_over = True  # the store refuses this node, or has never heard of it
 
-    def _tell_outage(self, error: RendezvousConnectionError, patience: float) -> None:
+    @property
+    def _has_had_round(self) -> bool:
+        return self.replica.known is not None and bool(self.replica.known.round_id)
+
+    def _count_outage_from(self, error: RendezvousConnectionError, now: float) -> float:
+        """Return since when the store has been of no use. In two cases, an answer to another call does not help."""
+        assert self.contact.outage_since is not None
+        times = [self.contact.outage_since]
+
+        # Workers that hang would hold their GPUs for ever.
+        if self.follower.stage.needs_leader and self.presence.is_outdated(self.follower.stage):
+            self._unreported_since = self._unreported_since or now
+            times.append(self._unreported_since)
+        else:
+            self._forget_unreported()
+
+        # A missing permission keeps the first round from forming, and no job is lost yet.
+        if error.permanent and not self._has_had_round:
+            times.append(self.contact.failed_call_since)
+        return min(times)
+
+    def _forget_unreported(self) -> None:
+        if self._unreported_since is not None:
+            self._unreported_since = self.failure = None
+
+    def _tell_outage(self, error: RendezvousConnectionError, patience: float, *, is_partial: bool) -> None:
         stage, now = self.follower.stage, self._clock.monotonic()
         if stage.join is not None:
             patience = min(patience, stage.join.due(now) - now)
         at_work = stage.member_of is not None
-        self.reporter.tell(StoreLost, error=error.message, at_work=at_work, patience=max(0.0, patience))
+        facts = {"at_work": at_work, "patience": max(0.0, patience), "is_partial": is_partial}
+        self.reporter.tell(StoreLost, error=error.message, **facts)
 
     def _refuse(self, error: RendezvousStateError) -> None:
         """What is stored is unreadable or contradicts us: fail all pending calls."""

@@ -79,6 +79,12 @@ class Stage(Struct, frozen=True, kw_only=True):
         return self.report if seat is not None and self.report.round == seat.round else NO_REPORT
 
     @property
+    def needs_leader(self) -> bool:
+        """The workers of this member have ended or may hang, so it waits for what the leader makes of its report."""
+        report = self.own_report
+        return self.done or any((report.failure, report.stall, report.standstill, report.unfit))
+
+    @property
     def is_join_timed(self) -> bool:
         """The join timeout applies. With a seat it is ``bootstrap_timeout``, unless connecting has failed before."""
         return self.join is not None and (self.seat is None or self.report.attempts > 0)

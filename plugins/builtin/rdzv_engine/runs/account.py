@@ -13,6 +13,8 @@ from rdzv_core.text import counted, read_time, show_duration
 from rdzv_engine.history.job_totals import Cause, JobTotals, Sums
 from rdzv_engine.history.stored_totals import add_up
 from rdzv_engine.history.summary import VERBS, describe_job, describe_loss
+from rdzv_engine.machine.overview import GAVE_UP
+from rdzv_engine.runs.past import past_of, read_events
 
 _FAULTS: dict[str, tuple[str, str]] = {
     "loss": ("lost node", "lost nodes"),
@@ -73,6 +75,10 @@ class Account(GainsFields):
     """The size of the last round."""
     pauses: int = 0
     """How often the user has stopped the job with Ctrl-C, and started it again."""
+    last_wait: float = 0.0
+    """The part of ``lost_seconds`` in which the job has waited for a round that has not come."""
+    gave_up: bool = False
+    """Its nodes have left because that wait took longer than ``join_timeout``."""
 
     @property
     def _restarts(self) -> int:
@@ -86,10 +92,20 @@ class Account(GainsFields):
     @property
     def sentence(self) -> str:
         """The summary in one line."""
-        verb = VERBS.get(self.outcome, "Ended after") if self.outcome else "Stopped after" if self.stopped else "So far"
         repeated = self.repeated_steps or 0, self.repeated_seconds or 0.0
-        loss = describe_loss(self.lost_seconds or 0.0, self._restarts, *repeated, is_complete=self._is_complete)
-        return describe_job(verb, self.rounds, self.seconds, loss)
+        of_restarts = (self.lost_seconds or 0.0) - self.last_wait
+        losses = [describe_loss(of_restarts, self._restarts, *repeated, is_complete=self._is_complete)]
+        if wait := _show_time(self.last_wait):
+            losses.append(f"{wait} were lost waiting for the next round")
+        return describe_job(self._verb, self.rounds, self.seconds, "; ".join(filter(None, losses)))
+
+    @property
+    def _verb(self) -> str:
+        if self.outcome:
+            return VERBS.get(self.outcome, "Ended after")
+        if self.gave_up:
+            return "Gave up after"
+        return "Stopped after" if self.stopped else "So far"
 
     @property
     def row(self) -> tuple[str, str, str]:
@@ -144,6 +160,10 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         books.outcome, books.ended, now = "", "", None
     stopped = books.alive_at if now is None and not books.outcome else 0.0
     sums = books.total(has_stopped=bool(stopped))
+    last_wait = books.last_wait(until=read_time(books.ended) if books.ended else now)
+    if last_wait:
+        sums.seconds["waiting"] = round(sums.seconds.get("waiting", 0.0) + last_wait, 3)
+
     restarts = books.rounds - 1 - sums.pauses
     causes = {cause: _cost(sums, cause) for cause in get_args(Cause)}
     causes["outage"] = Cost(faults=sums.gaps, restarts=sums.gaps, seconds=sums.gap_seconds or None)
@@ -164,7 +184,14 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         stopped=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(stopped, 1e10))) if stopped else None,
         nodes=books.nodes or None,
         pauses=sums.pauses,
+        last_wait=last_wait,
+        gave_up=bool(stopped) and _has_given_up(entries),
     )
+
+
+def _has_given_up(entries: Sequence[bytes]) -> bool:
+    end = past_of([*read_events(entries, has_nodes=False)]).end
+    return end is not None and end.outcome == GAVE_UP
 
 
 def _cost(sums: Sums, cause: Cause) -> Cost:

@@ -26,12 +26,16 @@ FIRST_MINOR_THAT_MOVES = 9
 """Since then, a node that waits for its first round also looks under the other spellings of its master."""
 
 
-def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, bool]:
+def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
     """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job.
 
-    The value says whether the job is *settled*: it has live nodes that would not move to another run.
+    Each has one of three states:
 
-    A job without records counts too, because it may be suspended. It does not if it has the same scheduler job as
+    * ``settled``: it has live nodes that stay in this run, because it has begun, or they are of an older release;
+    * ``waiting``: its live nodes would move to another spelling of their master;
+    * ``silent``: it has no records.
+
+    A silent job counts too, because it may be suspended. It does not if it has the same scheduler job as
     ``own``: the scheduler has then requeued it.
     """
     with suppress(RendezvousStateError):  # a node that joins this run says what is wrong with it
@@ -39,27 +43,27 @@ def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, bool]:
     return {}
 
 
-def _read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, bool]:
+def _read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
     held, jobs = backend.get_state(), []
     register = decode_register(without_signature(held[0])) if held else None
     if register is not None and register.closed is None and register.round_id and register.lost < register.world:
         jobs = [job_of(register)]
-    if (count := backend.count()) and (jobs or count > FEW):
-        return dict.fromkeys(jobs or [Job()], True)
+    count = backend.count()
+    if count and jobs:
+        return {jobs[0]: "settled"}
+    if count > FEW:
+        return {Job(): "waiting"}
 
     roster = backend.roster() if count else None
     if roster is None or not roster.records:  # a count may include nodes that have expired
         silent = jobs if held else _remembered_jobs(backend)
-        return {job: False for job in silent if not own.scheduler or job.scheduler != own.scheduler}
+        return {job: "silent" for job in silent if not own.scheduler or job.scheduler != own.scheduler}
 
     entries = tuple(replace(entry, record=without_signature(entry.record)) for entry in roster.records)
     ended = register.life if register is not None and register.closed is not None else None
-    waiting: dict[Job, bool] = {}
-    for record in readable_records(replace(roster, records=entries)):
-        if ended in (None, record.after):
-            job = job_of(record)
-            waiting[job] = waiting.get(job, False) or record.minor < FIRST_MINOR_THAT_MOVES
-    return waiting
+    records = [record for record in readable_records(replace(roster, records=entries)) if ended in (None, record.after)]
+    has_older_node = any(record.minor < FIRST_MINOR_THAT_MOVES for record in records)
+    return dict.fromkeys(map(job_of, records), "settled" if has_older_node else "waiting")
 
 
 def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:

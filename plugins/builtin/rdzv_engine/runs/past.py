@@ -135,7 +135,14 @@ def sentences(events: Sequence[Event]) -> list[str]:
         host = f" ({hosts[word[0]]})" if word[0] in hosts else ""
         return word[0] if word.string.startswith(host, word.end()) else word[0] + host
 
-    return [visible(re.sub(r"[\w-]+", with_host, event.log_line)) for event in events]
+    lines, has_given_up = [], False
+    for event in events:
+        has_given_up = isinstance(event, JoinGivenUp) or (has_given_up and not isinstance(event, RoundDecided))
+        line = event.log_line
+        if has_given_up and isinstance(event, JobStopped):
+            line = f"The job gave up after round {event.round}: {event.reason.rstrip('.')}."
+        lines.append(visible(re.sub(r"[\w-]+", with_host, line)))
+    return lines
 
 
 def past_of(events: Sequence[Event]) -> Past:
@@ -165,7 +172,9 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             )
         case MembersLost():
             lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)
-            return replace(past, failure=f"lost {lost} ({_time(event)})")
+            return replace(_without(past, event.node_ids), failure=f"lost {lost} ({_time(event)})")
+        case NoticeGiven():
+            return _without(past, event.node_ids)
         case JobStopped():
             return replace(past, stopped_at=_time(event), was_interrupted=event.interrupted)
         case RoundStalled():
@@ -189,6 +198,11 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             by, outcome, reason = map(visible, (event.node_id, outcome, event.reason))
             return replace(past, end=Closed(by=by, outcome=outcome, reason=reason, at=_time(event)))
     return past
+
+
+def _without(past: Past, node_ids: Iterable[str]) -> Past:
+    """After the end, a leader takes the nodes that have given up before it for lost."""
+    return past if past.end is not None else replace(past, gone=past.gone.union(node_ids))
 
 
 def _named(names: Iterable[str], hosts: Mapping[str, str]) -> list[str]:

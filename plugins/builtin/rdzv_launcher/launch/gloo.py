@@ -29,7 +29,7 @@ class GlooInterface:
             return
 
         interface = interface_of(own)
-        if interface is None or is_typed:  # who chooses addresses by hand gets no choice of ours
+        if interface is None or is_typed:  # with --local-addr, the user manages the network
             text = "%s, so gloo cannot connect the machines. If the script uses gloo, set %s=%s."
             logger.info(text, cause, GLOO_VARIABLE, interface or "INTERFACE")
             return

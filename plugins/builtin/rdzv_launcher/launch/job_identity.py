@@ -1,41 +1,25 @@
-"""Gathers the evidence of which job a launcher belongs to, and finds the run of that job on a shared store.
+"""Gathers the evidence of which job a launcher belongs to.
 
 ``rdzv_engine/machine/jobs.py`` compares the evidence.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import re
-import threading
 import time
 import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from copy import copy
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec import structs
 
-from rdzv_core.api import RendezvousParameters
-from rdzv_core.errors import RendezvousConnectionError, RendezvousError
-from rdzv_core.events import Event, RoundCompleted
-from rdzv_core.options import OptionError
-from rdzv_core.registry import rendezvous_handler_registry
-from rdzv_core.runs import note_namesake
 from rdzv_engine.for_launcher import (
     DynamicRendezvousHandler,
     Job,
-    read_jobs,
     slurm,
 )
 from rdzv_launcher.launch.master import Master
-
-logger = logging.getLogger("rdzv_core.torchrun")
-
-STORE_PAUSE = 1.0
-"""Seconds between two tries to look at a store that is away."""
 
 _TIME_STAMP = re.compile(r"(?<![\d.])(20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?|1[7-9]\d{8})(?!\d)")
 """A date with its time of day, or seconds since 1970: a replacement has a later one for the same work."""
@@ -92,88 +76,6 @@ def with_arguments(job: Job, arguments: Sequence[str], now: float) -> Job:
 def _is_recent_time(number: int, now: float) -> bool:
     """A job may have waited in a queue for weeks. A round number is a count, also on the day when it is the time."""
     return now - 30 * DAY < number < now + DAY and number % 100_000 != 0
-
-
-def find_run(parameters: RendezvousParameters, run_ids: Sequence[str], own: Job, same_runs: Sequence[str] = ()) -> str:
-    """Return the run that this job has, or else the first of ``run_ids`` that no other job has.
-
-    Two jobs that begin together may both find the first one free. The leader then gives it to one of them.
-    ``same_runs`` count only if the job is there already.
-
-    Raises:
-        RendezvousError: The store refuses this node, or has not answered within ``connect_timeout``.
-    """
-    jobs = {run_id: _jobs_in(parameters, run_id, own) for run_id in run_ids}
-    for run_id in set(same_runs) - set(run_ids):
-        jobs[run_id] = _jobs_if_allowed(parameters, run_id, own)
-
-    # For each run with nodes of this job: whether they would stay there.
-    is_settled: dict[str, bool] = {}
-    for run_id, found in jobs.items():
-        if ours := [job for job in found if not own.needs_other_run_than(job)]:
-            is_settled[run_id] = any(found[job] for job in ours)
-
-    own_run = next((run_id for run_id in reversed(run_ids) if run_id in is_settled), None)
-    if own_run is not None and own_run not in same_runs:
-        return own_run
-    if occupied := [run_id for run_id in same_runs if run_id in is_settled]:
-        return next((run_id for run_id in occupied if is_settled[run_id]), occupied[0])
-    return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
-
-
-def tell_wanted_run(wanted: str, own: RendezvousParameters, keep: float, event: Event) -> None:
-    """Take the events of a job that has not got the ``wanted`` id. Rank 0 notes there which run it has instead."""
-
-    def note() -> None:
-        with suppress(RendezvousError, ValueError), _looking_at(own, wanted) as handler:
-            note_namesake(handler.backend, own.run_id, keep)
-
-    if isinstance(event, RoundCompleted) and event.rank == 0:
-        threading.Thread(target=note, name="rdzv-namesake", daemon=True).start()
-
-
-@contextmanager
-def _looking_at(own: RendezvousParameters, run_id: str) -> Iterator[DynamicRendezvousHandler]:
-    """Open a run with the job's own options, and take no part in it."""
-    parameters = copy(own)
-    parameters.run_id, parameters.joins, parameters.config = run_id, False, {**own.config, "is_host": False}
-    handler = rendezvous_handler_registry.create_handler(parameters)
-    if not isinstance(handler, DynamicRendezvousHandler):
-        raise OptionError([f"The backend '{own.backend}' does not use the protocol of rdzv-core."])
-    with closing(handler.backend):
-        yield handler
-
-
-def _jobs_if_allowed(parameters: RendezvousParameters, run_id: str, own: Job) -> dict[Job, bool]:
-    """The store may let this user see only the run that has the typed id."""
-    try:
-        return _jobs_in(parameters, run_id, own)
-    except RendezvousConnectionError as error:
-        if not error.permanent:
-            raise
-    return {}
-
-
-def _jobs_in(parameters: RendezvousParameters, run_id: str, own: Job) -> dict[Job, bool]:
-    """It waits for the store: a replacement that joined the wrong run could train beside its own job."""
-    began, warn_at = time.monotonic(), 0.0
-    with _looking_at(parameters, run_id) as handler:
-        patience = handler.options["connect_timeout"]
-        while True:
-            try:
-                return read_jobs(handler.backend, own)
-            except RendezvousConnectionError as error:
-                waited = time.monotonic() - began
-                if error.permanent:
-                    raise
-                if waited > patience:
-                    text = f"The {parameters.backend} backend has not answered within connect_timeout ({patience:g} s)"
-                    raise RendezvousConnectionError(f"{text}; the last cause: {error.message}") from error
-                if waited >= warn_at:
-                    warn_at = waited + 60
-                    text = "This node cannot reach the %s backend; retrying for %.0f s: %s"
-                    logger.warning(text, parameters.backend, patience - waited, error.message)
-            time.sleep(STORE_PAUSE)
 
 
 def _checksum(value: object) -> str:

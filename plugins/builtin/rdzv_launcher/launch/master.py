@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from rdzv_core.endpoint import Address, is_loopback
-from rdzv_core.kit.interfaces import is_service_address, outer_address, source_address
+from rdzv_core.kit.interfaces import interface_addresses, is_on_link, is_service_address, outer_address, source_address
 from rdzv_core.text import clean
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -71,7 +71,8 @@ class Master:
         if self.is_local:
             return []
         if self.name:
-            return [*self.addresses, self.short_name]
+            is_debians_own_name = any(map(is_loopback, _resolve(self.typed)))
+            return [*(interface_addresses() if is_debians_own_name else self.addresses), self.short_name]
 
         name = self.typed
         with suppress(OSError):
@@ -85,7 +86,8 @@ class Master:
             with suppress(OSError):  # no route
                 own = source_address(Address(host=address, port=self.port))
                 needs_zone = ":" in own and ip_address(own).is_link_local
-                if not (is_loopback(own) or is_service_address(own) or needs_zone):
+                may_be_translated = own == outer_address() and not is_on_link(address)  # as a public address is
+                if not (is_loopback(own) or is_service_address(own) or needs_zone or may_be_translated):
                     return own
         return None
 

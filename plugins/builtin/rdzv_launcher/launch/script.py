@@ -20,7 +20,7 @@ class Script:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.name = os.path.basename(path)
+        self.name = os.path.basename(path).encode("ascii", "replace").decode()
         self.checksum = ""
         """As of the last read that has ended; empty if there is none."""
         self._reader: threading.Thread | None = None
@@ -35,7 +35,9 @@ class Script:
         if not os.path.isfile(self._path):  # what we read from a pipe, the workers would lack
             return
         with suppress(OSError), open(self._path, "rb") as file:
-            self.checksum = f"{zlib.crc32(file.read(MOST_BYTES)):08x}"
+            text = file.read(MOST_BYTES)
+            if not text.startswith(b"\x7fELF"):  # a program such as bash, whose builds may differ
+                self.checksum = f"{zlib.crc32(text):08x}"
 
 
 def find_script(spec: Any) -> str:

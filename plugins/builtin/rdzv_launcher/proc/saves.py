@@ -114,9 +114,11 @@ class _Process:
         return files
 
     def _find_old_paths(self, files: Mapping[int, _File], written: _Written, descriptors: int) -> set[str]:
-        """A file may be newer than the first look, unless it has more bytes than the process has written since."""
-        if descriptors == self._descriptors:
+        """Return those of these files that were open at the first look."""
+        if descriptors <= self._descriptors:
             return _paths(files)
+
+        # A file that was opened since cannot have more bytes than the process has written since.
         new_bytes = written.anywhere - self._written.anywhere
         return {file.path for file in files.values() if file.position > new_bytes}
 

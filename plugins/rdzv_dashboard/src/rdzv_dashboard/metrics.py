@@ -48,12 +48,15 @@ def metrics(survey: Survey) -> str:
 
 def _samples(run: Run) -> Iterator[_Sample]:
     seen, events, account = run
+    yield "rdzv_run_state", {"state": seen.state, "outcome": seen.outcome}, 1
+    if seen.state == "unreadable":  # it may be healthy, and only have another run key
+        return
+
     completed = [event for event in events if isinstance(event, RoundCompleted)]
     yield "rdzv_nodes", {}, seen.alive
     yield "rdzv_rounds_total", {}, completed[-1].round if completed else 0
     yield "rdzv_lost_nodes", {}, account.causes.get("loss", Cost()).faults if account else 0
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
-    yield "rdzv_run_state", {"state": seen.state, "outcome": seen.outcome}, 1
     if end := read_time(seen.since):
         yield "rdzv_run_end_timestamp_seconds", {}, end
     bad = (*(node for node in seen.nodes if node.trouble or node.state == "lost"), *seen.kept_out)

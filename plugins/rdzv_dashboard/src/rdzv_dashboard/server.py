@@ -138,5 +138,8 @@ class _Request(BaseHTTPRequestHandler):
 
 def _row(run: str, found: Run) -> list[object]:
     seen, _, account = found
-    nodes, figures = seen.alive or (account and account.nodes) or 0, account.row if account else ("", "", "")
+    figures = account.row if account else ("", "", "")
+    nodes: int | str = seen.alive or (account and account.nodes) or 0
+    if seen.state == "unreadable":
+        nodes = ""
     return [run, seen.label, nodes, seen.sentence, *figures, seen.since[: len("2026-01-02 03:04")]]

@@ -222,7 +222,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         with self._translated():
             found, _ = self._gateway.range(what, Range.under(self._keys.history, keys_only=True))
             entries = _by_age(found)
-            lease = entries[-1].lease if entries else 0
+            lease = self._lease_of(what, entries[-1]) if entries else 0
             if seconds_of(lease) != whole_seconds(keep) or not self._gateway.keep_alive(what, lease):
                 lease = self._gateway.grant(what, whole_seconds(keep))
             if entry:
@@ -231,6 +231,11 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
             old = entries[: 1 - HISTORY_LENGTH]
             if old:
                 self._gateway.txn(what, Txn([], then=[Delete(kv.key) for kv in old[:_MOST_DELETED]]))
+
+    def _lease_of(self, what: str, entry: KeyValue) -> int:
+        """etcd 3.7 leaves the lease out of an answer with ``keys_only``."""
+        whole = entry if entry.lease else self._gateway.range(what, Range(entry.key))[0].only
+        return whole.lease if whole else 0
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
         """Add an entry to the history, and delete another. One or two requests more than :meth:`remember`."""

@@ -1,4 +1,7 @@
-"""Binds the register and the pages of a run to leases, and renews those."""
+"""Binds the register and the pages of a run to leases, and renews those.
+
+No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then leaves the lease out.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ class Retention:
             if not refusal.is_full:
                 raise
             prefix = self._keys.group(group)  # a full database grants no lease, but renews the short ones
-            pages, _ = self._gateway.range("keep pages", Range.under(prefix, keys_only=True))
+            pages, _ = self._gateway.range("keep pages", Range.under(prefix))
             for lease in {kv.lease for kv in (signs.find(self._keys.fence), *pages.kvs) if kv is not None}:
                 self._gateway.keep_alive("keep the register", lease)
 
@@ -92,7 +95,7 @@ class Retention:
         if not group or (known and self._lasts(known, keep)):
             return
         prefix = self._keys.group(group)
-        found, _ = self._gateway.range("keep pages", Range.under(prefix, keys_only=True))
+        found, _ = self._gateway.range("keep pages", Range.under(prefix))
         short = [kv.key for kv in found.kvs if not self._lasts(kv.lease, keep)]
         if short:
             lease = self._gateway.grant("keep pages", self.seconds)

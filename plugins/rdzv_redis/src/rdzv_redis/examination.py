@@ -37,6 +37,7 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     info = dict(line.split(":", 1) for line in lines if ":" in line)
     yield from _examine_protection(link)
     yield from _examine_rights(link, runs_scripts)
+    yield from _examine_store_commands(link)
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
     connections = nodes if stream.takes_both else 2 * nodes
     yield from _examine_server(link, info, nodes, connections)
@@ -98,6 +99,17 @@ def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
     elif not _works(link, "FCALL", library().function("is_installed"), 1, link.key):
         text = "This user may not run scripts, and cannot call the functions of this version of rdzv-redis."
         yield warning("functions", text, "Let an administrator run 'python -m rdzv_redis.functions ENDPOINT'.")
+
+
+def _examine_store_commands(link: Link) -> Iterator[Finding]:
+    """The doctor's trial run has tried the commands of a job. None of these changes anything."""
+    key = f"{link.key}:doctor"
+    tries = [("HEXISTS", key, "field"), ("HLEN", key), ("HKEYS", key), ("HINCRBY", key, "field", "no number")]
+    answers = {command[0]: _ask(link, *command) for command in tries}
+    refused = [name for name, answer in answers.items() if isinstance(answer, Refusal) and answer.code == "NOPERM"]
+    if refused:
+        text = f"This user may not run {', '.join(refused)}. A job needs none of them, but a RedisStore does."
+        yield warning("rights", text, _change_user(link.target, " ".join(f"+{name.lower()}" for name in refused)))
 
 
 def _examine_channels(link: Link, publish: str) -> Iterator[Finding]:

@@ -109,6 +109,10 @@ MEANINGS = (
             "the server has no functions: they need Redis 7 or Valkey. An administrator must let the user run scripts "
             "instead, with 'ACL SETUSER NAME +eval +evalsha'",
             "unknown command .(fcall|function)"),
+    Meaning("no time", Then.GIVE_UP,
+            "the server does not let scripts call TIME, and rdzv-redis needs the server's clock. Use a server that "
+            "allows it. Users report this of ElastiCache Serverless",
+            "not allowed from scripts?"),
     Meaning("NOPERM", Then.GIVE_UP,
             "this user may not run the command, or not use the run's keys or channels. The README of rdzv-redis shows "
             "the rule that it needs ('~rdzv:{*', '&rdzv:{*' and a few commands)",

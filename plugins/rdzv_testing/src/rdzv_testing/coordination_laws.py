@@ -686,6 +686,24 @@ class CoordinationConformance(RegisterConformance):
         if not kept:
             pytest.skip(f"{type(backend).__name__} keeps no history()")
 
+    def test_an_empty_entry_renews_the_history(self, open_backend: MakeBackend, run_id: str) -> None:
+        """``remember(b"", keep)`` keeps all entries for longer, so a live job loses none."""
+        open_backend(run_id).remember(b"entry", LONG)
+        if not open_backend(run_id).history():
+            pytest.skip("this backend keeps no history()")
+
+        def begin(ttl: float) -> Callable[[], None]:
+            backend = open_backend(f"{run_id}-{round(1000 * ttl)}")
+            backend.remember(b"first", ttl)
+
+            def renews() -> None:
+                backend.remember(b"", ttl)
+                assert backend.history() == (b"first",), "the history expired though it was renewed"
+
+            return renews
+
+        self.holds_beyond_ttl(begin)
+
     def test_the_live_nodes_are_counted(self, open_backend: MakeBackend, run_id: str) -> None:
         """``count()`` counts the nodes of this run that were announced and have not withdrawn."""
         backend = open_backend(run_id)

@@ -1,0 +1,168 @@
+"""Finds the run of a job under ``RDZV_OVERRIDE``, on a store that other jobs use too."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from copy import copy
+
+from rdzv_core.api import RendezvousParameters
+from rdzv_core.errors import RendezvousConnectionError, RendezvousError
+from rdzv_core.events import Event, RoundCompleted
+from rdzv_core.options import OptionError
+from rdzv_core.registry import rendezvous_handler_registry
+from rdzv_core.runs import note_namesake
+from rdzv_engine.for_launcher import DynamicRendezvousHandler, Job, read_jobs
+
+logger = logging.getLogger("rdzv_core.torchrun")
+
+STORE_PAUSE = 1.0
+"""Seconds between two tries to look at a store that is away."""
+
+
+class RunSearch:
+    """Looks at the runs that a job may have. It keeps no connection: a large job may use all that a server allows.
+
+    Args:
+        parameters: Those of the job.
+        own: What the job has typed.
+        run_ids: The ids that it may take, best first.
+        same_runs: Its id with each spelling of its master, addresses first. It joins one only if that is in use.
+    """
+
+    def __init__(
+        self, parameters: RendezvousParameters, own: Job, run_ids: Sequence[str], same_runs: Sequence[str] = ()
+    ) -> None:
+        self._parameters = parameters
+        self._own = own
+        self._run_ids = run_ids
+        self._same_runs = same_runs
+
+    def find_first(self) -> str:
+        """Return the run to begin in.
+
+        Raises:
+            RendezvousError: The store refuses this node, or has not answered within ``connect_timeout``.
+        """
+        if len(self._run_ids) > 1:
+            return self._find_when_the_store_answers()
+        with suppress(RendezvousConnectionError):  # this node may be the one to host the store. It looks again later
+            return self.find()
+        return self._run_ids[0]
+
+    def find(self, current: str = "") -> str:
+        """Return the best run now, for a node that waits in ``current``.
+
+        Raises:
+            RendezvousError: The store does not answer, or refuses this node.
+        """
+        jobs = {run_id: self._jobs_in(run_id) for run_id in {*self._run_ids, *self._same_runs}}
+        if current in self._same_runs and not jobs[current]:
+            jobs[current] = {self._own: "waiting"}  # the store may not have this node's record yet
+        return choose_run(jobs, self._own, self._run_ids, self._same_runs)
+
+    def _jobs_in(self, run_id: str) -> dict[Job, str]:
+        try:
+            with closing(_open_run(self._parameters, run_id).backend) as backend:
+                return read_jobs(backend, self._own)
+        except RendezvousConnectionError as error:
+            if error.permanent and run_id not in self._run_ids:
+                return {}  # the store may let this user see only the run with the typed id
+            raise
+
+    def _find_when_the_store_answers(self) -> str:
+        """A replacement that joined the wrong run could train beside its own job."""
+        backend = self._parameters.backend
+        handler = _open_run(self._parameters, self._run_ids[0])
+        handler.backend.close()
+        patience = handler.options["connect_timeout"]
+
+        began, warn_at = time.monotonic(), 0.0
+        while True:
+            try:
+                return self.find()
+            except RendezvousConnectionError as error:
+                waited = time.monotonic() - began
+                if error.permanent:
+                    raise
+                if waited > patience:
+                    text = f"The {backend} backend has not answered within connect_timeout ({patience:g} s)"
+                    raise RendezvousConnectionError(f"{text}; the last cause: {error.message}") from error
+                if waited >= warn_at:
+                    warn_at = waited + 60
+                    text = "This node cannot reach the %s backend; retrying for %.0f s: %s"
+                    logger.warning(text, backend, patience - waited, error.message)
+            time.sleep(STORE_PAUSE)
+
+
+def choose_run(
+    jobs: Mapping[str, Mapping[Job, str]], own: Job, run_ids: Sequence[str], same_runs: Sequence[str]
+) -> str:
+    """Return the run that the job has, or else the first of ``run_ids`` that no other job has.
+
+    ``jobs`` has the answer of ``read_jobs()`` for each run. Two jobs that begin together may both find one run free.
+    The leader then gives it to one of them.
+    """
+    with_own_job = [run_id for run_id in jobs if not all(map(own.needs_other_run_than, jobs[run_id]))]
+    own_run = next((run_id for run_id in reversed(run_ids) if run_id in with_own_job), None)
+    if own_run is not None and own_run not in same_runs:
+        return own_run
+
+    # Under another spelling, any live job counts. If it is a stranger, this node is refused, and does not train twice.
+    spellings = [run_id for run_id in same_runs if run_id in with_own_job or run_id not in run_ids]
+    for state in ("settled", "waiting"):
+        for run_id in spellings:
+            if state in jobs[run_id].values():
+                return run_id
+
+    # The job may be suspended. Before 0.1.16, its id had the master's name, which is the last spelling.
+    if own_run is not None:
+        return own_run
+    if same_runs and same_runs[-1] in with_own_job:
+        return same_runs[-1]
+    return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
+
+
+def tell_wanted_run(wanted: str, own: RendezvousParameters, keep: float, event: Event) -> None:
+    """Take the events of a job that has not got the ``wanted`` id. Rank 0 notes there which run it has instead."""
+
+    def note() -> None:
+        with suppress(RendezvousError, ValueError), closing(_open_run(own, wanted).backend) as backend:
+            note_namesake(backend, own.run_id, keep)
+
+    if isinstance(event, RoundCompleted) and event.rank == 0:
+        threading.Thread(target=note, name="rdzv-namesake", daemon=True).start()
+
+
+def _open_run(own: RendezvousParameters, run_id: str) -> DynamicRendezvousHandler:
+    """Open a run with the job's own options, and take no part in it."""
+    parameters = copy(own)
+    parameters.run_id = run_id
+    parameters.joins = False
+    parameters.config = {**own.config, "is_host": False}
+    with _without_warnings_on_options():
+        handler = rendezvous_handler_registry.create_handler(parameters)
+    if not isinstance(handler, DynamicRendezvousHandler):
+        raise OptionError([f"The backend '{own.backend}' does not use the protocol of rdzv-core."])
+    return handler
+
+
+@contextmanager
+def _without_warnings_on_options() -> Iterator[None]:
+    """The handler that joins has the same options, and warns of them once."""
+    thread = threading.get_ident()
+
+    def is_of_other_thread(record: logging.LogRecord) -> bool:
+        return record.thread != thread
+
+    loggers = [logging.getLogger("rdzv_core.dynamic"), logging.getLogger("rdzv_core.endpoint")]
+    for source in loggers:
+        source.addFilter(is_of_other_thread)
+    try:
+        yield
+    finally:
+        for source in loggers:
+            source.removeFilter(is_of_other_thread)
