@@ -9,7 +9,7 @@ extra_css: [docs/site.css]
 theme:
   name: material
   font: false # it would be fetched from another host
-  features: [navigation.tabs, navigation.sections, navigation.footer, search.highlight]
+  features: [content.code.copy, navigation.tabs, navigation.sections, navigation.footer, search.highlight]
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default }
     - { media: "(prefers-color-scheme: dark)", scheme: slate }

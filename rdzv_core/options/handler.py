@@ -243,10 +243,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
         kind="integer",
         default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
         minimum=0,
-        sentence="End the job after this many rounds crash, hang or lose a node without progress. 0: never. "
-        "Progress is a new step. In a script that reports no steps, it is a minute of work that does not end in the "
-        "same hang as before. The default of `drain_bad_nodes` also lets the job retry for at least two minutes. "
-        "If the option is not set, five hangs in a row without progress still end the job.",
+        sentence="End the job after this many rounds crash, hang or lose a node without progress. 0: never.",
     ),
     _seconds("failure_window", 3600.0, "How long a failure counts against its host, in training time."),
     Option(

@@ -15,7 +15,7 @@ import pytest
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_command.parser import make_parser
-from rdzv_command.screen import screen
+from rdzv_command.screen import run_table, screen
 from rdzv_core import DynamicRendezvousHandler, __version__
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
@@ -288,7 +288,14 @@ def test_a_node_is_drained_by_the_name_of_its_pod(endpoint: str, join, monkeypat
     assert drain("pod-2", "--undo") == (0, [])
 
 
-@pytest.mark.parametrize(("words", "said"), [([], "List the runs"), (["histroy", "job"], "Did you mean 'history'?")])
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ([], "List the runs"),
+        (["histroy", "job"], "Did you mean 'history'?"),
+        (["show", "job", "--rdzv-endpoint=node0:6379"], "Did you mean --endpoint?"),
+    ],
+)
 def test_a_missing_or_misspelled_command_gets_help(capsys, words, said):
     with pytest.raises(SystemExit) as caught:
         main(words)
@@ -309,3 +316,10 @@ def test_only_a_terminal_gets_lines_that_break_between_words(monkeypatch, is_ter
     lines = screen("job", Overview(state="lost", sentence="All nodes are lost: gpu-node-07, gpu-node-08.", nodes=()))
     broken = ["Run 'job': All nodes are lost:", "  gpu-node-07, gpu-node-08."]
     assert lines == (broken if is_terminal else [" ".join(map(str.strip, broken))])
+
+
+def test_one_long_run_id_does_not_widen_the_other_rows():
+    run = Overview(state="lost", sentence="", nodes=()), None
+    long_id = "sweep-" * 20
+    lines = run_table({"job-7": run, long_id: run})
+    assert lines == ["RUN    STATE  NODES", "job-7  lost   0", f"{long_id}  lost   0"]

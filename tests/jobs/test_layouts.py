@@ -177,7 +177,7 @@ def test_what_trains_with_torch_trains_with_the_variable(job, tmp_path, layout, 
         job.expect_to_end_well()
         for node in job.nodes.values() if way != "torch" else ():
             assert not UNEXPECTED_WARNING.search(node.log())
-            assert node.log().count("WARNING The password") <= 1
+            assert node.log().count("WARNING The password") <= 1 + (layout.master == "in two spellings"), "one a run"
             assert node.log().count(f"The workers get {GLOO}=eth0") == (layout.names == "127.0.1.1")
 
 

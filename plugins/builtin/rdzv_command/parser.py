@@ -39,6 +39,8 @@ class _Parser(ArgumentParser):
         if found := re.search(r"invalid choice: '(.*)' \(choose from (.*)\)", message):
             choices = re.findall(r"[\w-]+", found[2])
             message += "".join(f". Did you mean '{near}'?" for near in get_close_matches(found[1], choices, n=1))
+        elif found := re.search(r"unrecognized arguments:.* --rdzv[-_](endpoint|backend)", message):
+            message += f". Did you mean --{found[1]}?"
         super().error(mask_secrets(message))
 
 

@@ -15,6 +15,9 @@ from rdzv_core.runs import Account, NodeOverview, Overview
 MANY = 30
 """The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""
 
+WIDEST_RUN_ID = 48
+"""In ``rdzv list``, a longer id moves the rest of its own row, and not that of the others."""
+
 LONGEST_SENTENCE = 160
 """Characters about one run in ``rdzv list``."""
 
@@ -75,7 +78,7 @@ def run_table(runs: Mapping[str, tuple[Overview, Account | None]]) -> list[str]:
     rows = [_run_row(run, *runs[run]) for run in sorted(runs, key=recency, reverse=True)]
     head = "RUN", "STATE", "NODES", "LENGTH", "RESTARTS", "TIME LOST", "ENDED (UTC)", ""
     is_used = [*map(any, zip(*rows, strict=True))]
-    return table(tuple(compress(head, is_used)), [tuple(compress(row, is_used)) for row in rows])
+    return table(tuple(compress(head, is_used)), [tuple(compress(row, is_used)) for row in rows], WIDEST_RUN_ID)
 
 
 def _run_row(run: str, seen: Overview, account: Account | None) -> tuple[str, ...]:
@@ -94,9 +97,10 @@ def account_lines(account: Account) -> list[str]:
     return [*lines, "", *account.remarks] if account.remarks else lines
 
 
-def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> list[str]:
-    """The lines of a table with aligned columns."""
-    widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
+def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]], widest: int = sys.maxsize) -> list[str]:
+    """The lines of a table with aligned columns. A cell that is longer than ``widest`` does not widen its column."""
+    columns = zip(head, *rows, strict=True)
+    widths = [max(len(cell) for cell in column if len(cell) <= widest) for column in columns]
     return ["  ".join(f"{cell:<{w}}" for cell, w in zip(row, widths, strict=True)).rstrip() for row in (head, *rows)]
 
 

@@ -128,8 +128,15 @@ class RegisterConformance(ConformanceSuite):
         token: Token = None
         noise = random.Random(0).randbytes(self.largest)
         for state in (b"", b"\0", b"\0a\0", b" padded \r\n", bytes(range(256)), b"\xff\xfe", noise):
-            _, token, did_set = written(backend.set_state(state, token))
+            try:
+                _, token, did_set = written(backend.set_state(state, token))
+            except RendezvousError as error:
+                if state is not noise:
+                    raise
+                advice = "If the store has a lower limit, set the attribute `largest` of the test class."
+                raise AssertionError(f"A register of {self.largest} bytes was refused. {advice}") from error
             assert did_set
+
             held = backend.get_state()
             assert held is not None
             kept, behind = held[0], back_door.read_register(run_id)
