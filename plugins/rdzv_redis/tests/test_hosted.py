@@ -285,7 +285,10 @@ def test_the_doctor_finds_each_missing_permission(hosted, admin, permission):
 
     usual = complaints()
     change_user(admin, permission.replace("+", "-"))
-    assert complaints() - usual
+    found = complaints() - usual
+    assert found
+    if permission in ("+zadd", "+hset", "+del", "+hincrby"):
+        assert any(f"these commands: {permission[1:].upper()}." in text for text in found)
 
 
 def test_a_server_that_refuses_time_in_scripts_says_so_for_good(connect):

@@ -27,6 +27,17 @@ OLDEST = (6, 2)
 """The oldest version that is supported."""
 _NO_SETTING = "rdzv-doctor-changes-nothing"
 
+_OF_A_JOB = {
+    **dict.fromkeys(("EXISTS", "DEL", "PTTL", "HGETALL", "ZCARD"), ()),
+    **dict.fromkeys(("PEXPIRE", "HGET", "HMGET", "HDEL", "ZREM", "ZSCORE"), ("1",)),
+    **dict.fromkeys(("ZCOUNT", "ZRANGE", "ZRANGEBYSCORE", "ZREMRANGEBYRANK"), ("0", "0")),
+    "HSET": ("field", "value", "field without a value"),
+    "ZADD": ("no number", "member"),
+}
+"""Commands, with their arguments after the key. None writes: the key does not exist, or an argument is wrong."""
+
+_OF_A_STORE = {"HEXISTS": ("field",), "HLEN": (), "HKEYS": (), "HINCRBY": ("field", "no number")}
+
 
 def examine(link: Link, nodes: int) -> Iterator[Finding]:
     """See :meth:`rdzv_core.backend.CoordinationBackend.examine`."""
@@ -37,7 +48,8 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     info = dict(line.split(":", 1) for line in lines if ":" in line)
     yield from _examine_protection(link)
     yield from _examine_rights(link, runs_scripts)
-    yield from _examine_store_commands(link)
+    yield from _examine_commands(link, _OF_A_JOB, "A job needs them.")
+    yield from _examine_commands(link, _OF_A_STORE, "A job needs none of them, but a RedisStore does.")
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
     connections = nodes if stream.takes_both else 2 * nodes
     yield from _examine_server(link, info, nodes, connections)
@@ -101,14 +113,16 @@ def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
         yield warning("functions", text, "Let an administrator run 'python -m rdzv_redis.functions ENDPOINT'.")
 
 
-def _examine_store_commands(link: Link) -> Iterator[Finding]:
-    """The doctor's trial run has tried the commands of a job. None of these changes anything."""
-    key = f"{link.key}:doctor"
-    tries = [("HEXISTS", key, "field"), ("HLEN", key), ("HKEYS", key), ("HINCRBY", key, "field", "no number")]
-    answers = {command[0]: _ask(link, *command) for command in tries}
-    refused = [name for name, answer in answers.items() if isinstance(answer, Refusal) and answer.code == "NOPERM"]
+def _examine_commands(link: Link, commands: Mapping[str, tuple[str, ...]], who_needs_them: str) -> Iterator[Finding]:
+    """Redis does not say which command of a script it has refused, so try each one alone."""
+    refused = []
+    for name, arguments in commands.items():
+        answer = _ask(link, name, f"{link.key}:doctor", *arguments)
+        if isinstance(answer, Refusal) and answer.code == "NOPERM":
+            refused.append(name)
+
     if refused:
-        text = f"This user may not run {', '.join(refused)}. A job needs none of them, but a RedisStore does."
+        text = f"This user may not run these commands: {', '.join(refused)}. {who_needs_them}"
         yield warning("rights", text, _change_user(link.target, " ".join(f"+{name.lower()}" for name in refused)))
 
 

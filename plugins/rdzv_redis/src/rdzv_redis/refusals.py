@@ -152,7 +152,8 @@ MEANINGS = (
     Meaning("OOM", Then.REPORT,
             "the server is out of memory (maxmemory). Raise maxmemory, or use a server that is not a cache"),
     Meaning("MISCONF", Then.REPORT_AND_RECONNECT,
-            "the server refuses writes because it cannot save to disk. See its log"),
+            "the server refuses writes because it cannot save to disk. See its log, and set "
+            "'stop-writes-on-bgsave-error no'"),
     # -- the data
     Meaning("WRONGTYPE", Then.BLAME_DATA,
             "a key of this run has the wrong type: another program has written it. Delete the key, or choose another "
