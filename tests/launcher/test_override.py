@@ -337,6 +337,14 @@ def test_all_spellings_come_to_one_run(by_address, by_name, with_address, with_n
     assert [choose_run(jobs, OURS, [own], [*jobs]) for own in jobs] == [with_address, with_name]
 
 
+def test_a_bridge_for_containers_is_no_spelling_of_a_master_with_debians_own_name(monkeypatch):
+    interfaces = {"10.0.0.1": "eth0", "10.1.0.1": "br0", "172.17.0.1": "docker0", "192.168.122.1": "virbr0"}
+    monkeypatch.setattr("rdzv_core.kit.interfaces._ipv4_interfaces", lambda: interfaces)
+    monkeypatch.setattr("rdzv_core.kit.interfaces._ipv6_interfaces", dict)
+    monkeypatch.setattr("rdzv_launcher.launch.master._resolve", lambda _host: ("127.0.1.1",))
+    assert Master(typed="node1", port=29500, name="node1").find_spellings() == ["10.0.0.1", "10.1.0.1", "node1"]
+
+
 @pytest.mark.parametrize(
     ("store", "route", "local_addr", "chosen"),
     [

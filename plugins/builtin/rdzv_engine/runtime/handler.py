@@ -411,7 +411,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """A snapshot of the cached state of this node's round. For rdzv-core's own launcher."""
         news = self._session.follower.news
         if self._own_notice is not None:
-            return structs.replace(news, has_soft_notice=False)  # this node's own notice is hard
+            return structs.replace(news, has_own_notice=True, has_soft_notice=False)  # its own notice is hard
         return news
 
     @gained("advanced")

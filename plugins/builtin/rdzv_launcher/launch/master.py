@@ -13,7 +13,14 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from rdzv_core.endpoint import Address, is_loopback
-from rdzv_core.kit.interfaces import interface_addresses, is_on_link, is_service_address, outer_address, source_address
+from rdzv_core.kit.interfaces import (
+    interface_addresses,
+    interface_of,
+    is_on_link,
+    is_service_address,
+    outer_address,
+    source_address,
+)
 from rdzv_core.text import clean
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -23,6 +30,9 @@ DEFAULT_PORT = 29400
 
 _ALIKE_IN_ALL_JOBS = re.compile(r"algo-[0-9]+")
 """SageMaker's names for the hosts of a job."""
+
+_LOCAL_BRIDGES = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr")
+"""How the bridges for containers and virtual machines are named. Each has the same address on many machines."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +82,7 @@ class Master:
             return []
         if self.name:
             is_debians_own_name = any(map(is_loopback, _resolve(self.typed)))
-            return [*(interface_addresses() if is_debians_own_name else self.addresses), self.short_name]
+            return [*(_addresses_without_bridges() if is_debians_own_name else self.addresses), self.short_name]
 
         name = self.typed
         with suppress(OSError):
@@ -127,6 +137,12 @@ def _is_own(address: str) -> bool:
 def _own_addresses() -> tuple[str, ...]:
     """Not those of all interfaces: a bridge for containers has the same one on each machine."""
     return tuple(filter(None, [outer_address()]))
+
+
+def _addresses_without_bridges() -> list[str]:
+    """A job that has typed the address of such a bridge may be a stranger on another machine."""
+    interfaces = {address: interface_of(address) or "" for address in interface_addresses()}
+    return [address for address, name in interfaces.items() if not name.startswith(_LOCAL_BRIDGES)]
 
 
 @contextmanager

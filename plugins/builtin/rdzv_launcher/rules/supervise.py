@@ -229,8 +229,10 @@ def _judge(state: State, facts: Facts, limits: Limits) -> Step:
         is_final = is_charged and facts.restarts_left <= 0
         failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
         return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    # A node may join during the final export. The job succeeds only if the workers of all nodes are unaware of that.
-    is_undisturbed = facts.news.has_soft_notice and facts.are_unaware and not facts.died_of_sigterm
+    # A notice may come during the final export. The job succeeds only if the workers of all nodes are unaware of it.
+    # But a script may learn of its own node's preemption from the cloud, and exit before it sees our notice.
+    is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
+    is_undisturbed = facts.are_unaware and not is_preempted
     has_finished = facts.has_ranks and (is_undisturbed or not is_leaving)
     work = Work.FINISHED if has_finished else Work.GAVE_UP
     return replace(state, work=work, patient_since=None), ReportEnd(work=work)
