@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import warnings
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from rdzv_core import DynamicRendezvousHandler, RendezvousInfo, RendezvousParameters, open_handler
@@ -90,13 +90,5 @@ def create_rdzv_handler(params: RendezvousParameters) -> EtcdRendezvousHandler:
         RendezvousConnectionError: python-etcd is not installed or does not work.
     """
     warnings.warn(_SUCCESSOR, DeprecationWarning, stacklevel=2)
-    if not params.joins:  # the scheme etcd:// means v3, so somebody may look for a run in the wrong place
-        _say_that_etcd_is_v2()
-
     connect = partial(connect_v2, params, kind=_LegacyBackend)
     return open_handler(params, connect, options=LEGACY_OPTIONS, kind=EtcdRendezvousHandler)
-
-
-@cache  # a command may open many runs
-def _say_that_etcd_is_v2() -> None:
-    logger.warning("The backend 'etcd' uses the v2 API. For a run on the v3 API, write --backend etcd-v3.")
