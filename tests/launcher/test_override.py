@@ -338,7 +338,7 @@ def test_all_spellings_come_to_one_run(by_address, by_name, with_address, with_n
 
 
 def test_a_bridge_for_containers_is_no_spelling_of_a_master_with_debians_own_name(monkeypatch):
-    interfaces = {"10.0.0.1": "eth0", "10.1.0.1": "br0", "172.17.0.1": "docker0", "192.168.122.1": "virbr0"}
+    interfaces = {"10.0.0.1": "eth0", "10.1.0.1": "br-lan", "172.17.0.1": "docker0", "172.18.0.1": "br-0a1b2c3d4e5f"}
     monkeypatch.setattr("rdzv_core.kit.interfaces._ipv4_interfaces", lambda: interfaces)
     monkeypatch.setattr("rdzv_core.kit.interfaces._ipv6_interfaces", dict)
     monkeypatch.setattr("rdzv_launcher.launch.master._resolve", lambda _host: ("127.0.1.1",))

@@ -31,7 +31,7 @@ DEFAULT_PORT = 29400
 _ALIKE_IN_ALL_JOBS = re.compile(r"algo-[0-9]+")
 """SageMaker's names for the hosts of a job."""
 
-_LOCAL_BRIDGES = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr")
+_LOCAL_BRIDGES = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lxcbr|lxdbr")
 """How the bridges for containers and virtual machines are named. Each has the same address on many machines."""
 
 
@@ -142,7 +142,7 @@ def _own_addresses() -> tuple[str, ...]:
 def _addresses_without_bridges() -> list[str]:
     """A job that has typed the address of such a bridge may be a stranger on another machine."""
     interfaces = {address: interface_of(address) or "" for address in interface_addresses()}
-    return [address for address, name in interfaces.items() if not name.startswith(_LOCAL_BRIDGES)]
+    return [address for address, name in interfaces.items() if not _LOCAL_BRIDGES.match(name)]
 
 
 @contextmanager

@@ -34,7 +34,10 @@ _OF_A_JOB = {
     "HSET": ("field", "value", "field without a value"),
     "ZADD": ("no number", "member"),
 }
-"""Commands, with their arguments after the key. None writes: the key does not exist, or an argument is wrong."""
+"""Commands, with their arguments after the key. None writes: the key does not exist, or an argument is wrong.
+
+A job also needs HSETNX, which cannot be tried without a write. The doctor's trial run fails without it.
+"""
 
 _OF_A_STORE = {"HEXISTS": ("field",), "HLEN": (), "HKEYS": (), "HINCRBY": ("field", "no number")}
 
