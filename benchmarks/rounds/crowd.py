@@ -89,8 +89,8 @@ class Driven:
         match order:
             case Call():
                 return getattr(self.backend, order.name)(*order.args, **order.kwargs)
-            case Connect(seat):
-                return self.session.inbox.append(Connected(seat.round_id, None))
+            case Connect(assignment):
+                return self.session.inbox.append(Connected(assignment.round_id, None))
             case FindDead():
                 return frozenset()
         raise RuntimeError(f"The first node has lost the lease ({type(order).__name__}). Try a longer --interval.")
@@ -118,7 +118,7 @@ def meet_driven(nodes: list[Driven]) -> list[int]:
         for node in nodes:
             if node.wake_at <= now:
                 node.take()
-    return [promise.result().seat.rank for promise in promises.values()]
+    return [promise.result().assignment.rank for promise in promises.values()]
 
 
 def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argparse.Namespace) -> None:

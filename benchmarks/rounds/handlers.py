@@ -25,7 +25,7 @@ from rdzv_etcd import EtcdServer, EtcdV3RendezvousBackend
 from rdzv_redis import RedisRendezvousBackend, RedisServer
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
@@ -67,16 +67,16 @@ class Row:
 class NoStores:
     """Rank 0's store is torch's business; here nobody opens one."""
 
-    def host(self, seat: Seat) -> Bootstrap:
+    def host(self, assignment: Assignment) -> Bootstrap:
         return Bootstrap(addr="127.0.0.1", port=1)
 
-    def connect(self, seat: Seat, address: Bootstrap) -> Any:
+    def connect(self, assignment: Assignment, address: Bootstrap) -> Any:
         return None
 
     def locate(self) -> str:
         return "127.0.0.1"
 
-    def address_for_workers(self, seat: Seat, store: Any) -> Bootstrap:
+    def address_for_workers(self, assignment: Assignment, store: Any) -> Bootstrap:
         return Bootstrap(addr="127.0.0.1", port=2)
 
     def close(self) -> None:

@@ -47,6 +47,7 @@ RENAMED = {
     "rdzv_engine.machine.attendance": "rdzv_engine.machine.missing_nodes",
     "rdzv_engine.machine.fitness": "rdzv_engine.machine.bad_nodes",
     "rdzv_engine.machine.kinds": "rdzv_engine.machine.error_kinds",
+    "rdzv_engine.machine.standing": "rdzv_engine.machine.view",
     "rdzv_engine.node.bulletin": "rdzv_engine.node.leader_events",
     "rdzv_engine.node.chronicle": "rdzv_engine.node.round_faults",
     "rdzv_engine.node.lists": "rdzv_engine.node.node_lists",

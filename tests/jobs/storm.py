@@ -223,7 +223,7 @@ class Storm:
     def _await_failure(self) -> None:
         def is_known() -> bool:
             view = read_view(self._backend)
-            return any(record.report_on(self.round).failure for record in view.records) and view.register.disturbed
+            return any(record.report_on(self.round).failure for record in view.records) and view.register.must_restart
 
         self._wait(is_known, "the failure")
 

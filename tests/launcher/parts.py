@@ -38,8 +38,8 @@ def hash_stores() -> Stores:
     class HashStores(Stores):
         shared = dist.HashStore()
 
-        def connect(self, seat: Any, address: Any) -> Any:
-            return dist.PrefixStore(seat.round_id, self.shared)
+        def connect(self, assignment: Any, address: Any) -> Any:
+            return dist.PrefixStore(assignment.round_id, self.shared)
 
     return HashStores()
 

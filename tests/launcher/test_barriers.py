@@ -19,7 +19,7 @@ from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
 from rdzv_core.events import NodeSpare
-from rdzv_engine.machine.jobs import Job, Kin, compare
+from rdzv_engine.machine.jobs import Job, Relation, compare
 from rdzv_engine.machine.news import Trouble
 from rdzv_engine.machine.register import Restart
 from tests.engine.runtime.party import SOON, Party
@@ -277,7 +277,7 @@ def test_what_tells_two_jobs_with_a_default_id_apart(party: Party, other: dict, 
     first = {"role": "", "entrypoint": "a/run", "local_world_size": 1, "rdzv_handler": None}
     specs = [WorkerSpec(**first | changes) for changes in ({}, other)]
     assert (
-        compare(*(default_job(spec, party.guest(1, max_nodes).handler) for spec in specs)) is Kin.OTHER_LAUNCH
+        compare(*(default_job(spec, party.guest(1, max_nodes).handler) for spec in specs)) is Relation.OTHER_LAUNCH
     ) == differs
 
 

@@ -79,8 +79,8 @@ def test_torchs_agents_restart_together_for_a_newcomer_and_at_once_for_a_member_
     class HashStores(Stores):
         shared = dist.HashStore()
 
-        def connect(self, seat: Any, address: Any) -> Any:
-            return dist.PrefixStore(seat.round_id, self.shared)
+        def connect(self, assignment: Any, address: Any) -> Any:
+            return dist.PrefixStore(assignment.round_id, self.shared)
 
     stores = HashStores()
     guests = [party.guest(2, 3, stores=stores, last_call_timeout=0.1) for _ in range(3)]

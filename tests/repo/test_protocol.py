@@ -20,7 +20,7 @@ SEEN_BY_FOLLOW = {
     "idle": "idle",
     "barrier": "joining",
     "spare": "joining",
-    "seated": "joining",
+    "assigned": "joining",
     "member": "in",
 }
 """The diagram's states as ``follow`` tells them apart."""

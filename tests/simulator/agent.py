@@ -161,7 +161,7 @@ class Agent:
         self._restarts_left -= supervisor.costs_restart(self._memory, follows_loss=joined.follows_loss)
         self._memory, self._work, self._has_processes, self._has_counted = State(), Work.RUNNING, True, False
         self._turn("running")
-        self.crew = self.world.job.crew(joined.seat.round_id, joined.seat.world)
+        self.crew = self.world.job.crew(joined.assignment.round_id, joined.assignment.world)
         self.world.agenda.after(self.world.chance.uniform(0.02, 0.3), self.node.happen, self._spawn, self.crew)
 
     def _spawn(self, crew: Crew) -> None:
@@ -183,7 +183,7 @@ class Agent:
     def stalled(self, crew: Crew, step: int) -> None:
         """The workers of a round have not got beyond this step for ``stall_timeout``."""
         if crew is self.crew and self.joined is not None and self.state == "running":
-            self.node.post(WorkersStalled(Stall(rank=self.joined.seat.rank, step=step, seconds=STALL_TIMEOUT)))
+            self.node.post(WorkersStalled(Stall(rank=self.joined.assignment.rank, step=step, seconds=STALL_TIMEOUT)))
 
     @property
     def may_still_save(self) -> bool:
@@ -288,7 +288,7 @@ class Agent:
             notice_ends_at=self._notice_ends_at,
             sigterm_at=self._sigterm_at,
             store_error=session.failure,
-            hosts_store=self.joined is not None and self.joined.seat.rank == 0,
+            hosts_store=self.joined is not None and self.joined.assignment.rank == 0,
         )
 
     def _carry_out(self, order: supervisor.Order) -> None:
@@ -340,7 +340,7 @@ class Agent:
         assert self.crew is not None
         assert self.joined is not None
         if self.crew.hangs and self.node.session.follower.news.restart is Restart.STALL:
-            rank, waits = self.joined.seat.rank, self.crew.hung is not self
+            rank, waits = self.joined.assignment.rank, self.crew.hung is not self
             place = Place(rank=rank, where="all_reduce" if waits else "__next__", waits=waits)
             self.node.post(
                 WorkersStalled(Stall(rank=rank, step=7 if waits else 8, seconds=STALL_TIMEOUT, places=(place,)))
@@ -369,7 +369,7 @@ class Agent:
         self.node.post(Finish(rejoins=True))
         assert self.crew is not None
         assert self.joined is not None
-        self.finished = self.joined.seat.round_id
+        self.finished = self.joined.assignment.round_id
         self.crew.sign_in(self)
 
     def _exit(self, order: Exit) -> None:

@@ -115,7 +115,7 @@ def _strike(world: World, fault: Fault) -> None:
             _strike(world, FailWorkers(at=fault.at, node=place))
         case Bug():
             world.job.bug = fault
-            for node in [node for node in world.nodes if node.seat is not None and node.seat.rank == 0]:
+            for node in [node for node in world.nodes if node.assignment is not None and node.assignment.rank == 0]:
                 _strike(world, FailWorkers(at=fault.at, node=node.place))
         case FailChecks(nodes=places):
             for place in places:
@@ -228,7 +228,7 @@ def _spoil(world: World, fault: Fault) -> None:
                     register, restart=True, drained={world.address(fault.drain): Exclusion(reason="it is faulty")}
                 )
             seconds, before = world.plan.leave_notice, world.register
-            if seconds and register.restart and before.bootstrap and not (before.disturbed or before.closed):
+            if seconds and register.restart and before.bootstrap and not (before.must_restart or before.closed):
                 notice = before.notice
                 if fault.drain is None and is_replaced_by_hard_notice(notice, seconds):  # `rdzv restart --notice`
                     notice = Notice(seconds=seconds, reason="it is wanted")

@@ -82,7 +82,7 @@ class Crew:
         bug, joined = self.job.bug, agent.joined
         if bug is None or joined is None or self.job.agenda.now >= bug.at + bug.seconds:
             return False
-        return joined.seat.rank == (joined.seat.round % self.world if bug.moves else 0)
+        return joined.assignment.rank == (joined.assignment.round % self.world if bug.moves else 0)
 
     def stop(self, agent: Agent) -> None:
         """The workers of one node are stopped, or have died."""

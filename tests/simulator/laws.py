@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from rdzv_core.errors import RendezvousTimeoutError
 from rdzv_engine.machine.decide import HOLD_INTERVALS
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Closed, Register
 from rdzv_engine.node.contact import LAG
@@ -166,8 +166,8 @@ class Laws:
         closes_own = None
         request = next(iter(session.requests.pending), None)
         if isinstance(request, Close) and request.only_own:
-            seat = session.follower.stage.member_of
-            closes_own = seat.round_id if seat is not None else ""
+            assignment = session.follower.stage.member_of
+            closes_own = assignment.round_id if assignment is not None else ""
         register = decode_register(cast("bytes", call.args[0]))
         new_round = register.round_id and register.round_id not in self.rounds
         return _Asked(at=self.world.agenda.now, closes_own=closes_own, live=node.believed_live if new_round else ())
@@ -207,15 +207,19 @@ class Laws:
             or node.node_id not in self._seats.get(register.round_id, ())
         ):
             return
-        if node.seat is None or node.seat.round_id != register.round_id or register.done_bits >> node.seat.rank & 1:
+        if (
+            node.assignment is None
+            or node.assignment.round_id != register.round_id
+            or node.assignment.rank in register.finished_ranks
+        ):
             return
         leader = self.world.by_id.get(self.world.led_by)
         absent = node.unwell_at > self.world.agenda.now - self.plan.ttl
         if leader is None or not leader.alive or register.rollcall or absent:
             return
-        self.world.agenda.after(AT_ONCE, self._know_at_once, node, node.seat, self.world.agenda.now)
+        self.world.agenda.after(AT_ONCE, self._know_at_once, node, node.assignment, self.world.agenda.now)
 
-    def _know_at_once(self, node: Node, seat: Seat, at: float) -> None:
+    def _know_at_once(self, node: Node, assignment: Assignment, at: float) -> None:
         register = self.world.register
         nodes = [n for n in self.world.nodes if self.world.plays_by_the_rules(n)]
         long_ago = at - self.plan.interval
@@ -225,9 +229,9 @@ class Laws:
             return
         if (
             register is not None
-            and register.round_id == seat.round_id
-            and not register.disturbed
-            and not register.done_bits >> seat.rank & 1  # a member that had finished is listed instead
+            and register.round_id == assignment.round_id
+            and not register.must_restart
+            and assignment.rank not in register.finished_ranks  # a member that had finished is listed instead
             and register.notice is None  # the others keep their time to save, and Verdicts checks its end
             and not self.world.is_closed
         ):
@@ -261,14 +265,14 @@ class Laws:
             self._ends.add(after.closed)
         if after.round_id and after.round_id not in self.rounds:
             self._decided(node, after, before, asked)
-        if before is not None and before.round_id == after.round_id and not before.disturbed and after.waiting:
+        if before is not None and before.round_id == after.round_id and not before.must_restart and after.waiting:
             self._for_good_reason(node, after)
-        if before is not None and before.round_id == after.round_id and not before.disturbed:
+        if before is not None and before.round_id == after.round_id and not before.must_restart:
             self._lets_save(node, after, before)
         if before is not None and before.round_id == after.round_id and not before.lost and after.lost:
             self._told_of_lost(node, after)
         known = self.rounds.get(after.round_id)
-        if known is not None and (after.disturbed or after.closed) and known.told_at is None:
+        if known is not None and (after.must_restart or after.closed) and known.told_at is None:
             known.told_at = self.world.agenda.now
 
     def _lets_save(self, node: Node, after: Register, before: Register) -> None:
@@ -286,7 +290,7 @@ class Laws:
 
     def _lets_write(self, node: Node, after: Register, before: Register) -> None:
         """Fair: the end of a soft notice cuts no save that is less than five minutes long (rule 19)."""
-        ends_soft_notice = before.notice and before.notice.soft and after.restart and not before.disturbed
+        ends_soft_notice = before.notice and before.notice.soft and after.restart and not before.must_restart
         if not ends_soft_notice or after.trouble or self.plan.slow_save > 290 or self.world.data_lost_at is not None:
             return
         for member in (self.world.by_id[name] for name in self._seats.get(after.round_id, ())):
@@ -377,7 +381,7 @@ class Laws:
                 return  # it may have overstayed in the round before; only the leader that formed this one knows
         since = self.world.agenda.now - self.plan.scale_up_delay
         waiting = [self.world.by_id[n] for n in live]  # also those that died since they said so
-        if not any(n.agent.since <= since + SLACK and n.seat is None for n in waiting):
+        if not any(n.agent.since <= since + SLACK and n.assignment is None for n in waiting):
             raise Broken("calm", f"{node} disturbs round {after.round}, which stands, for newcomers of a moment")
 
     def _closed(self, node: Node, after: Register, before: Register | None, asked: _Asked) -> None:
@@ -496,7 +500,7 @@ class Laws:
         stage, register = node.stage, formed.register
         if not node.alive or stage.done or stage.last_round >= register.round:
             return False
-        return not unreadable if stage.seat is None else stage.seat.round_id == register.round_id
+        return not unreadable if stage.assignment is None else stage.assignment.round_id == register.round_id
 
     def _excused(self, node: Node) -> bool:
         """After a loss of data, a node that could not be asked within the hold counts as silent."""
@@ -517,8 +521,13 @@ class Laws:
         healthy = 0
         for node_id in self._seats.get(after.round_id, ()):
             other = self.world.by_id[node_id]
-            seat = other.seat
-            here = other.alive and seat is not None and seat.round_id == after.round_id and other.agent.is_in_round
+            assignment = other.assignment
+            here = (
+                other.alive
+                and assignment is not None
+                and assignment.round_id == after.round_id
+                and other.agent.is_in_round
+            )
             withdrew = self._withdrawn_at.get(node_id, -self.plan.ttl) > now - self.plan.ttl
             healthy += (
                 here and not withdrew and other.fine_since is not None and other.unwell_at < now - 2 * self.plan.ttl
@@ -546,24 +555,30 @@ class Laws:
 
     def returned(self, node: Node, joined: Joined) -> None:
         """A node returns from a round."""
-        seat = joined.seat
-        formed = self.rounds.get(seat.round_id)
+        assignment = joined.assignment
+        formed = self.rounds.get(assignment.round_id)
         if formed is None:
-            raise Broken("I1", f"{node} returned from round {seat.round} ({seat.round_id}), which nobody formed")
-        members = self._seats[seat.round_id]
-        if members.get(node.node_id) != seat.rank or seat.world != len(members):
-            raise Broken("I1", f"{node} returned as {seat.rank} of {seat.world}; the pages say {members}")
+            raise Broken(
+                "I1", f"{node} returned from round {assignment.round} ({assignment.round_id}), which nobody formed"
+            )
+        members = self._seats[assignment.round_id]
+        if members.get(node.node_id) != assignment.rank or assignment.world != len(members):
+            raise Broken("I1", f"{node} returned as {assignment.rank} of {assignment.world}; the pages say {members}")
         first_id, first = next(iter(formed.returned.items()), (node.node_id, joined))
-        if (first.seat.world, first.seat.round, first.address) != (seat.world, seat.round, joined.address):
+        if (first.assignment.world, first.assignment.round, first.address) != (
+            assignment.world,
+            assignment.round,
+            joined.address,
+        ):
             raise Broken("I1", f"{node} returned {joined}, {first_id} {first}")
         formed.returned[node.node_id] = joined
-        self._life_of[node.node_id] = seat.life
-        is_restored = self.world.register is not None and self.world.register.round_id == seat.round_id
+        self._life_of[node.node_id] = assignment.life
+        is_restored = self.world.register is not None and self.world.register.round_id == assignment.round_id
         if node.node_id in formed.left_alive and self.latest is not formed and not is_restored:
-            raise Broken("I4", f"{node} returned from round {seat.round} after the next was formed with it alive")
+            raise Broken("I4", f"{node} returned from round {assignment.round} after the next was formed with it alive")
         stored = node.session.replica.stored
-        if stored is not None and stored.closed is not None and stored.life == seat.life:
-            raise Broken("I5", f"{node} returned from round {seat.round} and knew that the run was closed")
+        if stored is not None and stored.closed is not None and stored.life == assignment.life:
+            raise Broken("I5", f"{node} returned from round {assignment.round} and knew that the run was closed")
         self._count_commands(node)
 
     def _count_commands(self, node: Node) -> None:
@@ -621,9 +636,9 @@ class Laws:
         """The parts of a session must fit together."""
         session, stage, replica = node.session, node.stage, node.session.replica
         contradictions = {
-            "an address without a seat": stage.address is not None and stage.seat is None,
+            "an address without a seat": stage.address is not None and stage.assignment is None,
             "an address of a member": stage.address is not None and stage.join is None,
-            "a claim without a seat": stage.claims and stage.seat is None,
+            "a claim without a seat": stage.claims and stage.assignment is None,
             "done, and waits for a round": stage.done and stage.join is not None,
             "leads, and is not in the store": session.lease.tenure is not None and not session.presence.is_there,
             "a register without a token": replica.is_read
@@ -663,20 +678,20 @@ class Laws:
 
     def _hears_from_peers(self, node: Node) -> None:
         """I6: a member without its store stops its workers if a node that it is connected to knows that it must."""
-        seat, session, now = node.seat, node.session, self.world.agenda.now
+        assignment, session, now = node.assignment, node.session, self.world.agenda.now
         is_deaf = not self.world.network.reaches(node) and not node.paused and node.agent.state == "running"
         if (
             is_deaf
-            and seat is not None
+            and assignment is not None
             and not (session.follower.waiting or session.failure or node.stage.own_report.failure)
         ):
             known = [peer.session.replica.known for peer in self.world.bootstrap.peers_of(node) if not peer.paused]
-            if any(_ends_round(register, seat) for register in known):
+            if any(_ends_round(register, assignment) for register in known):
                 limit = (
                     session.contact.at_risk_after + session.cut_off_members.pause + CALL_SECONDS + SLACK + self._delay
                 )
                 if now - self._untold_since.setdefault(node.node_id, now) > limit:
-                    raise Broken("I6", f"{node} runs round {seat.round}, and its peer knows that this is over")
+                    raise Broken("I6", f"{node} runs round {assignment.round}, and its peer knows that this is over")
                 return
         self._untold_since.pop(node.node_id, None)
 
@@ -688,7 +703,7 @@ class Laws:
             leader is None
             or not leader.alive
             or leader.paused
-            or leader.session.contact.is_fit(leader.clock.monotonic())
+            or leader.session.contact.is_informed(leader.clock.monotonic())
         ):
             return
         is_deaf = not self.world.network.reaches(leader)
@@ -706,9 +721,9 @@ class Laws:
 
     def _vouches_for_the_living(self, node: Node) -> None:
         """I6: nobody vouches for a member that has died or stands still, and so delays the next round."""
-        seat = node.seat
-        ranks = node.stage.own_report.vouches if seat is not None and node.served_since is not None else ()
-        seats = self._seats[seat.round_id] if seat is not None and ranks else {}
+        assignment = node.assignment
+        ranks = node.stage.own_report.vouches if assignment is not None and node.served_since is not None else ()
+        seats = self._seats[assignment.round_id] if assignment is not None and ranks else {}
         members = [self.world.by_id[name] for name, rank in seats.items() if rank in ranks]
         is_wrong = any(member.paused or not member.alive for member in members)
         # One interval for the last plea, and another if rank 0 has passed it on.
@@ -722,7 +737,7 @@ class Laws:
             and node.fine_since is not None
             and register is not None
             and register.round_id
-            and not register.disturbed
+            and not register.must_restart
             and register.closed is None
             and node.node_id not in self._seats[register.round_id]
             and not node.has_other_key
@@ -731,20 +746,24 @@ class Laws:
 
     def _knows_its_place(self, node: Node) -> None:
         """I6: a node knows that its round was superseded, or that its job has failed."""
-        register, seat = self.world.register, node.seat
+        register, assignment = self.world.register, node.assignment
         unaware = (
-            seat is not None
+            assignment is not None
             and node.agent.state == "running"
             and register is not None
             and register.closed is None
-            and register.round_id != seat.round_id
+            and register.round_id != assignment.round_id
             and node.session.follower.waiting == 0
         )
         closed = register.closed if register is not None else None
-        must_stop = seat is not None and node.agent.state == "running" and closed is not None and closed.stops_workers
+        must_stop = (
+            assignment is not None and node.agent.state == "running" and closed is not None and closed.stops_workers
+        )
         unaware = unaware or (must_stop and node.session.follower.waiting == 0)
         if self._lasts(self._unaware_since, node, holds=unaware) > self._time_to_learn:
-            raise Broken("I6", f"{node} runs round {seat and seat.round} and has not learned that it is over")
+            raise Broken(
+                "I6", f"{node} runs round {assignment and assignment.round} and has not learned that it is over"
+            )
 
     def _is_known(self, node: Node) -> None:
         """I6: a node that the store takes for dead says that it lives."""
@@ -754,12 +773,12 @@ class Laws:
 
     def _is_released(self, node: Node) -> None:
         """I7: nobody is kept in the exit barrier of a run that has ended."""
-        register, seat = self.world.register, node.seat
+        register, assignment = self.world.register, node.assignment
         kept = (
             node.agent.state == "barrier"
             and register is not None
-            and seat is not None
-            and (register.closed is not None or register.life != seat.life)
+            and assignment is not None
+            and (register.closed is not None or register.life != assignment.life)
             and node.agent.deaf_until < self.world.agenda.now
         )
         if self._lasts(self._kept_since, node, holds=kept) > self._time_to_learn:
@@ -865,15 +884,15 @@ class Laws:
 
     def _was_told(self, node: Node, quiet: float, bound: float) -> None:
         """I7: the survivors of a lost member are told."""
-        seat, now = node.seat, self.world.agenda.now
-        if seat is None or node.agent.state != "running" or node.session.follower.waiting or self.world.is_closed:
+        assignment, now = node.assignment, self.world.agenda.now
+        if assignment is None or node.agent.state != "running" or node.session.follower.waiting or self.world.is_closed:
             return
         if self.plan.restart_on_node_loss != "always":
             return
         since = max(quiet, node.agent.since)
-        for member in self._seats[seat.round_id]:
+        for member in self._seats[assignment.round_id]:
             ended = self._ended_at.get(member)
-            has_finished = self.world.by_id[member].agent.finished == seat.round_id
+            has_finished = self.world.by_id[member].agent.finished == assignment.round_id
             if ended is not None and not has_finished and now - max(ended, since) > bound:
                 raise Broken("I7", f"{node} was not told in {now - max(ended, since):.1f} s that {member} is gone")
 
@@ -899,14 +918,14 @@ class Laws:
         raise Broken("I7", f"the run does not end: {states}")
 
 
-def _ends_round(register: Register | None, seat: Seat) -> bool:
+def _ends_round(register: Register | None, assignment: Assignment) -> bool:
     """Whether the register says that the workers of this seat must stop."""
-    if register is None or register.life != seat.life or register.round < seat.round:
+    if register is None or register.life != assignment.life or register.round < assignment.round:
         return False
-    if register.round > seat.round:
+    if register.round > assignment.round:
         return True
-    is_over = register.closed.stops_workers if register.closed is not None else register.disturbed
-    return is_over and register.round_id == seat.round_id
+    is_over = register.closed.stops_workers if register.closed is not None else register.must_restart
+    return is_over and register.round_id == assignment.round_id
 
 
 def _commands(node: Node) -> int:

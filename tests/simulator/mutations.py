@@ -164,14 +164,16 @@ MUTATIONS = {
     "adrift nodes are candidates": Mutation(
         rule="2",
         says="a node that claims another round is adrift: no candidate",
-        changes=lambda: (without(deciding, "stand", ("record.claim is not None or record.done", "record.done")),),
+        changes=lambda: (without(deciding, "group_nodes", ("record.claim is not None or record.done", "record.done")),),
         kinds=("stubborn",),
         laws=frozenset({"I2", "I4"}),
     ),
     "a drained host is a candidate": Mutation(
         rule="5",
         says="a host that was taken out of the run is no member of a later round",
-        changes=lambda: (without(deciding, "stand", ("register.drain_reason(record.node_id, record.addr)", "False")),),
+        changes=lambda: (
+            without(deciding, "group_nodes", ("register.drain_reason(record.node_id, record.addr)", "False")),
+        ),
         kinds=("Rival",),
         laws=frozenset({"I2"}),
     ),
@@ -201,7 +203,7 @@ MUTATIONS = {
     "a bad card ends the job": Mutation(
         rule="18",
         says="a host whose card has used up the restarts is drained, and the job goes on",
-        changes=lambda: (constant(deciding, "reprieve", lambda *_: None),),
+        changes=lambda: (constant(deciding, "restart_without_bad_host", lambda *_: None),),
         kinds=("few restarts",),
         laws=frozenset({"fair"}),
     ),
@@ -215,14 +217,14 @@ MUTATIONS = {
     "each unfit host leaves": Mutation(
         rule="21",
         says="members wait for a fault that most of them have",
-        changes=lambda: (without(verdicts, "count_unfit", ("return Unfit.MOST", "return Unfit.FEW")),),
+        changes=lambda: (without(verdicts, "classify_unfit", ("return Unfit.MOST", "return Unfit.FEW")),),
         kinds=("FailChecks",),
         laws=frozenset({"fair"}),
     ),
     "the first unfit host leaves": Mutation(
         rule="21",
         says="an unfit member waits until the others have run their checks",
-        changes=lambda: (without(verdicts, "count_unfit", ("Unfit.OPEN if", "Unfit.FEW if")),),
+        changes=lambda: (without(verdicts, "classify_unfit", ("Unfit.OPEN if", "Unfit.FEW if")),),
         kinds=("FailChecks",),
         laws=frozenset({"fair"}),
     ),
@@ -236,14 +238,14 @@ MUTATIONS = {
     "one unfit host is most": Mutation(
         rule="21",
         says="a member that alone is unfit leaves",
-        changes=lambda: (without(verdicts, "count_unfit", ("len(unfit) >= most", "unfit")),),
+        changes=lambda: (without(verdicts, "classify_unfit", ("len(unfit) >= most", "unfit")),),
         kinds=("FailChecks",),
         laws=frozenset({"fair"}),
     ),
     "everybody is fit to judge": Mutation(
         rule="3",
         says="only who has been in unbroken contact may take silence for death",
-        changes=lambda: (without(Contact, "is_fit", ("if not sent or", "return True\n    if not sent or")),),
+        changes=lambda: (without(Contact, "is_informed", ("if not sent or", "return True\n    if not sent or")),),
         kinds=("Stall",),
         laws=frozenset({"I4", "calm"}),
     ),
@@ -258,7 +260,7 @@ MUTATIONS = {
     "a lost member does not matter to the others": Mutation(
         rule="6",
         says="a round that has lost a member is given up by those who have not returned from it",
-        changes=lambda: (without(following, "_seated", ("if register.lost:", "if False:")),),
+        changes=lambda: (without(following, "_assigned", ("if register.lost:", "if False:")),),
         kinds=("CrashHost",),
         laws=frozenset({"I7"}),
     ),
@@ -266,7 +268,7 @@ MUTATIONS = {
         rule="6",
         says="without a bootstrap in time the round is given up",
         changes=lambda: (
-            without(following, "_seated", ("if waited >= me.bootstrap_timeout:", "if False:")),
+            without(following, "_assigned", ("if waited >= me.bootstrap_timeout:", "if False:")),
             without(Follower, "wake_at", ("times.append(page.since + self._settings.bootstrap_timeout)", "pass")),
         ),
         kinds=("CrashHost", "Pause"),
@@ -286,7 +288,7 @@ MUTATIONS = {
             without(
                 deciding,
                 "_waiting",
-                ("> inside else 0", "> inside + standing.absent + len(standing.returned) else 0"),
+                ("> in_round else 0", "> in_round + groups.absent + len(groups.back_at_barrier) else 0"),
             ),
         ),
         kinds=("Crash", "FailWorkers", "leaving"),
@@ -326,7 +328,7 @@ MUTATIONS = {
     "shutdown closes whatever round it is": Mutation(
         rule="9",
         says="shutdown() closes only the round that the node last returned from",
-        changes=lambda: (without(Requests, "_owns", ("return seat is not None and", "return True or")),),
+        changes=lambda: (without(Requests, "_owns", ("return assignment is not None and", "return True or")),),
         kinds=("late shutdown",),
         laws=frozenset({"I5"}),
     ),
@@ -354,7 +356,7 @@ MUTATIONS = {
     "a join that times out does not look again": Mutation(
         rule="9",
         says="a join timeout withdraws, then looks once more",
-        changes=lambda: (constant(JoinTimeout, "_find_seat", _never_seated),),
+        changes=lambda: (constant(JoinTimeout, "_find_assignment", _never_seated),),
         kinds=("too few",),
         laws=frozenset({"I7"}),
         within=2000,
@@ -430,9 +432,7 @@ MUTATIONS = {
     "a lost member has finished": Mutation(
         rule="15",
         says="a success needs the report of every member",
-        changes=lambda: (
-            without(deciding, "end_of_job", ("if standing.done >=", "if standing.done + standing.lost >=")),
-        ),
+        changes=lambda: (without(deciding, "end_of_job", ("if groups.done >=", "if groups.done + groups.lost >=")),),
         kinds=("last seconds",),
         laws=frozenset({"I9"}),
     ),
@@ -624,8 +624,8 @@ MUTATIONS = {
         rule="found",
         says="after a loss of data silence proves nothing for a TTL",
         changes=lambda: (
-            without(Session, "_is_fit", (" and now - self.replica.lost_at > self._settings.rules.ttl", "")),
-            without(Tenure, "_view", ("fit = False", "pass")),
+            without(Session, "_is_informed", (" and now - self.replica.lost_at > self._settings.rules.ttl", "")),
+            without(Tenure, "_view", ("is_informed = False", "pass")),
         ),
         kinds=("forgotten member",),
         laws=frozenset({"calm"}),
@@ -650,7 +650,7 @@ MUTATIONS = {
         rule="found",
         says="a round that is to re-form before it has a store is given up",
         changes=lambda: (
-            without(following, "_seated", ("if (register.waiting or register.restart) and", "if False and")),
+            without(following, "_assigned", ("if (register.waiting or register.restart) and", "if False and")),
         ),
         kinds=("ForgetPages",),
         laws=frozenset({"I7"}),
@@ -682,7 +682,7 @@ MUTATIONS = {
         rule="found",
         says="a run whose members have all finished ends, also if others wait",
         changes=lambda: (
-            without(leading, "decide", ("end = end_of_job(view, standing, policy)", "end = None")),
+            without(leading, "decide", ("end = end_of_job(view, groups, policy)", "end = None")),
             *_never_rejoins(),
         ),
         kinds=("newcomer at the end",),

@@ -53,7 +53,7 @@ class SecondJob:
         world, plan, now = self._world, self._plan, self._world.agenda.now
         assert plan is not None
         if plan.frozen_for:
-            members = [node for node in world.nodes if node.seat is not None]
+            members = [node for node in world.nodes if node.assignment is not None]
             self._frozen = [*world.nodes] if plan.end == "suspend" else members[-1:]
         for node in self._frozen:
             schedule(world, Pause(at=now, node=node.place, seconds=plan.frozen_for))

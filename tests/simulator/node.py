@@ -12,7 +12,7 @@ from rdzv_core.api import Placed
 from rdzv_core.backend import Roster
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import Event, RunClosed
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Bootstrap, Register
 from rdzv_engine.node.leading import Tenure
@@ -125,7 +125,7 @@ class Node:
         return self.session.follower.stage
 
     @property
-    def seat(self) -> Seat | None:
+    def assignment(self) -> Assignment | None:
         """The seat of a member."""
         return self.stage.member_of
 
@@ -338,12 +338,12 @@ class BootstrapWorld:
         if self.fail_next:
             self.fail_next -= 1
             error = RendezvousConnectionError("cannot listen at its own address", permanent=True)
-            node.post(Hosted(order.seat.round_id, None, error))
+            node.post(Hosted(order.assignment.round_id, None, error))
             return
         self._ports += 1
         address = Bootstrap(addr=self.world.address(node.place), port=self._ports)
         self.servers[address] = node
-        node.post(Hosted(order.seat.round_id, address))
+        node.post(Hosted(order.assignment.round_id, address))
 
     def connect(self, node: Node, order: Connect) -> None:
         """Connect to a store, a moment later; to one that is gone, in vain."""
@@ -361,14 +361,14 @@ class BootstrapWorld:
         if server is not None and server.alive and not server.paused:
             self._connected(node, order, server)
         else:
-            node.post(Connected(order.seat.round_id, None, RendezvousConnectionError("nobody listens there")))
+            node.post(Connected(order.assignment.round_id, None, RendezvousConnectionError("nobody listens there")))
 
     def _connected(self, node: Node, order: Connect, server: Node) -> None:
         _, last = self._rank_0_of.get(node.node_id, (0, server))
         if last is not server and last in self.peers_of(node):
             self.tell(node, last)
-        self._rank_0_of[node.node_id] = order.seat.rank, server
-        node.post(Connected(order.seat.round_id, order.address))
+        self._rank_0_of[node.node_id] = order.assignment.rank, server
+        node.post(Connected(order.assignment.round_id, order.address))
 
     def lose_connections(self, node: Node | None) -> None:
         """The other ends of this node's connections take it for dead."""

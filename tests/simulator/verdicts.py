@@ -78,7 +78,7 @@ class Verdicts:
     def struck(self, node: Node, fault: Fault) -> None:
         """A fault is about to strike this node."""
         crew, register = node.agent.crew, self.world.register
-        if fault is not self._only or crew is None or not crew.is_at_work or register is None or register.disturbed:
+        if fault is not self._only or crew is None or not crew.is_at_work or register is None or register.must_restart:
             return
         if isinstance(fault, PowerOff) and self.world.plan.peer_connections and crew.world > 1:
             self.world.agenda.after(

@@ -225,7 +225,7 @@ class World:
         self.nodes.remove(node)
         self.laws.ended(node)
         crew = node.agent.crew
-        if crew is not None and node.agent.joined is not None and node.agent.joined.seat.rank == 0:
+        if crew is not None and node.agent.joined is not None and node.agent.joined.assignment.rank == 0:
             crew.host_died()
         self._run_again(node)
 

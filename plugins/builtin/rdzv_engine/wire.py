@@ -19,6 +19,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from rdzv_core.errors import RendezvousStateError, visible
+from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.error_kinds import judge_status, judge_words
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import (
@@ -497,10 +498,14 @@ def decode_record(data: bytes) -> Record:
         with suppress(RendezvousStateError):  # the node can take part without it
             report = _decode_report(msgspec.json.encode(fields))
     version = int(minor) if minor.isdecimal() else 0
-    if report.failure and version < 3:
+    if report.failure and version < Ability.REPORTS_EVIDENCE:
         failure = read_failure(report.failure)
         report = replace(report, evidence=failure.evidence, symptom=failure.symptom)
-    elif report.failure and version < 4 and _STORED_EVIDENCE[told := read_failure(report.failure).evidence][1]:
+    elif (
+        report.failure
+        and version < Ability.REPORTS_ERROR_KIND
+        and _STORED_EVIDENCE[told := read_failure(report.failure).evidence][1]
+    ):
         report = replace(report, evidence=told)  # a kind that this node could not store
     return replace(record, attrs=_of_hooks(record.attrs), minor=version, tls=tls, lags=lags, report=report)
 

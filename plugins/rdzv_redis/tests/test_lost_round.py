@@ -50,16 +50,16 @@ class Loss(Stores):
         backend._write = stall_and_write
         return backend
 
-    def host(self, seat):
-        self.hold("round", seat)
-        return super().host(seat)
+    def host(self, assignment):
+        self.hold("round", assignment)
+        return super().host(assignment)
 
-    def connect(self, seat, address):
-        self.hold("address", seat)
-        return super().connect(seat, address)
+    def connect(self, assignment, address):
+        self.hold("address", assignment)
+        return super().connect(assignment, address)
 
-    def hold(self, written, seat):
-        if (written, seat.round) == (self.lost, self.number):
+    def hold(self, written, assignment):
+        if (written, assignment.round) == (self.lost, self.number):
             self.reached.set()
             self.released.wait()
 

@@ -7,19 +7,20 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
-from rdzv_engine.machine.decide import Fresh, Timers, decide
+from rdzv_engine.machine.abilities import MINOR
+from rdzv_engine.machine.decide import Timers, WriteStamp, decide
 from rdzv_engine.machine.overview import overview
-from rdzv_engine.machine.record import MINOR, Record
+from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Bootstrap, Register, Restart
 from rdzv_engine.machine.report import Evidence, Notice, Place, Position, Report, Stall, Standstill
 from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.leader_events import LeaderEvents
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
 
 POLICY = Policy(placement="domain", max_node_failures=1, max_futile_rounds=9, drain_stragglers=True)
-FRESH = Fresh(life="life", round_id="second", write_id="write", by="leader", at="")
+FRESH = WriteStamp(life="life", round_id="second", write_id="write", by="leader", at="")
 NOTICE = Notice(seconds=30, reason="SIGTERM")
 
 
@@ -54,7 +55,7 @@ class Crowd:
             ),
             members={record.node_id: rank for rank, record in enumerate(nodes)},
             hosts={record.node_id: record.addr for record in nodes},
-            fit=True,
+            is_informed=True,
         )
 
     def _record(self, rank: int, fields: dict[str, Any]) -> Record:
@@ -124,7 +125,7 @@ def lead(view: View) -> None:
     events.saw(view, 0.0)
     decision = decide(view, rules, POLICY, Timers(), 0.0, FRESH)
     if decision.register is not None:
-        events.wrote(decision.register, view, decision.seats, 0.0)
+        events.wrote(decision.register, view, decision.member_ids, 0.0)
 
 
 def show(view: View) -> None:

@@ -6,17 +6,17 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
-from rdzv_engine.machine.decide import Fresh, Hold, Timers
-from rdzv_engine.machine.follow import Me, PageLookup, PageState, Seat
+from rdzv_engine.machine.decide import Hold, Timers, WriteStamp
+from rdzv_engine.machine.follow import Assignment, OwnState, PageLookup, PageState
 from rdzv_engine.machine.record import Claim, Record
 from rdzv_engine.machine.register import Bootstrap, Closed, Exclusion, Register
 from rdzv_engine.machine.rules import PLACEMENTS, RESTARTS, Policy, Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 
 IDS = [*"abcdef"]
 FAULTY = Exclusion(reason="faulty")
 ROUND_IDS = ["r1", "r2", "r3", "other"]
-FRESH = Fresh(life="fresh-life", round_id="fresh-round", write_id="fresh-write", by="leader", at="noon")
+FRESH = WriteStamp(life="fresh-life", round_id="fresh-round", write_id="fresh-write", by="leader", at="noon")
 TIMES = st.sampled_from([0.0, 0.5, 3.0, 10.0, 15.0, 30.0, 300.0, 1000.0])
 
 
@@ -55,16 +55,16 @@ def known_registers() -> st.SearchStrategy[Register | None]:
 
 
 @st.composite
-def nodes(draw: st.DrawFn) -> Me:
+def nodes(draw: st.DrawFn) -> OwnState:
     number = draw(st.integers(1, 3))
-    seat = Seat(life="life", round=number, round_id=f"r{number}", rank=0, world=2)
-    return Me(
+    assignment = Assignment(life="life", round=number, round_id=f"r{number}", rank=0, world=2)
+    return OwnState(
         node_id="n",
         addr="h1",
         rules=draw(all_rules()),
         last_round=draw(st.integers(0, 4)),
         last_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
-        seat=draw(st.none() | st.just(seat)),
+        assignment=draw(st.none() | st.just(assignment)),
         joining=draw(st.booleans()),
     )
 
@@ -114,7 +114,7 @@ def views(draw: st.DrawFn, rules: Rules | None = None) -> View:
         records=tuple(draw(records(node_id, rules)) for node_id in live),
         withdrawn=frozenset(draw(st.sets(st.sampled_from(IDS)))) - frozenset(live),
         members=members,
-        fit=draw(st.booleans()),
+        is_informed=draw(st.booleans()),
     )
 
 

@@ -32,12 +32,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from rdzv_engine.machine.decide import Decision, Fresh, Timers, decide
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, MINOR, ONCE_ATTRIBUTE, Claim, Record
-from rdzv_engine.machine.register import ONLY_ONCE, Bootstrap, Closed, Exclusion, Outlook, Register
+from rdzv_engine.machine.abilities import MINOR
+from rdzv_engine.machine.decide import Decision, Timers, WriteStamp, decide
+from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, JOB_ATTRIBUTE, ONCE_ATTRIBUTE, Claim, Record
+from rdzv_engine.machine.register import Bootstrap, Closed, Exclusion, Outlook, Register
 from rdzv_engine.machine.report import Evidence, Notice, Report
+from rdzv_engine.machine.round_ids import RoundFacts, make_round_id
 from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 
 FLAGS = {"steady", "done", "rejoins", "failed", "victim", "final", "stopped", "once"}
 FLAGS |= {"rollcall", "closed", "excused", "planned", "restart", "saved"}
@@ -141,7 +143,9 @@ class Scene:
         if other := changes.pop("rules", None):
             self.register = replace(self.register, rules=rules(other))
         if changes.pop("once", None):
-            self.register = replace(self.register, round_id=self.register.round_id + ONLY_ONCE)
+            self.register = replace(
+                self.register, round_id=make_round_id(self.register.round_id, RoundFacts(fails_at_loss=True))
+            )
         flags = {name: bool(changes.pop(name, None)) for name in ("rollcall", "excused", "planned", "restart")}
         self.register = replace(self.register, **flags, **{k: int(v) for k, v in changes.items()})
 
@@ -158,19 +162,19 @@ class Scene:
             withdrawn=self.withdrawn,
             members=members,
             seen_done=self.seen_done,
-            fit=self.fit,
+            is_informed=self.fit,
         )
 
     def _decide(self, now: float, *, written: bool) -> str:
         self.words += 1
-        fresh = Fresh(life="new-life", round_id=f"new-{self.words}", write_id=f"w{self.words}", by=LEADER, at=AT)
+        fresh = WriteStamp(life="new-life", round_id=f"new-{self.words}", write_id=f"w{self.words}", by=LEADER, at=AT)
         decision = decide(self.view(), self.rules, self.policy, self.timers, now, fresh)
         before = self.register
         self.timers = decision.timers
         if decision.register is not None and written:
             self.register = decision.register
-            if decision.seats:
-                self.members = {node_id: rank for rank, node_id in enumerate(decision.seats)}
+            if decision.member_ids:
+                self.members = {node_id: rank for rank, node_id in enumerate(decision.member_ids)}
                 self.readable = True
         return told(decision, before)
 
@@ -225,17 +229,17 @@ def told(decision: Decision, before: Register | None) -> str:
     assert after.revision == (before.revision if same_life else 0) + 1
     if after.closed is not None:
         return f"closed, {after.closed.outcome}: {after.closed.reason}"
-    if decision.seats:
+    if decision.member_ids:
         marks = {f" command={after.command}": after.command, " free": after.follows_loss, " once": after.fails_at_loss}
         marked = "".join(mark for mark, applies in marks.items() if applies)
-        return f"round {after.round}: {', '.join(decision.seats)}{marked} | {after.reason}"
+        return f"round {after.round}: {', '.join(decision.member_ids)}{marked} | {after.reason}"
     if before is not None and after.rollcall and not before.rollcall:
         return f"rollcall{again}: {after.reason}"
     if before is not None and before.done and not after.done:
         return f"list of the finished removed: {decision.why}"
     if before is not None and after.done != before.done:
         return f"listed as finished{again}: bits {after.done}"
-    if after.notice is not None and not after.disturbed:
+    if after.notice is not None and not after.must_restart:
         return f"notice of {after.notice.seconds:g} s: {after.reason}"
     counts = "restart " * (after.restart and after.notice is not None) + f"waiting={after.waiting} lost={after.lost}"
     outlook = "" if after.outlook is Outlook.READY else f" {after.outlook.value}"

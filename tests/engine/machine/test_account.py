@@ -32,7 +32,7 @@ from rdzv_engine.history.stored_totals import add_up
 from rdzv_engine.machine.overview import overview
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.runs.past import past_of
 
 _writers = count()

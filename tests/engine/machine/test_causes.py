@@ -12,7 +12,7 @@ from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.report import Evidence, Place, Report, Stall
 from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.wire import read_failure
 
 OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
@@ -84,7 +84,7 @@ def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, hos
     records, rules = members(reports), Rules(min_nodes=1, max_nodes=9, interval=5.0, ttl=15.0)
     register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r", world=len(records))
     ranks = {record.node_id: rank for rank, record in enumerate(records)}
-    view = View(register=register, records=tuple(records), members=ranks, fit=True)
+    view = View(register=register, records=tuple(records), members=ranks, is_informed=True)
     assert cause_of_end(view, Policy(regroup=0.5, last_call=1.0)).host == host
 
 

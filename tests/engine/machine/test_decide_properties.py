@@ -9,17 +9,17 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from rdzv_engine.machine.decide import Decision, Fresh, Timers, decide
+from rdzv_engine.machine.decide import Decision, Timers, WriteStamp, decide
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Closed, Register
 from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from tests.engine.machine.draw import FRESH, IDS, TIMES, all_rules, policies, timers, views
 
 pytestmark = pytest.mark.slow
 
 
-def asked(view: View, rules: Rules, policy: Policy, memory: Timers, now: float, fresh: Fresh = FRESH) -> Decision:
+def asked(view: View, rules: Rules, policy: Policy, memory: Timers, now: float, fresh: WriteStamp = FRESH) -> Decision:
     return decide(view, rules, policy, memory, now, fresh)
 
 
@@ -37,12 +37,12 @@ def is_inside(record: Record, register: Register, members: dict[str, int] | None
 def test_a_round_has_its_number_of_nodes_all_at_the_barrier(scene):
     view, rules, *_ = scene
     decision = asked(*scene)
-    if not decision.seats:
+    if not decision.member_ids:
         return
-    assert rules.min_nodes <= len(decision.seats) <= rules.max_nodes
-    assert len(set(decision.seats)) == len(decision.seats) == decision.register.world
-    seated = [r for r in view.records if r.node_id in decision.seats]
-    assert len(seated) == len(decision.seats)
+    assert rules.min_nodes <= len(decision.member_ids) <= rules.max_nodes
+    assert len(set(decision.member_ids)) == len(decision.member_ids) == decision.register.world
+    seated = [r for r in view.records if r.node_id in decision.member_ids]
+    assert len(seated) == len(decision.member_ids)
     for record in seated:
         assert record.claim is None
         assert not record.done
@@ -52,11 +52,11 @@ def test_a_round_has_its_number_of_nodes_all_at_the_barrier(scene):
 @given(scenes)
 def test_a_new_round_is_above_all_that_anybody_has_seen(scene):
     view, decision = scene[0], asked(*scene)
-    if decision.seats:
+    if decision.member_ids:
         seen = [r.last_round for r in view.records] + [view.register.round if view.register else 0]
         assert decision.register.round == 1 + max(seen)
         assert decision.register.round_id == FRESH.round_id
-        assert (decision.register.bootstrap, decision.register.disturbed, decision.register.finished) == (
+        assert (decision.register.bootstrap, decision.register.must_restart, decision.register.finished) == (
             None,
             False,
             0,
@@ -67,12 +67,12 @@ def test_a_new_round_is_above_all_that_anybody_has_seen(scene):
 def test_no_round_completes_over_the_head_of_a_live_node(scene):
     view, _, policy, memory, now = scene
     decision = asked(*scene)
-    if not decision.seats or view.register is None:
+    if not decision.member_ids or view.register is None:
         return
     still = [r for r in view.records if is_inside(r, view.register, view.members)]
-    finished = [r for r in still if r.done and view.register.disturbed]
+    finished = [r for r in still if r.done and view.register.must_restart]
     if len(still) > len(finished):  # then they have overstayed: told long ago, as this leader saw
-        assert view.register.disturbed
+        assert view.register.must_restart
         assert memory.told_round == view.register.round_id
         assert now - memory.told_since >= policy.leave_timeout
         assert "overstayed" in decision.register.reason
@@ -81,7 +81,7 @@ def test_no_round_completes_over_the_head_of_a_live_node(scene):
 @given(scenes)
 def test_a_member_is_replaced_only_if_its_end_is_known(scene):
     view, decision = scene[0], asked(*scene)
-    if not decision.seats or view.register is None or view.fit or view.members is None:
+    if not decision.member_ids or view.register is None or view.is_informed or view.members is None:
         return
     live = {r.node_id for r in view.records}
     silent = [n for n in view.members if n not in live and n not in view.withdrawn]
@@ -135,7 +135,7 @@ def test_a_leader_comes_to_rest(scene):
         if decision.register is None:
             return
         memory = decision.timers
-        members = {n: rank for rank, n in enumerate(decision.seats)} if decision.seats else view.members
+        members = {n: rank for rank, n in enumerate(decision.member_ids)} if decision.member_ids else view.members
         view = replace(view, register=decision.register, members=members)
     raise AssertionError(f"still writes: {decision}")
 
@@ -161,7 +161,7 @@ def test_last_call_ends_when_it_was_going_to_however_many_come_later(gaps, numbe
             now = wake_at
         decision = asked(View(register=None, records=tuple(live)), rules, policy, memory, now)
         memory, wake_at = decision.timers, decision.wake_at
-        if decision.seats:
+        if decision.member_ids:
             formed = now
         elif wake_at is not None:
             assert wake_at == due
@@ -178,11 +178,11 @@ def test_a_hold_lasts_two_intervals_and_not_longer(looks):
     for gap, unfit in looks:
         now += gap
         begun = now if begun is None else begun
-        view = View(register=None, records=records, fit=not unfit)
+        view = View(register=None, records=records, is_informed=not unfit)
         decision = asked(view, rules, Policy(), memory, now)
         memory = decision.timers
-        assert bool(decision.seats) == (now >= begun + 10.0)
-        if decision.seats:
+        assert bool(decision.member_ids) == (now >= begun + 10.0)
+        if decision.member_ids:
             return
 
 
@@ -196,15 +196,15 @@ def test_the_time_to_leave_runs_from_the_first_sight(times):
         register=register,
         records=(_node("a", rules), replace(_node("b", rules), last_round=1)),
         members={"a": 0, "b": 1},
-        fit=True,
+        is_informed=True,
     )
     policy, memory = Policy(leave_timeout=300.0), Timers()
     for now, _ in pairwise([*times, 0.0]):
         decision = asked(view, rules, policy, memory, now)
         memory = decision.timers
-        assert bool(decision.seats) == (now >= times[0] + 300.0)
-        if decision.seats:
-            assert decision.seats == ("b",)
+        assert bool(decision.member_ids) == (now >= times[0] + 300.0)
+        if decision.member_ids:
+            assert decision.member_ids == ("b",)
 
 
 def _node(node_id: str, rules: Rules) -> Record:

@@ -12,14 +12,14 @@ from hypothesis import given
 
 from rdzv_engine.machine import follow as module
 from rdzv_engine.machine.follow import (
+    Assignment,
     BeginAnew,
     Completed,
     Ended,
-    Me,
+    OwnState,
     PageLookup,
     PageState,
     Republish,
-    Seat,
     follow,
 )
 from rdzv_engine.machine.register import Bootstrap, Closed, Exclusion, Register
@@ -43,19 +43,19 @@ def words(text: str) -> dict[str, str]:
     return {word.partition("=")[0]: word.partition("=")[2] for word in text.split()}
 
 
-def me(text: str) -> Me:
+def me(text: str) -> OwnState:
     said = words(text)
-    seat = None
+    assignment = None
     if "in" in said:
         number, _, round_id = said["in"].partition("/")
-        seat = Seat(life="life", round=int(number), round_id=round_id, rank=0, world=2)
-    return Me(
+        assignment = Assignment(life="life", round=int(number), round_id=round_id, rank=0, world=2)
+    return OwnState(
         node_id="n",
         addr="host-n",
         rules=RULES,
         last_round=int(said.get("left", 0)),
         last_round_id=said.get("last", ""),
-        seat=seat,
+        assignment=assignment,
         joining="joining" in said,
         recorded_end=Closed(by="c", outcome=said["history"], reason="enough", at="one") if "history" in said else None,
     )
@@ -101,7 +101,7 @@ def told(answer: Any) -> str:
     said = [type(answer).__name__]
     for field in msgspec.structs.fields(answer):
         value = getattr(answer, field.name)
-        if isinstance(value, Seat):
+        if isinstance(value, Assignment):
             said.append(f"in={value.round}/{value.round_id} rank={value.rank} of {value.world}")
         elif value is True:
             said.append(field.name)
@@ -139,14 +139,18 @@ def test_a_node_is_done_only_on_a_whole_round():
             assert (stored.closed, stored.lost, stored.rules) == (None, 0, node.rules)
             assert answer.bootstrap is stored.bootstrap is not None
             assert stored.round > node.last_round
-            seat = answer.seat
-            assert (seat.round, seat.round_id, seat.world) == (stored.round, stored.round_id, stored.world)
-            assert seat.rank == looked.rank is not None
+            assignment = answer.assignment
+            assert (assignment.round, assignment.round_id, assignment.world) == (
+                stored.round,
+                stored.round_id,
+                stored.world,
+            )
+            assert assignment.rank == looked.rank is not None
     assert completed
 
 
 @given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())
-def test_closed_is_believed_by_all_who_do_not_know_better(node: Me, stored: Any, known: Any, looked: PageLookup):
+def test_closed_is_believed_by_all_who_do_not_know_better(node: OwnState, stored: Any, known: Any, looked: PageLookup):
     answer = follow(node, stored, known, looked, now=0.0)
     if stored is not None and stored.closed is not None:
         assert isinstance(answer, Ended | Republish | BeginAnew)
@@ -156,5 +160,5 @@ def test_closed_is_believed_by_all_who_do_not_know_better(node: Me, stored: Any,
 
 
 @given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())
-def test_every_answer_says_why(node: Me, stored: Any, known: Any, looked: PageLookup):
+def test_every_answer_says_why(node: OwnState, stored: Any, known: Any, looked: PageLookup):
     assert follow(node, stored, known, looked, now=0.0).why

@@ -85,8 +85,8 @@ def test_a_pause_is_no_hang(positions):
     ],
 )
 def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(positions, hangs):
-    assert (stall_cause(standing(*positions), 1, are_all=False) is not None) == hangs
-    delay = find_delay(standing(*positions), 1, are_all=False)
+    assert (stall_cause(standing(*positions), 1, has_all_reports=False) is not None) == hangs
+    delay = find_delay(standing(*positions), 1, has_all_reports=False)
     assert (
         delay is None
         if hangs
@@ -106,12 +106,15 @@ def with_standstill(records, **changes):
     return [replace(r, report=replace(r.report, standstill=replace(r.report.standstill, **changes))) for r in records]
 
 
-@pytest.mark.parametrize("are_all", [True, False])
-def test_the_limit_ends_a_round_only_when_all_are_overdue_and_a_program_is_left(are_all):
+@pytest.mark.parametrize("has_all_reports", [True, False])
+def test_the_limit_ends_a_round_only_when_all_are_overdue_and_a_program_is_left(has_all_reports):
     first, second = standing(rests(a=7), works(a=7))
-    assert stall_cause([first, *with_standstill([second], overdue=True)], 1, are_all=are_all) is None
-    assert stall_cause(with_standstill([first, second], overdue=True), 1, are_all=are_all).host == ""
-    assert stall_cause(with_standstill(standing({"exited": True}), overdue=True), 1, are_all=are_all) is None
+    assert stall_cause([first, *with_standstill([second], overdue=True)], 1, has_all_reports=has_all_reports) is None
+    assert stall_cause(with_standstill([first, second], overdue=True), 1, has_all_reports=has_all_reports).host == ""
+    assert (
+        stall_cause(with_standstill(standing({"exited": True}), overdue=True), 1, has_all_reports=has_all_reports)
+        is None
+    )
 
 
 def test_a_rank_that_has_exited_is_named_and_its_host_is_not_blamed():

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from rdzv_engine.machine.jobs import Job, Kin, common_origin, compare, job_of, of_one_job
+from rdzv_engine.machine.jobs import Job, Relation, common_origin, compare, job_of, of_one_job
 from rdzv_engine.machine.record import ORIGIN_ATTRIBUTE, Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
 
-SAME, DOUBTFUL, LOOSE, COMMAND, LAUNCH = Kin
+SAME, DOUBTFUL, LOOSE, COMMAND, LAUNCH = Relation
 JOB = Job(port=29500, host="node1", addresses=("10.0.0.1",), scheduler="7", program="train.py", arguments="a")
 ELSEWHERE = {"host": "node3", "addresses": ("10.0.0.3",)}
 LOCAL = {"host": "", "addresses": ("172.16.0.1",), "local": True}
@@ -41,7 +41,7 @@ TYPED = {  # what differs from JOB: what the node is before a first round, and a
 
 
 @pytest.mark.parametrize(("changes", "before", "after"), TYPED.values(), ids=TYPED)
-def test_what_was_typed(changes: dict, before: Kin, after: Kin):
+def test_what_was_typed(changes: dict, before: Relation, after: Relation):
     own = replace(JOB, **changes)
     assert (compare(own, JOB, has_begun=False), compare(own, JOB)) == (before, after)
     assert compare(JOB, own) is after
@@ -60,7 +60,7 @@ def test_what_was_typed(changes: dict, before: Kin, after: Kin):
         pytest.param(replace(JOB, tag="a/m/"), Job(tag="b/n/"), LOOSE, id="another job of 0.1.8"),
     ],
 )
-def test_what_earlier_releases_know(own: Job, job: Job, kin: Kin):
+def test_what_earlier_releases_know(own: Job, job: Job, kin: Relation):
     assert compare(own, job) is kin
 
 
@@ -101,4 +101,4 @@ def test_any_origin_can_be_compared(origin: str):
     record = Record(
         node_id="a", seq=1, addr="a", pid=1, local_id=0, min_nodes=1, max_nodes=1, attrs={ORIGIN_ATTRIBUTE: origin}
     )
-    assert compare(job_of(record), JOB) in Kin
+    assert compare(job_of(record), JOB) in Relation

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_engine.machine.missing_nodes import attendance
+from rdzv_engine.machine.missing_nodes import describe_missing_nodes
 from rdzv_engine.machine.record import Claim, Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 
 RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
 
@@ -68,16 +68,16 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
     ids=["nobody", "alone", "one stays, one has gone", "enough", "other rules", "adrift"],
 )
 def test_it_says_who_came_who_stays_and_who_has_gone(seen: View, expected: str):
-    assert attendance(seen, RULES) == expected
+    assert describe_missing_nodes(seen, RULES) == expected
 
 
 def test_who_gave_up_a_moment_before_is_counted_so_that_all_nodes_tell_the_same():
-    said = attendance(View(register=None, records=(record("a"),), withdrawn=frozenset({"b"})), RULES)
+    said = describe_missing_nodes(View(register=None, records=(record("a"),), withdrawn=frozenset({"b"})), RULES)
     assert said.startswith("waiting: 1 of at least 2 nodes (a (host-a, pid 7)); left a moment ago: 1. ")
 
 
 def test_of_many_nodes_the_first_eight_are_named():
-    said = attendance(view(*(record(f"n{i:02}") for i in range(12))), RULES)
+    said = describe_missing_nodes(view(*(record(f"n{i:02}") for i in range(12))), RULES)
     assert "12 of at least 2 nodes (n00 (" in said
     assert "n07 (host-n07, pid 7) and 4 more)" in said
     assert "n08" not in said
@@ -86,5 +86,5 @@ def test_of_many_nodes_the_first_eight_are_named():
 def test_members_that_nobody_can_name_are_counted():
     register = Register(life="life", revision=1, write_id="w", rules=RULES, round=3, round_id="r3", world=3)
     here = record("a", claim=Claim(round=3, round_id="r3"))
-    said = attendance(View(register=register, records=(here,)), RULES)
+    said = describe_missing_nodes(View(register=register, records=(here,)), RULES)
     assert "still in round 3: 1 (a (host-a, pid 7)); gone from round 3: 2. A new round" in said

@@ -55,7 +55,7 @@ def test_a_page_is_about_as_long_as_it_should_be():
 @pytest.mark.parametrize(("waiting", "lost", "told"), [(0, 0, False), (1, 0, True), (0, 1, True), (2, 3, True)])
 def test_a_round_is_disturbed_once_its_members_were_told_to_re_form(waiting: int, lost: int, told: bool):
     register = Register(life="l", revision=1, write_id="w", rules=RULES, waiting=waiting, lost=lost)
-    assert register.disturbed is told
+    assert register.must_restart is told
 
 
 @pytest.mark.parametrize(

@@ -186,11 +186,13 @@ class Puppet:
                     self.watches = order.on
                 case Place():
                     self._answer = Placed()
-                case Host(seat) if self.hosts:
+                case Host(assignment) if self.hosts:
                     self.hosted.append(order)
-                    self.session.inbox.append(Hosted(seat.round_id, Bootstrap(addr="h", port=seat.round)))
-                case Connect(seat) if self.connects:
-                    self.session.inbox.append(Connected(seat.round_id, f"store of {seat.round_id}", self.connect_error))
+                    self.session.inbox.append(Hosted(assignment.round_id, Bootstrap(addr="h", port=assignment.round)))
+                case Connect(assignment) if self.connects:
+                    self.session.inbox.append(
+                        Connected(assignment.round_id, f"store of {assignment.round_id}", self.connect_error)
+                    )
 
     def describe(self, **fields: Any) -> None:
         """Change what its record says."""

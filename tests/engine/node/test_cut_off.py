@@ -11,7 +11,8 @@ import pytest
 
 from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError
 from rdzv_core.events import RegisterRepublished
-from rdzv_engine.machine.record import MINOR, Record, able_to_lead
+from rdzv_engine.machine.abilities import MINOR
+from rdzv_engine.machine.record import Record, able_to_lead
 from rdzv_engine.machine.register import rewritten
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.node.contact import Contact
@@ -33,7 +34,7 @@ def members(hall: Hall, *names: str) -> list[Puppet]:
     nodes = [hall.node(name, 1, len(names)) for name in names]
     joins = [node.join() for node in nodes]
     hall.advance(2.0)
-    assert all(join.result(0).seat.world == len(names) for join in joins)
+    assert all(join.result(0).assignment.world == len(names) for join in joins)
     return nodes
 
 

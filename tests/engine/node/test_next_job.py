@@ -55,7 +55,7 @@ def end(hall: Hall, nodes: list[Puppet], how: str) -> None:
 
 
 def rounds(nodes: list[Puppet]) -> set[int]:
-    return {node.joined.result(0).seat.round for node in nodes}
+    return {node.joined.result(0).assignment.round for node in nodes}
 
 
 NEXT = {  # the commands of the first job, of the next one, its size and options, and its first round

@@ -53,7 +53,7 @@ def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(hall: Hall, seco
     rank_0.before = wait
     joined = rank_0.join(timeout=600)
     run_until(hall, rank_0, lambda: hall._push() or joined.done())
-    assert joined.result(0).seat.rank == 0
+    assert joined.result(0).assignment.rank == 0
     assert ("page,set_state" in ",".join(call.name for call in rank_0.calls)) == goes_first
     assert max(later - earlier for earlier, later in pairwise([*renewed, published[0]])) < 15 - seconds / 2
 

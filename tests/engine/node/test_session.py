@@ -66,7 +66,7 @@ def in_a_round(hall: Hall, *names: str, low: int = 1, **settings: Any) -> list[P
     nodes = [hall.node(name, low, len(names), **settings) for name in names]
     joins = [node.join() for node in nodes]
     hall.advance(2.0)
-    assert [promise.result(0).seat.rank for promise in joins] == list(range(len(names)))
+    assert [promise.result(0).assignment.rank for promise in joins] == list(range(len(names)))
     for node in nodes:
         node.count()
     return nodes
@@ -101,7 +101,7 @@ def test_a_later_round_costs_no_more_than_six_commands(hall: Hall):
     nodes = in_a_round(hall, *(f"n{i:02}" for i in range(20)))
     joins = [node.join() for node in nodes]
     hall.settle()
-    assert all(promise.result(0).seat.round == 2 for promise in joins)
+    assert all(promise.result(0).assignment.round == 2 for promise in joins)
     counts = [node.count() for node in nodes]
     for count in counts[1:]:
         assert count["announce"] == 1
@@ -277,7 +277,7 @@ def test_an_interrupted_user_leaves_no_ghost_at_the_barrier(hall: Hall):
     assert not hall.back_door.roster().records
     others = [hall.node(name, 2, 2).join() for name in ("b", "c")]
     hall.advance(2.0)
-    assert [promise.result(0).seat.world for promise in others] == [2, 2]
+    assert [promise.result(0).assignment.world for promise in others] == [2, 2]
     again = node.join()
     hall.settle()
     assert not again.done(), "it may wait once more, as anybody"
@@ -427,7 +427,7 @@ def test_a_join_that_times_out_looks_once_more_and_goes_on_if_it_was_seated(hall
     hall.advance(0.2)
     b.deaf = False
     assert "withdraw" not in b.count(), "the others were not told that it leaves"
-    assert promise.result(0).seat.world == joined.result(0).seat.world == 2
+    assert promise.result(0).assignment.world == joined.result(0).assignment.world == 2
     assert hall.register.lost == 0
 
 
@@ -497,7 +497,7 @@ def test_a_rank_0_that_never_publishes_is_given_up(hall: Hall):
     reasons = [event.reason for node in nodes for event in node.events if isinstance(event, RoundGivenUp)]
     assert any("rank 0 of round 1 did not publish its TCPStore within" in reason for reason in reasons), reasons
     hall.advance(2.0)
-    assert [promise.result(0).seat.round for promise in joins] == [2, 2]
+    assert [promise.result(0).assignment.round for promise in joins] == [2, 2]
 
 
 def test_the_end_of_a_run_is_told_once_however_often_it_is_looked_at(hall: Hall):
@@ -605,14 +605,14 @@ def test_a_page_that_does_not_come_costs_a_round_and_no_more(hall: Hall):
     assert 10 <= b.count()["page"] <= 16, "it looks again and again, and not all the time"
     assert not waiting.done()
     hall.advance(0.2)
-    assert joined.result(0).seat.round == 1
+    assert joined.result(0).assignment.round == 1
     (given_up,) = [e for e in b.events if isinstance(e, RoundGivenUp)]
     assert "page of round 1 was missing for 3.0 s" in given_up.reason
     assert a.session.follower.waiting == 1
     b.before = lambda call: None
     again = a.join()
     hall.advance(1.0)
-    assert waiting.result(0).seat.round == again.result(0).seat.round == 2
+    assert waiting.result(0).assignment.round == again.result(0).assignment.round == 2
 
 
 def test_a_tombstone_from_the_future_is_waited_out_without_a_storm(hall: Hall):
@@ -634,7 +634,7 @@ def test_records_that_cannot_be_read_or_are_not_what_they_say_are_passed_over(ha
     hall.settle()
     hall.back_door.keep_alive("x", 1, 60.0, lead=False)  # whoever announced first holds the lease
     hall.advance(3.0)
-    assert {promise.result(0).seat.world for promise in joins} == {2}
+    assert {promise.result(0).assignment.world for promise in joins} == {2}
     told = {event.ignored: event.reason for event in (*a.events, *b.events) if isinstance(event, RecordIgnored)}
     assert "cannot be read" in told["x"]
     assert told["y"] == "It says that it is node 'z'."
@@ -645,7 +645,7 @@ def test_a_node_that_says_it_was_in_an_impossible_round_is_ignored(hall: Hall, l
     forged = Record(node_id="x", seq=1, addr="h", pid=1, local_id=0, min_nodes=2, max_nodes=4, **lie)
     hall.back_door.announce("x", 1, encode_record(forged), 900.0, lead=False)
     nodes = in_a_round(hall, "a", "b", low=2)
-    assert [node.session.follower.stage.seat.round for node in nodes] == [1, 1]
+    assert [node.session.follower.stage.assignment.round for node in nodes] == [1, 1]
     told = [event.reason for node in nodes for event in node.events if isinstance(event, RecordIgnored)]
     assert told == ["It says that it was in round 9007199254740991; the run is in round 0."]
 
@@ -701,7 +701,7 @@ def test_a_decision_that_took_too_long_is_made_anew(hall: Hall):
     ]
     hall.node("c", 2, 4).join()
     hall.advance(1.1)
-    assert joined.result(0).seat.world == 2
+    assert joined.result(0).assignment.world == 2
 
 
 def slow_down(hall: Hall, node: Puppet, seconds: float, only: str = "") -> None:
@@ -728,7 +728,7 @@ def test_a_slow_store_makes_a_round_late_and_no_work_is_done_twice(hall: Hall, s
     slow_down(hall, a, seconds, only)
     joined = a.join(timeout=600)
     run_until(hall, a, joined.done)
-    assert joined.result(0).seat.round == 1
+    assert joined.result(0).assignment.round == 1
     calls = a.count()
     says_it_lags = seconds > 1.25 and not only  # in place of a keep-alive
     assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (1 + says_it_lags, 1, 1)
@@ -796,7 +796,7 @@ def test_a_late_decision_gets_new_pages_if_its_members_have_changed(hall: Hall):
     a.before = replace_b
     hall.advance(4.0)
     assert len({call.args[0] for call in a.calls if call.name == "publish"}) == 2
-    assert joined[0].result(0).seat.round == joined[2].result(0).seat.round == 1
+    assert joined[0].result(0).assignment.round == joined[2].result(0).assignment.round == 1
 
 
 def test_a_leader_that_stood_still_while_it_read_the_roster_reads_it_again(hall: Hall):
@@ -878,7 +878,7 @@ def test_a_leader_whom_the_others_contradict_steps_aside_and_learns_why(hall: Ha
     nodes = [hall.node(name, 2, 2) for name in "ab"]
     joins = [node.join() for node in nodes]
     hall.advance(6.0)
-    assert {promise.result(0).seat.world for promise in joins} == {2}
+    assert {promise.result(0).assignment.world for promise in joins} == {2}
     with pytest.raises(RendezvousStateError, match=r"nodes 2:2.*nodes 3:3"):
         refused.result(0)
     assert any("does not lead for 15 s: most nodes use other settings" in line for line in odd.session.reporter.story)
@@ -914,7 +914,7 @@ def test_survivors_of_a_dead_member_are_told_and_go_on(hall: Hall, dead: int):
     assert [node.session.follower.waiting for node in nodes] == [1, 1]
     joins = [node.join() for node in nodes]
     hall.advance(2.0)
-    assert [promise.result(0).seat.world for promise in joins] == [2, 2]
+    assert [promise.result(0).assignment.world for promise in joins] == [2, 2]
 
 
 @pytest.mark.parametrize(("dead", "reporter"), [(0, 1), (2, 0)], ids=["the leader", "a follower"])
@@ -954,7 +954,7 @@ def test_finished_is_said_once_and_a_new_join_takes_it_back(hall: Hall):
     promise = a.join()
     b.join()
     hall.advance(2.0)
-    assert promise.result(0).seat.round == 2
+    assert promise.result(0).assignment.round == 2
     assert not decode_record(hall.back_door.roster().records[0].record).done
 
 
@@ -977,7 +977,7 @@ def one_closes_and_another_starts_the_job_again(hall: Hall, outcome: str) -> tup
     newcomer = hall.node("c", 1, 2, **SLOW_LEAVERS)
     joining = newcomer.join()
     hall.advance(60.0)
-    assert joining.result(0).seat.world == 1
+    assert joining.result(0).assignment.world == 1
     stays.cut = False
     hall.advance(6.0)
     return stays, newcomer
@@ -1000,7 +1000,7 @@ def test_a_member_that_still_finishes_a_job_that_succeeded_is_left_alone(hall: H
     newcomer.leave()
     next_one = hall.node("d", 1, 2, **SLOW_LEAVERS).join()
     hall.advance(60.0)
-    assert next_one.result(0).seat.world == 1, "the next leader does not take it for a newcomer"
+    assert next_one.result(0).assignment.world == 1, "the next leader does not take it for a newcomer"
 
 
 def test_a_member_that_the_others_went_on_without_is_told_to_stop_also_after_they_have_succeeded(hall: Hall):
@@ -1104,7 +1104,7 @@ def test_a_round_uses_tls_if_all_its_members_can(hall: Hall, offers: tuple[bool,
         node.describe(tls=offer)
     joins = [node.join() for node in nodes]
     hall.settle()
-    assert [promise.result(0).seat.tls for promise in joins] == [all(offers)] * 2
+    assert [promise.result(0).assignment.tls for promise in joins] == [all(offers)] * 2
 
 
 @pytest.mark.parametrize("text", ['"' * 5000, "\\" * 5000, "\U0001f525" * 5000, "\udcff\n\0"])
@@ -1113,7 +1113,7 @@ def test_no_text_of_a_failure_keeps_a_node_out(hall: Hall, text: str):
     node.tell(WorkersEnded(-1, read_failure(text)))
     again = node.join()
     hall.advance(1.0)
-    assert again.result(0).seat.round == 2
+    assert again.result(0).assignment.round == 2
     assert decode_record(hall.back_door.roster().records[0].record).report.failure
 
 

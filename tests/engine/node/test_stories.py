@@ -149,17 +149,17 @@ class Play:
         node.over = True
 
     def stall(self, node: Puppet, **facts: Any) -> None:
-        node.tell(WorkersStalled(Stall(rank=node.session.follower.stage.seat.rank, **facts)))
+        node.tell(WorkersStalled(Stall(rank=node.session.follower.stage.assignment.rank, **facts)))
 
     def be_silent(self, node: Puppet) -> None:
         node.tell(WorkersStalled(None, silent=True))
 
     def show_stack(self, node: Puppet, where: str) -> None:
-        place = Place(rank=node.session.follower.stage.seat.rank, where=where, waits=where == "all_reduce")
+        place = Place(rank=node.session.follower.stage.assignment.rank, where=where, waits=where == "all_reduce")
         self.stall(node, step=0, seconds=0, places=(place,))
 
     def stand(self, node: Puppet, where: str, begun: int, seconds: float = 60, overdue: int = 0, **facts: Any) -> None:
-        rank, waits = node.session.follower.stage.seat.rank, where == "backward"
+        rank, waits = node.session.follower.stage.assignment.rank, where == "backward"
         flags = {name: bool(flag) for name, flag in facts.items()}
         sign = "process 7 (python) writes" if flags.get("works") else ""
         position = Position(rank=rank, where=where, waits=waits, begun={"0g": begun}, sign=sign, **flags)

@@ -15,7 +15,7 @@ from rdzv_testing.suite import Waiting, eventually
 from rdzv_core.api import Observers, RendezvousInfo, RendezvousTimeout
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import Event
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Bootstrap, Register
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
@@ -44,23 +44,23 @@ class Stores:
     """Stands in for rank 0's TCPStore, and keeps account."""
 
     def __init__(self) -> None:
-        self.hosted: list[Seat] = []
-        self.connected: list[tuple[Seat, Bootstrap]] = []
+        self.hosted: list[Assignment] = []
+        self.connected: list[tuple[Assignment, Bootstrap]] = []
         self.closed = 0
         self.refuses_to_host: Exception | None = None
         self.refuses_to_connect: list[Exception] = []
 
-    def host(self, seat: Seat) -> Bootstrap:
-        self.hosted.append(seat)
+    def host(self, assignment: Assignment) -> Bootstrap:
+        self.hosted.append(assignment)
         if self.refuses_to_host is not None:
             raise self.refuses_to_host
         return Bootstrap(addr="127.0.0.1", port=next(ports))
 
-    def connect(self, seat: Seat, address: Bootstrap) -> Any:
-        self.connected.append((seat, address))
+    def connect(self, assignment: Assignment, address: Bootstrap) -> Any:
+        self.connected.append((assignment, address))
         if self.refuses_to_connect:
             raise self.refuses_to_connect.pop()
-        return (seat.round, seat.round_id, address.port)
+        return (assignment.round, assignment.round_id, address.port)
 
     def close(self) -> None:
         self.closed += 1

@@ -22,7 +22,7 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import RoundGivenUp
 from rdzv_core.kit import tcp_store
 from rdzv_core.kit.tcp_store import listen_at, listen_everywhere, serve_tcp_store
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
@@ -32,8 +32,8 @@ from tests.engine.runtime.party import PATIENT, RUN, SOON, Guest, Party
 HERE = "127.0.0.1"
 
 
-def seat(number: int, rank: int = 0, round_id: str = "") -> Seat:
-    return Seat(life="life", round=number, round_id=round_id or f"id-{number}", rank=rank, world=2)
+def assignment(number: int, rank: int = 0, round_id: str = "") -> Assignment:
+    return Assignment(life="life", round=number, round_id=round_id or f"id-{number}", rank=rank, world=2)
 
 
 def tcp(run_id: str = RUN, local_addr: str = HERE, store: Any = None, ports: range | None = None) -> TCPBootstrap:
@@ -57,8 +57,8 @@ def accepts(port: int) -> bool:
 
 @pytest.mark.needs_torch
 def test_members_of_a_round_share_what_they_write(rank0: TCPBootstrap):
-    address = rank0.host(seat(1))
-    mine, theirs = rank0.connect(seat(1), address), tcp().connect(seat(1, rank=1), address)
+    address = rank0.host(assignment(1))
+    mine, theirs = rank0.connect(assignment(1), address), tcp().connect(assignment(1, rank=1), address)
     theirs.set("key", "value")
     assert mine.get("key") == b"value"
     assert mine.timeout == timedelta(seconds=SOON)
@@ -66,7 +66,7 @@ def test_members_of_a_round_share_what_they_write(rank0: TCPBootstrap):
 
 @pytest.mark.needs_torch
 def test_the_store_of_one_node_answers_at_localhost_too_and_nowhere_else():
-    stores, alone = tcp(local_addr="127.0.0.2"), Seat(life="life", round=1, round_id="id", rank=0, world=1)
+    stores, alone = tcp(local_addr="127.0.0.2"), Assignment(life="life", round=1, round_id="id", rank=0, world=1)
     address = stores.host(alone)
     stores.connect(alone, address).set("key", value := "x" * 1_000_000)
     assert tcp().connect(alone, Bootstrap(addr="localhost", port=address.port)).get("key") == value.encode()
@@ -102,8 +102,8 @@ def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more
             raise ConnectionResetError("Connection reset by peer")
 
     class DiesInRound1(TCPBootstrap):
-        def connect(self, seat: Seat, address: Bootstrap) -> Any:
-            return Dead() if seat.round == 1 else super().connect(seat, address)
+        def connect(self, assignment: Assignment, address: Bootstrap) -> Any:
+            return Dead() if assignment.round == 1 else super().connect(assignment, address)
 
     guests = [party.guest(2, 2, HERE, stores=DiesInRound1(run_id=RUN, local_addr=HERE, timeout=SOON)) for _ in range(2)]
     rounds: dict[Guest, int] = {}
@@ -115,7 +115,7 @@ def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more
         """Join again when it is told to, as a launcher does: one may be seated anew before the other has given up."""
         while True:
             info = guest.handler.next_rendezvous()
-            rounds[guest] = guest.handler._session.follower.stage.seat.round
+            rounds[guest] = guest.handler._session.follower.stage.assignment.round
             party.until("both are in a round", lambda: met() or guest.handler.num_nodes_waiting() > 0)
             if met():
                 return info
@@ -131,8 +131,8 @@ def test_each_round_has_a_new_server_also_when_rank_0_stays(rank0: TCPBootstrap)
     """torch's c10d keeps it: restarted workers then meet the keys of those before them, and hang."""
     ports = []
     for number in (1, 2):
-        address = rank0.host(seat(number))
-        store = rank0.connect(seat(number), address)
+        address = rank0.host(assignment(number))
+        store = rank0.connect(assignment(number), address)
         assert not store.check(["key"])
         store.set("key", "old")
         ports.append(address.port)
@@ -143,14 +143,14 @@ def test_each_round_has_a_new_server_also_when_rank_0_stays(rank0: TCPBootstrap)
 @pytest.mark.needs_torch
 def test_a_late_connection_of_a_round_that_was_given_up_takes_no_newer_store_away(rank0: TCPBootstrap):
     other = tcp()
-    slow = other.host(seat(1))
-    ours = rank0.host(seat(2))
-    rank0.connect(seat(1, rank=1), slow)
+    slow = other.host(assignment(1))
+    ours = rank0.host(assignment(2))
+    rank0.connect(assignment(1, rank=1), slow)
     gc.collect()
     assert accepts(ours.port)
-    rank0.connect(seat(2), ours)
-    rank0.connect(seat(1, rank=1), slow)
-    later = rank0.host(seat(3))
+    rank0.connect(assignment(2), ours)
+    rank0.connect(assignment(1, rank=1), slow)
+    later = rank0.host(assignment(3))
     gc.collect()
     assert accepts(ours.port), "that of the round before may still be in use"
     assert accepts(later.port)
@@ -162,16 +162,16 @@ def test_the_same_store_is_another_one_for_each_run_and_round():
     from torch.distributed import HashStore
 
     shared = HashStore()
-    first = tcp(store=shared).connect(seat(1), Bootstrap(addr=HERE, port=1))
+    first = tcp(store=shared).connect(assignment(1), Bootstrap(addr=HERE, port=1))
     first.set("key", "value")
-    again = Seat(life="life", round=1, round_id="another", rank=0, world=2)
+    again = Assignment(life="life", round=1, round_id="another", rank=0, world=2)
     for stores, place in (
-        (tcp(store=shared), seat(2)),
-        (tcp("job-8", store=shared), seat(1)),
+        (tcp(store=shared), assignment(2)),
+        (tcp("job-8", store=shared), assignment(1)),
         (tcp(store=shared), again),
     ):
         assert not stores.connect(place, Bootstrap(addr=HERE, port=1)).check(["key"])
-    assert tcp(store=shared).connect(seat(1, rank=1), Bootstrap(addr=HERE, port=1)).check(["key"])
+    assert tcp(store=shared).connect(assignment(1, rank=1), Bootstrap(addr=HERE, port=1)).check(["key"])
 
 
 @pytest.mark.needs_torch
@@ -284,11 +284,11 @@ def test_stores_open_at_the_ports_that_were_allowed(free_ports: range):
     stores = tcp(ports=free_ports[:2])
     found = []
     for number in (1, 2, 3, 4):
-        given_up = stores.host(seat(number, round_id=f"given-up-{number}"))
+        given_up = stores.host(assignment(number, round_id=f"given-up-{number}"))
         assert given_up.port in free_ports
-        address = stores.host(seat(number))
+        address = stores.host(assignment(number))
         found.append(address.port)
-        mine, theirs = stores.connect(seat(number), address), tcp().connect(seat(number, rank=1), address)
+        mine, theirs = stores.connect(assignment(number), address), tcp().connect(assignment(number, rank=1), address)
         theirs.set("key", "value")
         assert mine.get("key") == b"value"
         del mine, theirs
@@ -350,7 +350,7 @@ def test_use_agent_store_follows_torchs_switch(party: Party, monkeypatch: pytest
 def test_without_torch_the_sentence_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(__import__("sys").modules, "torch.distributed", None)
     with pytest.raises(RendezvousConnectionError, match=r'pip install "rdzv-core\[torch\]"') as told:
-        tcp().host(seat(1))
+        tcp().host(assignment(1))
     assert told.value.permanent
 
 

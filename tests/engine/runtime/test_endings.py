@@ -273,7 +273,7 @@ def test_the_success_of_one_member_neither_closes_the_run_nor_restarts_it(party:
     first, last = guests = [party.guest(2, 2) for _ in range(2)]
     party.meet(*guests)
     assert first.handler.end("success", "its part is done")
-    assert (party.register.closed, party.register.disturbed) == (None, False)
+    assert (party.register.closed, party.register.must_restart) == (None, False)
     assert last.handler.end("success", "its part is done")
     assert (party.register.closed.outcome, party.register.round) == ("success", 1)
 
@@ -287,8 +287,8 @@ def test_a_member_that_leaves_right_after_its_report_is_not_lost(party: Party, m
     tenure = last.handler._session.lease.tenure
     party.until("the leader has the report", lambda: tenure.decision.timers.unlisted_since)
     first.handler.leave("SIGTERM", SOON)
-    party.until("the leader has decided", lambda: party.register.done or party.register.disturbed)
-    assert not party.register.disturbed
+    party.until("the leader has decided", lambda: party.register.done or party.register.must_restart)
+    assert not party.register.must_restart
     assert last.handler.end("success", "its part is done")
     assert party.register.closed.outcome == "success"
 

@@ -16,10 +16,10 @@ NODES = 4
 class NoStores:
     """Stands in for rank 0's TCPStore, which is not what this is about."""
 
-    def host(self, seat: Any) -> Bootstrap:
+    def host(self, assignment: Any) -> Bootstrap:
         return Bootstrap(addr="127.0.0.1", port=1)
 
-    def connect(self, seat: Any, address: Bootstrap) -> object:
+    def connect(self, assignment: Any, address: Bootstrap) -> object:
         return (address.addr, address.port)
 
     def close(self) -> None:

@@ -14,7 +14,7 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import eventually
 
 from rdzv_core.kit.tcp_store import listen_everywhere
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.node.orders import Plea
 from rdzv_engine.runtime.peers import GOODBYE, Peers
@@ -41,8 +41,8 @@ class Launcher:
         )
 
     def joins(self, port: int, rank: int = 1, round: int = 1) -> None:
-        seat = Seat(life="l", round=round, round_id=f"r{round}", rank=rank, world=9)
-        self.peers.connect(seat, Bootstrap(addr="127.0.0.1", port=1, peer_port=port))
+        assignment = Assignment(life="l", round=round, round_id=f"r{round}", rank=rank, world=9)
+        self.peers.connect(assignment, Bootstrap(addr="127.0.0.1", port=1, peer_port=port))
 
     def meets(self, *names: str) -> None:
         eventually(f"{self.name} is connected to {names}", lambda: {*self.peers._connected} == {*names})

@@ -16,7 +16,7 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit import interfaces
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.runtime import bootstrap, reach
-from tests.engine.runtime.test_bootstrap import HERE, seat, tcp
+from tests.engine.runtime.test_bootstrap import HERE, assignment, tcp
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 
@@ -27,7 +27,7 @@ def test_the_error_names_both_nodes_the_cause_and_the_remedy():
         closed.bind((HERE, 0))
         port = closed.getsockname()[1]
         with pytest.raises(RendezvousConnectionError) as told:
-            tcp(local_addr="127.0.0.2").connect(seat(1, rank=1), Bootstrap(addr=HERE, port=port))
+            tcp(local_addr="127.0.0.2").connect(assignment(1, rank=1), Bootstrap(addr=HERE, port=port))
     text = told.value.message
     assert text.startswith(f"127.0.0.2 cannot reach rank 0 at 127.0.0.1:{port}: Connection refused")
     assert "bootstrap_ports" in text
@@ -81,7 +81,7 @@ def test_the_other_ip_version_is_taken_from_the_same_interface(monkeypatch):
 def test_rank_0_keeps_its_other_address_until_that_fails_too(monkeypatch):
     monkeypatch.setattr(bootstrap, "address_of_other_version", lambda _: "127.0.0.2")
     stores, mixed, fine = tcp(), frozenset({4, 6}), frozenset()
-    published = [stores.host(seat(n), versions).addr for n, versions in enumerate((fine, mixed, fine, mixed))]
+    published = [stores.host(assignment(n), versions).addr for n, versions in enumerate((fine, mixed, fine, mixed))]
     stores.close()
     assert published == [HERE, "127.0.0.2", "127.0.0.2", HERE]
 
@@ -97,5 +97,5 @@ def test_a_node_raises_its_soft_limit_on_open_files():
 def test_a_rank_0_without_a_file_for_each_member_ends(monkeypatch):
     monkeypatch.setattr(bootstrap, "raise_file_limit", lambda: 1024)
     with pytest.raises(RendezvousConnectionError, match=r"limited to 1024 open files.* 2000 nodes.*ulimit") as told:
-        tcp().host(replace(seat(1), world=2000))
+        tcp().host(replace(assignment(1), world=2000))
     assert told.value.permanent

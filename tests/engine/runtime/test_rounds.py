@@ -66,7 +66,7 @@ def test_each_round_has_a_store_of_its_own(party: Party):
     assert [store[0] for store in stores] == [1, 2, 3]
     assert len({store[1] for store in stores}) == 3
     assert len({store[2] for store in stores}) == 3
-    assert [seat.round for seat in guests[0].stores.hosted] == [1, 2, 3]
+    assert [assignment.round for assignment in guests[0].stores.hosted] == [1, 2, 3]
 
 
 def test_a_member_that_comes_back_is_waited_for(party: Party):

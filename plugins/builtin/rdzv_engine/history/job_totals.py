@@ -26,7 +26,7 @@ from rdzv_core.events import (
 )
 from rdzv_core.text import read_time
 from rdzv_engine.history.entries import JobStopped
-from rdzv_engine.machine.register import first_command_of
+from rdzv_engine.machine.round_ids import facts_of
 
 Cause: TypeAlias = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
 """Why time was lost. ``waiting`` ends no round: it is the part of a restart in which too few nodes were there."""
@@ -210,7 +210,11 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     def after(self, event: Event) -> JobTotals:
         """Take in an event. Return these books, or new ones if another job begins under the run id."""
         if isinstance(event, RoundDecided | RoundCompleted) and event.round == 1 and event.round_id != self.first_id:
-            if self.outcome or not self.first_id or first_command_of(self.first_id) != first_command_of(event.round_id):
+            if (
+                self.outcome
+                or not self.first_id
+                or facts_of(self.first_id).first_command != facts_of(event.round_id).first_command
+            ):
                 return JobTotals(first_id=event.round_id, began=event.at).after(event)
             self.first_id, self.earlier_rounds = event.round_id, self.rounds
         if isinstance(event, RoundDecided):

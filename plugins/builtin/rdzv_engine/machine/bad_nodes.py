@@ -15,7 +15,7 @@ from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Drain, Failure, Ledger, Register, Restart, Unfit
 from rdzv_engine.machine.report import shortened
 from rdzv_engine.machine.rules import Policy
-from rdzv_engine.machine.standing import Standing, View
+from rdzv_engine.machine.view import NodeGroups, View
 
 USEFUL_ROUND = 60.0
 """Seconds that a round must move to count as progress, if the workers do not say their steps."""
@@ -89,24 +89,24 @@ def allowed_restarts(view: View) -> int:
     return max((record.report.allowed for record in view.reporting), default=0)
 
 
-def count_unfit(view: View, standing: Standing) -> Unfit | None:
+def classify_unfit(view: View, groups: NodeGroups) -> Unfit | None:
     """How many members fail their checks before the next round; None if none does."""
     register = view.register
     if register is None:
         return None
-    unfit = {r.node_id for r in view.reporting if r.report.unfit} - {r.node_id for r in standing.returned}
+    unfit = {r.node_id for r in view.reporting if r.report.unfit} - {r.node_id for r in groups.back_at_barrier}
     if not unfit:
         return None
     most = _most_members(view)
     if len(unfit) >= most:
         return Unfit.MOST
-    possible = unfit.union(record.node_id for record in standing.inside if register.disturbed)
+    possible = unfit.union(record.node_id for record in groups.in_round if register.must_restart)
     return Unfit.OPEN if len(possible) >= most else Unfit.FEW
 
 
 def _most_members(view: View) -> int:
     """How many members are most. One alone never is."""
-    return max(2, sum(not record.is_retired for record in view.live_members) // 2 + 1)
+    return max(2, sum(not record.is_done_for_good for record in view.live_members) // 2 + 1)
 
 
 def drain_for(cause: Cause, node: Record, view: View) -> Drain:

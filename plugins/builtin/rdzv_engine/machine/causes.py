@@ -79,10 +79,10 @@ def _first_to_fail(suspects: Sequence[Record]) -> Cause:
     return Cause(reason=f"the workers on {first.addr} failed first: {first.report.failure}; {advice}")
 
 
-def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True) -> Cause | None:
+def stall_cause(members: Sequence[Record], number: int, *, has_all_reports: bool = True) -> Cause | None:
     """Say where the workers are, if the round hangs, or if some members have stalled and the others are silent.
 
-    ``members`` are the live ones. Without ``are_all``, another member lives that cannot report.
+    ``members`` are the live ones. Without ``has_all_reports``, another member lives that cannot report.
     """
     working = [record for record in members if not record.has_finished(number)]
     stalls = [(record, stall) for record in working if (stall := record.report_on(number).stall)]
@@ -91,7 +91,7 @@ def stall_cause(members: Sequence[Record], number: int, *, are_all: bool = True)
         and all(report.stall or report.silent for report in (record.report_on(number) for record in working))
         and not any(record.report_on(number).just_ended for record in members if record.has_finished(number))
     )
-    counts = read_counts(members, number, are_all=are_all)
+    counts = read_counts(members, number, has_all_reports=has_all_reports)
     if counts.is_hang or counts.is_overdue or (has_stalled and counts.is_complete):
         return _cause_by_counts(counts, members)
     return _cause_by_stacks(stalls, working) if has_stalled else None

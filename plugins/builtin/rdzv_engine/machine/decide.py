@@ -16,20 +16,23 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rdzv_core.text import some
+from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.bad_nodes import futility
 from rdzv_engine.machine.causes import failure_cause
 from rdzv_engine.machine.jobs import common_origin, may_join, nodes_of_job, of_one_job
 from rdzv_engine.machine.outcome import End, describe_loss, end_of_job, losses_to_tell, outlook_of
 from rdzv_engine.machine.placement import choose, place
 from rdzv_engine.machine.reach import retry_pause, unreachable
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, ONCE_ATTRIBUTE, Record, common_minor, most_common_nnodes
+from rdzv_engine.machine.record import (
+    COMMAND_ATTRIBUTE,
+    ONCE_ATTRIBUTE,
+    Record,
+    all_have_ability,
+    common_minor,
+    most_common_nnodes,
+)
 from rdzv_engine.machine.register import (
-    AFTER_LOSS,
     LISTED_RANKS,
-    MIXED_COMMANDS,
-    ONLY_ONCE,
-    WITH_COMMAND,
-    WITH_TLS,
     Closed,
     Outlook,
     Register,
@@ -38,17 +41,18 @@ from rdzv_engine.machine.register import (
     closing,
     rewritten,
 )
+from rdzv_engine.machine.round_ids import RoundFacts, make_round_id
 from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.standing import Standing, View, next_life, stand
 from rdzv_engine.machine.verdicts import (
     has_time_to_save,
     intervention,
     judge_unfit,
     pause_before,
     planned_notice,
-    reprieve,
+    restart_without_bad_host,
     settle_round,
 )
+from rdzv_engine.machine.view import NodeGroups, View, group_nodes, next_life
 
 HOLD_INTERVALS = 2.0
 """Keep-alive intervals that a leader waits after a loss of data, so that nodes can write what they know (rule 13)."""
@@ -62,7 +66,7 @@ BURST = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fresh:
+class WriteStamp:
     """New random names that a decision can write, and who decides and when, for people."""
 
     life: str
@@ -111,7 +115,7 @@ class Decision:
 
     register: Register | None = None
     """The register to write, or None."""
-    seats: tuple[str, ...] = ()
+    member_ids: tuple[str, ...] = ()
     """The members of a new round in order of rank. Publish their pages before you write the register."""
     wake_at: float | None = None
     """When to decide again, even if nothing changes."""
@@ -123,7 +127,7 @@ class Decision:
     why: str
 
 
-def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh) -> Decision:
+def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float, stamp: WriteStamp) -> Decision:
     """Decide what the leader writes. This function itself writes nothing.
 
     Args:
@@ -132,7 +136,7 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
         policy: The leader's policy.
         timers: The ``timers`` of this leader's last decision.
         now: Seconds on the leader's monotonic clock.
-        fresh: New for each decision.
+        stamp: New for each decision.
     """
     timers = _told(view.register, timers, now)
     if view.register is not None and view.register.closed is not None:
@@ -149,12 +153,12 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     if register is not None:
         if _is_abandoned(register, view, rules):
             why = "all nodes of the job were gone or silent, and another job has taken the run id"
-            return _close(replace(register, lost=register.world), "failed", why, timers, fresh)
+            return _close(replace(register, lost=register.world), "failed", why, timers, stamp)
         if register.rules != rules:
             return Decision(timers=timers, why="the run uses other settings")
     elif _outvoted(view.records, rules):
         return Decision(outvoted=True, timers=timers, why="most nodes use other settings")
-    downgraded = _downgrade(view, fresh)
+    downgraded = _downgrade(view, stamp)
     if downgraded is not None:
         return Decision(register=downgraded, timers=timers, why="a node of an older version has come")
     if timers.overstayed:
@@ -163,27 +167,27 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     if loss is None:
         timers = replace(timers, hold=None)
     else:
-        held = _hold(loss, view, view.seen_job or rules, timers, now, fresh)
+        held = _hold(loss, view, view.seen_job or rules, timers, now, stamp)
         if held is not None:
             return held
 
     overstay_at = None if timers.told_since is None else timers.told_since + _time_to_leave(register, rules, policy)
-    standing = stand(view, overstayed=overstay_at is not None and now >= overstay_at)
-    end = end_of_job(view, standing, policy)
+    groups = group_nodes(view, overstayed=overstay_at is not None and now >= overstay_at)
+    end = end_of_job(view, groups, policy)
     if end is not None and register is not None:
-        if end.is_out_of_restarts and (saved := reprieve(register, view, standing, policy)):
+        if end.is_out_of_restarts and (saved := restart_without_bad_host(register, view, groups, policy)):
             timers = replace(timers, told_since=None)  # only now must the members leave
-            return Decision(register=rewritten(saved, fresh.write_id), timers=timers, why=saved.reason)
-        return _end(end, register, timers, now, fresh)
-    completion = _complete(view, standing, rules, policy, replace(timers, ending_since=None), now, fresh)
+            return Decision(register=rewritten(saved, stamp.write_id), timers=timers, why=saved.reason)
+        return _end(end, register, timers, now, stamp)
+    completion = _complete(view, groups, rules, policy, replace(timers, ending_since=None), now, stamp)
     if completion.register is not None:
         return completion
-    told = None if has_time_to_save(view, standing) else _tell(view, standing, rules, policy, fresh)
+    told = None if has_time_to_save(view, groups) else _tell(view, groups, rules, policy, stamp)
     if told is not None:
         return replace(completion, register=told, why=told.reason or "the round need not restart any more")
-    wake_at = _earliest(completion.wake_at, overstay_at if standing.inside else None)
-    rest = _intervene(view, standing, policy, replace(completion, wake_at=wake_at), now, fresh)
-    return rest if rest.register is not None else _list_finished(view, standing, rest, now, fresh)
+    wake_at = _earliest(completion.wake_at, overstay_at if groups.in_round else None)
+    rest = _intervene(view, groups, policy, replace(completion, wake_at=wake_at), now, stamp)
+    return rest if rest.register is not None else _list_finished(view, groups, rest, now, stamp)
 
 
 def _time_to_leave(register: Register | None, rules: Rules, policy: Policy) -> float:
@@ -196,15 +200,15 @@ def _is_abandoned(register: Register, view: View, rules: Rules) -> bool:
     """Whether the register's job has no node left, and this leader's job is another one (rule 10)."""
     if register.rules == rules:
         # Members may only be cut off: a stray node does not end their job. Older nodes would take the end for theirs.
-        if not view.may_be_next_job or common_minor(view.records) < 7:
+        if not view.may_be_next_job or not all_have_ability(view.records, Ability.REPLACES_ABANDONED_JOB):
             return False
-        here = [record for record in view.records if record.plays_by(rules)]
+        here = [record for record in view.records if record.has_nnodes_of(rules)]
         if len(of_one_job(here, rules.min_nodes, None, ())) < rules.min_nodes:
             return False
-    return not nodes_of_job(view, rules) and stand(view, overstayed=False).settled
+    return not nodes_of_job(view, rules) and group_nodes(view, overstayed=False).are_all_absent_lost
 
 
-def _downgrade(view: View, fresh: Fresh) -> Register | None:
+def _downgrade(view: View, stamp: WriteStamp) -> Register | None:
     """Remove the fields that a live node cannot read; None if the register has none."""
     register = view.register
     if register is None or not view.records or register.for_minor(0) == register:
@@ -212,13 +216,13 @@ def _downgrade(view: View, fresh: Fresh) -> Register | None:
     readable = register.for_minor(common_minor(view.records))
     if readable == register:
         return None
-    if register.notice is not None and not register.disturbed:  # without its notice, the round restarts at once
+    if register.notice is not None and not register.must_restart:  # without its notice, the round restarts at once
         readable = replace(readable, restart=True, planned=True)
-    return rewritten(readable, fresh.write_id)
+    return rewritten(readable, stamp.write_id)
 
 
 def _told(register: Register | None, timers: Timers, now: float) -> Timers:
-    if register is None or not (register.disturbed or register.closed):
+    if register is None or not (register.must_restart or register.closed):
         return replace(timers, told_since=None, told_round="")
     must_stay = register.unfit is Unfit.MOST and register.closed is None
     if timers.told_since is None or timers.told_round != register.round_id or must_stay:
@@ -229,9 +233,9 @@ def _told(register: Register | None, timers: Timers, now: float) -> Timers:
 # --- rule 13: the store has lost data -----------------------------------------------------------------------
 
 
-def _hold(cause: str, view: View, rules: Rules, timers: Timers, now: float, fresh: Fresh) -> Decision | None:
+def _hold(cause: str, view: View, rules: Rules, timers: Timers, now: float, stamp: WriteStamp) -> Decision | None:
     """Decide nothing for two intervals after a loss, once per loss, so that nodes can write what they know."""
-    rollcall = _rollcall(view, fresh)
+    rollcall = _rollcall(view, stamp)
     if timers.hold is None or timers.hold.cause != cause or rollcall is not None:
         # Start again with each roll call: the last one may have been lost together with the register.
         hold = Hold(cause=cause, until=now + HOLD_INTERVALS * rules.interval)
@@ -257,12 +261,12 @@ def _loss(view: View) -> str | None:
     return None
 
 
-def _rollcall(view: View, fresh: Fresh) -> Register | None:
+def _rollcall(view: View, stamp: WriteStamp) -> Register | None:
     register = view.register
     if register is None or view.members is not None or not register.round_id or register.rollcall:
         return None
     return rewritten(
-        register, fresh.write_id, rollcall=True, reason="the list of members is lost: every member announces itself"
+        register, stamp.write_id, rollcall=True, reason="the list of members is lost: every member announces itself"
     )
 
 
@@ -270,10 +274,10 @@ def _rollcall(view: View, fresh: Fresh) -> Register | None:
 
 
 def _complete(
-    view: View, standing: Standing, rules: Rules, policy: Policy, timers: Timers, now: float, fresh: Fresh
+    view: View, groups: NodeGroups, rules: Rules, policy: Policy, timers: Timers, now: float, stamp: WriteStamp
 ) -> Decision:
     """Form a round if it may form now; otherwise say what is missing."""
-    here = [r for r in (*standing.returned, *standing.newcomers) if r.plays_by(rules)]
+    here = [r for r in (*groups.back_at_barrier, *groups.newcomers) if r.has_nnodes_of(rules)]
     candidates = of_one_job(here, rules.min_nodes, view.register, view.members or ())
     count = len(choose(candidates, rules.max_nodes, policy.segment))
     if count < rules.min_nodes:
@@ -284,32 +288,32 @@ def _complete(
     round_id = view.register.round_id if view.register is not None else ""
     if timers.min_since is None or timers.min_round != round_id:
         timers = replace(timers, min_since=now, min_round=round_id)
-    if standing.inside:
-        return Decision(timers=timers, why=f"still in the round: {_names(standing.inside)}")
-    if not standing.settled:
-        why = f"silent members that are not yet known to be dead: {standing.absent - standing.lost}"
+    if groups.in_round:
+        return Decision(timers=timers, why=f"still in the round: {_names(groups.in_round)}")
+    if not groups.are_all_absent_lost:
+        why = f"silent members that are not yet known to be dead: {groups.absent - groups.lost}"
         return Decision(timers=timers, why=why)
     full = count + (policy.segment or 1) > rules.max_nodes
-    regroup = policy.regroup if policy.regroup is not None else BURST if standing.lost > 1 else 0.0
-    patience = min(regroup, policy.last_call) if standing.returned or _has_survivors(view) else policy.last_call
+    regroup = policy.regroup if policy.regroup is not None else BURST if groups.lost > 1 else 0.0
+    patience = min(regroup, policy.last_call) if groups.back_at_barrier or _has_survivors(view) else policy.last_call
     assert timers.min_since is not None
     due = timers.min_since + patience
     if not full and now < due:
         why = f"{count} of at most {rules.max_nodes} nodes are at the barrier; last call ends in {due - now:.1f} s"
         return Decision(wake_at=due, last_call_until=due, timers=timers, why=why)
-    if _may_be_dead(view, standing, rules) and now < (expired_at := timers.min_since + rules.ttl + rules.interval):
+    if _may_be_dead(view, groups, rules) and now < (expired_at := timers.min_since + rules.ttl + rules.interval):
         return Decision(wake_at=expired_at, timers=timers, why="the nodes with another command may be dead")
-    retry_at = timers.min_since + retry_pause(standing.returned)
-    if now < retry_at and not standing.lost:
-        return Decision(wake_at=retry_at, timers=timers, why=unreachable(standing.returned))
-    return _form(view, standing, candidates, rules, policy, timers, now, fresh)
+    retry_at = timers.min_since + retry_pause(groups.back_at_barrier)
+    if now < retry_at and not groups.lost:
+        return Decision(wake_at=retry_at, timers=timers, why=unreachable(groups.back_at_barrier))
+    return _form(view, groups, candidates, rules, policy, timers, now, stamp)
 
 
-def _may_be_dead(view: View, standing: Standing, rules: Rules) -> bool:
+def _may_be_dead(view: View, groups: NodeGroups, rules: Rules) -> bool:
     """Whether the next job would share a round with records that a killed job may have left at the barrier."""
     if not view.may_be_next_job or view.register is None:
         return False
-    return bool(nodes_of_job(view, rules) if view.register.command else standing.returned)
+    return bool(nodes_of_job(view, rules) if view.register.command else groups.back_at_barrier)
 
 
 def _has_survivors(view: View) -> bool:
@@ -321,66 +325,66 @@ def _has_survivors(view: View) -> bool:
 
 def _form(
     view: View,
-    standing: Standing,
+    groups: NodeGroups,
     candidates: Sequence[Record],
     rules: Rules,
     policy: Policy,
     timers: Timers,
     now: float,
-    fresh: Fresh,
+    stamp: WriteStamp,
 ) -> Decision:
     last = max((r.last_round for r in view.records), default=0)
     register = view.register
     if register is None:
         ended = next((r.after for r in candidates if r.after), "")
-        register = Register(life=fresh.life, revision=0, write_id="", rules=rules, after=ended)
+        register = Register(life=stamp.life, revision=0, write_id="", rules=rules, after=ended)
     else:
         register = settle_round(register, view, candidates, policy)
     if register.ledger is not None and register.ledger.gave_up:
-        return _close(register, "failed", futility(register.ledger), timers, fresh)
-    if view.register and (paused := _pause(view.register, pause_before(register, view), timers, now, fresh)):
+        return _close(register, "failed", futility(register.ledger), timers, stamp)
+    if view.register and (paused := _pause(view.register, pause_before(register, view), timers, now, stamp)):
         return paused
     if newly_drained := register.drained.keys() - (view.register or register).drained.keys():
         candidates = [r for r in candidates if newly_drained.isdisjoint((r.node_id, r.addr))]
     chosen = choose(candidates, rules.max_nodes, policy.segment)
-    seats = place(policy.placement, chosen, view.members or {})
+    member_ids = place(policy.placement, chosen, view.members or {})
     number = 1 + max(last, register.round)
-    reason = f"round {number} with {len(seats)} {'member' if len(seats) == 1 else 'members'}"
+    reason = f"round {number} with {len(member_ids)} {'member' if len(member_ids) == 1 else 'members'}"
     if register.restart and register.trouble is not Restart.STALL:  # a stall has an event of its own
         reason += f"; {register.reason}"
-    if no_connection := unreachable(standing.returned):
+    if no_connection := unreachable(groups.back_at_barrier):
         reason += f"; in the last one: {no_connection}"
-    if standing.overstayers:
-        reason += f"; overstayed in the last one: {_names(standing.overstayers)}"
+    if groups.overstayers:
+        reason += f"; overstayed in the last one: {_names(groups.overstayers)}"
     formed = Register(
         life=register.life,
         revision=register.revision + 1,
-        write_id=fresh.write_id,
+        write_id=stamp.write_id,
         rules=rules,
         after=register.after,
         round=number,
-        round_id=fresh.round_id + _marks(chosen, standing, register),
-        world=len(seats),
+        round_id=make_round_id(stamp.round_id, _facts(chosen, groups, register)),
+        world=len(member_ids),
         drained=register.drained,
         ledger=register.ledger,
-        job=chosen[0].job if chosen[0].job and common_minor(view.records) >= 1 else "",
-        origin=_origin(register, chosen, view) if common_minor(view.records) >= 1 else "",
+        job=chosen[0].job if chosen[0].job and all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS) else "",
+        origin=_origin(register, chosen, view) if all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS) else "",
         reason=reason,
         trouble=Restart.UNREACHABLE if no_connection or register.trouble is Restart.UNREACHABLE else None,
     )
-    overstayed = timers.overstayed | {(r.node_id, r.seq) for r in standing.overstayers}
-    return Decision(register=formed, seats=seats, timers=replace(timers, overstayed=overstayed), why=reason)
+    overstayed = timers.overstayed | {(r.node_id, r.seq) for r in groups.overstayers}
+    return Decision(register=formed, member_ids=member_ids, timers=replace(timers, overstayed=overstayed), why=reason)
 
 
-def _pause(register: Register, seconds: int, timers: Timers, now: float, fresh: Fresh) -> Decision | None:
+def _pause(register: Register, seconds: int, timers: Timers, now: float, stamp: WriteStamp) -> Decision | None:
     """Let the next round wait, and tell the nodes. None if there is no pause, or if it is over."""
     pause = timers.pause
     if pause is None or pause.cause != register.round_id:
         pause = Hold(cause=register.round_id, until=now + seconds)
     if not seconds or now >= pause.until:
         return None
-    is_untold = register.disturbed and not register.pause  # the cause of the restart is written first
-    told = rewritten(register, fresh.write_id, pause=seconds) if is_untold else None
+    is_untold = register.must_restart and not register.pause  # the cause of the restart is written first
+    told = rewritten(register, stamp.write_id, pause=seconds) if is_untold else None
     why = f"rounds fail without progress, so the next one waits {seconds:g} s"
     return Decision(register=told, wake_at=pause.until, timers=replace(timers, pause=pause), why=why)
 
@@ -391,18 +395,15 @@ def _origin(last: Register, chosen: Sequence[Record], view: View) -> str:
     return last.origin if goes_on else common_origin(chosen)
 
 
-def _marks(chosen: Sequence[Record], standing: Standing, last: Register) -> str:
-    """The end of the id of a new round."""
+def _facts(chosen: Sequence[Record], groups: NodeGroups, last: Register) -> RoundFacts:
     command = chosen[0].command
-    has_one_command = bool(command) and all(r.attrs.get(COMMAND_ATTRIBUTE) == command for r in chosen)
-    marks = {
-        WITH_COMMAND + command: has_one_command,
-        MIXED_COMMANDS + command: bool(command) and not has_one_command,
-        AFTER_LOSS: standing.lost > 0 or last.notice is not None,
-        ONLY_ONCE: all(ONCE_ATTRIBUTE in r.attrs for r in chosen),
-        WITH_TLS: all(r.tls for r in chosen),
-    }
-    return "".join(mark for mark, applies in marks.items() if applies)
+    return RoundFacts(
+        first_command=command,
+        has_one_command=bool(command) and all(r.attrs.get(COMMAND_ATTRIBUTE) == command for r in chosen),
+        follows_loss=groups.lost > 0 or last.notice is not None,
+        fails_at_loss=all(ONCE_ATTRIBUTE in r.attrs for r in chosen),
+        uses_tls=all(r.tls for r in chosen),
+    )
 
 
 def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
@@ -413,115 +414,119 @@ def _outvoted(records: Sequence[Record], rules: Rules) -> bool:
 # --- rule 15: the end of a job -------------------------------------------------------------------------------
 
 
-def _end(end: End, register: Register, timers: Timers, now: float, fresh: Fresh) -> Decision:
+def _end(end: End, register: Register, timers: Timers, now: float, stamp: WriteStamp) -> Decision:
     """Close the run, when the time for that has come."""
     since = now if timers.ending_since is None else timers.ending_since
     if now < (due := since + end.delay):
         return Decision(wake_at=due, timers=replace(timers, ending_since=since), why=end.reason)
-    return _close(register, end.outcome, end.reason, timers, fresh)
+    return _close(register, end.outcome, end.reason, timers, stamp)
 
 
-def _list_finished(view: View, standing: Standing, rest: Decision, now: float, fresh: Fresh) -> Decision:
+def _list_finished(view: View, groups: NodeGroups, rest: Decision, now: float, stamp: WriteStamp) -> Decision:
     """List the members that have finished, so that they may leave while others work. Otherwise return ``rest``."""
     register, members, since = view.register, view.members or {}, rest.timers.unlisted_since
-    bits = listed = register.done_bits if register is not None else 0
-    if standing.done and common_minor(view.records) >= 1:
-        names = view.departed.union(r.node_id for r in (*standing.inside, *standing.retired) if r.done)
+    finished = listed = register.finished_ranks if register is not None else frozenset()
+    if groups.done and all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+        names = view.finished_and_left.union(r.node_id for r in (*groups.in_round, *groups.done_for_good) if r.done)
         ranks = [members.get(name, LISTED_RANKS) for name in names]
-        bits |= sum(1 << rank for rank in ranks if rank < LISTED_RANKS)
-    if register is None or bits == listed:
+        finished = listed.union(rank for rank in ranks if rank < LISTED_RANKS)
+    if register is None or len(finished) == len(listed):
         return rest if since is None else replace(rest, timers=replace(rest.timers, unlisted_since=None))
     since = now if since is None else since
     timers, due = replace(rest.timers, unlisted_since=since), since + LIST_DELAY * max(1, register.world / 1000)
-    is_urgent = any(not listed >> members[name] & 1 for name in view.departed)  # only this leader knows of them
+    is_urgent = any(members[name] not in listed for name in view.finished_and_left)  # only this leader knows of them
     if now < due and not is_urgent:
         return replace(rest, wake_at=_earliest(rest.wake_at, due), timers=timers)
-    why = f"members that have finished: {standing.done}"
-    return replace(rest, register=rewritten(register, fresh.write_id, done=f"{bits:x}"), timers=timers, why=why)
+    why = f"members that have finished: {groups.done}"
+    return replace(
+        rest, register=rewritten(register.with_finished_ranks(finished), stamp.write_id), timers=timers, why=why
+    )
 
 
-def _close(register: Register, outcome: str, why: str, timers: Timers, fresh: Fresh) -> Decision:
-    closed = Closed(by=fresh.by, outcome=outcome, reason=why, at=fresh.at)
-    return Decision(register=closing(register, fresh.write_id, closed), timers=timers, why=why)
+def _close(register: Register, outcome: str, why: str, timers: Timers, stamp: WriteStamp) -> Decision:
+    closed = Closed(by=stamp.by, outcome=outcome, reason=why, at=stamp.at)
+    return Decision(register=closing(register, stamp.write_id, closed), timers=timers, why=why)
 
 
 # --- rules 7, 8: must the current round restart? ---------------------------------------------------------------
 
 
-def _tell(view: View, standing: Standing, rules: Rules, policy: Policy, fresh: Fresh) -> Register | None:
+def _tell(view: View, groups: NodeGroups, rules: Rules, policy: Policy, stamp: WriteStamp) -> Register | None:
     """Write ``waiting`` and ``lost`` when they change between zero and not zero, or when the members need more news."""
     register = view.register
     if register is None or not register.round_id:
         return None
-    waiting, lost = _waiting(register, standing, rules, policy), losses_to_tell(view, standing, rules, policy)
-    outlook = outlook_of(view, standing, policy) if waiting or lost or register.restart else Outlook.READY
+    waiting, lost = _waiting(register, groups, rules, policy), losses_to_tell(view, groups, rules, policy)
+    outlook = outlook_of(view, groups, policy) if waiting or lost or register.restart else Outlook.READY
     same = bool(waiting) == bool(register.waiting) and bool(lost) == bool(register.lost)
     same = same and (lost == register.world) == (register.lost == register.world)  # it tells newcomers (rule 10)
-    if standing.inside:
-        holds_the_done = register.planned and bool(standing.done) and standing.broken  # they stay while it is planned
+    if groups.in_round:
+        holds_the_done = register.planned and bool(groups.done) and groups.has_dropouts  # they stay while it is planned
         same = same and outlook is register.outlook and not holds_the_done
-    all_have_left = not view.records and standing.lost == register.world  # the next leader need not wait for them
+    all_have_left = not view.records and groups.lost == register.world  # the next leader need not wait for them
     if all_have_left:
         same, lost = register.lost == register.world, register.world
     if same:
         return None
-    reason, trouble = (register.reason, register.trouble) if register.restart else _why(view, standing, waiting, lost)
-    is_for_newcomers = waiting and not (register.disturbed or standing.broken)
+    reason, trouble = (register.reason, register.trouble) if register.restart else _why(view, groups, waiting, lost)
+    is_for_newcomers = waiting and not (register.must_restart or groups.has_dropouts)
     if is_for_newcomers and (notice := planned_notice(view, reason, admits=True)):
-        return rewritten(register, fresh.write_id, notice=notice, reason=reason)
+        return rewritten(register, stamp.write_id, notice=notice, reason=reason)
     return rewritten(
         register,
-        fresh.write_id,
+        stamp.write_id,
         waiting=waiting,
         lost=lost,
-        planned=(bool(waiting) or register.restart) and not (standing.broken or standing.done),
+        planned=(bool(waiting) or register.restart) and not (groups.has_dropouts or groups.done),
         outlook=outlook,
         reason=reason,
         trouble=trouble,
     )
 
 
-def _waiting(register: Register, standing: Standing, rules: Rules, policy: Policy) -> int:
-    newcomers = [r for r in standing.newcomers if r.plays_by(rules)]
-    if newcomers and not standing.broken:
+def _waiting(register: Register, groups: NodeGroups, rules: Rules, policy: Policy) -> int:
+    newcomers = [r for r in groups.newcomers if r.has_nnodes_of(rules)]
+    if newcomers and not groups.has_dropouts:
         # The round ends soon after a notice, or once a member is done; and one that is cut off cannot join the next.
         # After an outage, only a member that is back can say whether the workers need a notice.
-        awaits_members = standing.absent and not (standing.inside or register.waiting)
-        must_go_on = register.notice is not None or standing.done or standing.cut_off or awaits_members
+        awaits_members = groups.absent and not (groups.in_round or register.waiting)
+        must_go_on = register.notice is not None or groups.done or groups.cut_off or awaits_members
         newcomers = [] if must_go_on else [r for r in newcomers if r.steady and may_join(r, register)]
-    if standing.failed:  # they are on their way to the barrier
-        return len(standing.failed) + len(standing.returned) + len(newcomers)
-    if policy.segment and not standing.returned:
-        grown = choose([*standing.inside, *newcomers], rules.max_nodes, policy.segment)
-        if len(grown) <= len(standing.inside):
+    if groups.failed:  # they are on their way to the barrier
+        return len(groups.failed) + len(groups.back_at_barrier) + len(newcomers)
+    if policy.segment and not groups.back_at_barrier:
+        grown = choose([*groups.in_round, *newcomers], rules.max_nodes, policy.segment)
+        if len(grown) <= len(groups.in_round):
             return 0  # they complete no domain that there is room for
-    waiting = len(standing.returned) + len(newcomers)
-    inside = len(standing.inside)
+    waiting = len(groups.back_at_barrier) + len(newcomers)
+    in_round = len(groups.in_round)
     # A member that has left always counts, because fewer than the maximum are then inside.
-    return waiting if min(rules.max_nodes, inside + waiting) > inside else 0
+    return waiting if min(rules.max_nodes, in_round + waiting) > in_round else 0
 
 
-def _why(view: View, standing: Standing, waiting: int, lost: int) -> tuple[str, Restart | None]:
+def _why(view: View, groups: NodeGroups, waiting: int, lost: int) -> tuple[str, Restart | None]:
     """The reason for a restart, and its kind if that is not evident from ``waiting`` and ``lost``."""
-    parts, trouble = [describe_loss(view, standing)] if lost else [], None
-    if no_connection := unreachable(standing.returned):
+    parts, trouble = [describe_loss(view, groups)] if lost else [], None
+    if no_connection := unreachable(groups.back_at_barrier):
         parts.append(no_connection)
         trouble = Restart.UNREACHABLE
     elif not lost and view.register and (cause := failure_cause(view.live_members, view.register.round)):
         parts.append(cause.reason)
         trouble = Restart.FAILURE
     elif waiting:
-        groups = {"left the round": () if lost else standing.returned, "waiting to join": standing.newcomers}
-        parts += [f"{what}: {some([r.addr for r in records], 4)}" for what, records in groups.items() if records]
+        by_key = {"left the round": () if lost else groups.back_at_barrier, "waiting to join": groups.newcomers}
+        parts += [f"{what}: {some([r.addr for r in records], 4)}" for what, records in by_key.items() if records]
     return "; ".join(parts), trouble
 
 
 # --- rules 17, 19, 21: bad nodes and notices -----------------------------------------------------------------
 
 
-def _intervene(view: View, standing: Standing, policy: Policy, rest: Decision, now: float, fresh: Fresh) -> Decision:
+def _intervene(
+    view: View, groups: NodeGroups, policy: Policy, rest: Decision, now: float, stamp: WriteStamp
+) -> Decision:
     """Write what the reports of the members ask for, when its time has come. Otherwise return ``rest``."""
-    wanted, pending = judge_unfit(view, standing) or intervention(view, standing, policy), rest.timers.pending
+    wanted, pending = judge_unfit(view, groups) or intervention(view, groups, policy), rest.timers.pending
     if wanted is None:
         return rest if pending is None else replace(rest, timers=replace(rest.timers, pending=None))
     timers = rest.timers
@@ -532,7 +537,7 @@ def _intervene(view: View, standing: Standing, policy: Policy, rest: Decision, n
         timers = replace(timers, pending=Hold(cause=cause, until=due))
         if now < due:
             return replace(rest, wake_at=_earliest(rest.wake_at, due), timers=timers)
-    return Decision(register=rewritten(wanted.register, fresh.write_id), timers=timers, why=wanted.register.reason)
+    return Decision(register=rewritten(wanted.register, stamp.write_id), timers=timers, why=wanted.register.reason)
 
 
 # --- small pieces --------------------------------------------------------------------------------------------

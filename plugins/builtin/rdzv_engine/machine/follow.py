@@ -14,14 +14,15 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rdzv_engine.machine.register import WITH_TLS, Bootstrap, Closed, DrainKind, Register
+from rdzv_engine.machine.register import Bootstrap, Closed, DrainKind, Register
+from rdzv_engine.machine.round_ids import facts_of
 from rdzv_engine.machine.rules import Rules
 
 PAGE_PATIENCE = 3.0
 """Seconds that a page may be missing before the node gives the round up (rule 6)."""
 
 
-class Seat(Struct, frozen=True, kw_only=True):
+class Assignment(Struct, frozen=True, kw_only=True):
     """The round that a node is in."""
 
     life: str
@@ -33,10 +34,10 @@ class Seat(Struct, frozen=True, kw_only=True):
     @property
     def tls(self) -> bool:
         """All members use TLS for rank 0's store."""
-        return self.round_id.endswith(WITH_TLS)
+        return facts_of(self.round_id).uses_tls
 
 
-class Me(Struct, frozen=True, kw_only=True):
+class OwnState(Struct, frozen=True, kw_only=True):
     """What a node knows about itself."""
 
     node_id: str
@@ -45,7 +46,7 @@ class Me(Struct, frozen=True, kw_only=True):
     last_round: int = 0
     last_round_id: str = ""
     """The last round that this node has left; empty if none."""
-    seat: Seat | None = None
+    assignment: Assignment | None = None
     """Set from when the node returns from a round until it is back at the barrier."""
     joining: bool = False
     """The node is at the barrier."""
@@ -102,16 +103,16 @@ class ReadPage(Answer, frozen=True, kw_only=True):
     """There is a new round: read this node's page."""
 
 
-class Seated(Answer, frozen=True, kw_only=True):
+class Assigned(Answer, frozen=True, kw_only=True):
     """This node is a member, but the round has no store yet. Rank 0 opens it; the others wait."""
 
-    seat: Seat
+    assignment: Assignment
 
 
 class Completed(Answer, frozen=True, kw_only=True):
     """This node is a member, and rank 0's store is known."""
 
-    seat: Seat
+    assignment: Assignment
     bootstrap: Bootstrap
 
 
@@ -168,7 +169,7 @@ def may_have_missed_end(stored: Register | None, known: Register | None) -> bool
     return known is not None and known.closed is None and (stored is None or stored.life != known.life)
 
 
-def follow(me: Me, stored: Register | None, known: Register | None, page: PageLookup, now: float) -> Answer:
+def follow(me: OwnState, stored: Register | None, known: Register | None, page: PageLookup, now: float) -> Answer:
     """Say what ``stored``, the register as just read, means for a node that knows ``known``.
 
     ``known`` is the newest register that this node has seen, except one that was closed before the node came.
@@ -178,7 +179,7 @@ def follow(me: Me, stored: Register | None, known: Register | None, page: PageLo
     if stored is None:
         if known is None:
             return Wait(spare=False, why="no round has been formed yet")
-        if known.closed is not None and me.seat is None:  # a node that has left does not keep the run closed
+        if known.closed is not None and me.assignment is None:  # a node that has left does not keep the run closed
             return _ended(me, known, known.closed, page)
         return Republish(why=f"the backend has lost the register, revision {known.revision}")
     if known is not None and stored.precedes(known):
@@ -193,33 +194,33 @@ def follow(me: Me, stored: Register | None, known: Register | None, page: PageLo
             why = "its last job was stopped" if stored.is_abandoned else f"the run has ended: {stored.closed}"
             return BeginAnew(life=stored.life, why=why)
         return _ended(me, stored, stored.closed, page)
-    if me.seat is not None:
-        return _in_round(me.seat, stored)
+    if me.assignment is not None:
+        return _in_round(me.assignment, stored)
     if me.joining:
         return _at_barrier(me, stored, page, now - page.since)
     return Wait(spare=False, why="this node has not joined")
 
 
-def _ended(me: Me, register: Register, closed: Closed, page: PageLookup) -> Ended:
+def _ended(me: OwnState, register: Register, closed: Closed, page: PageLookup) -> Ended:
     return Ended(
         closed=closed,
-        spare=me.joining and me.seat is None and _not_needed(me, register, page),
+        spare=me.joining and me.assignment is None and _not_needed(me, register, page),
         why=str(closed),
     )
 
 
-def _in_round(seat: Seat, register: Register) -> Stay | Superseded:
-    if register.life != seat.life:
+def _in_round(assignment: Assignment, register: Register) -> Stay | Superseded:
+    if register.life != assignment.life:
         return Superseded(why="a new job has started with this run id")
-    if register.round_id != seat.round_id:
-        return Superseded(why=f"round {seat.round} was superseded by round {register.round}")
+    if register.round_id != assignment.round_id:
+        return Superseded(why=f"round {assignment.round} was superseded by round {register.round}")
     return Stay(
         waiting=register.waiting + register.lost + register.restart,
-        why=register.reason if register.disturbed else f"round {seat.round} goes on",
+        why=register.reason if register.must_restart else f"round {assignment.round} goes on",
     )
 
 
-def _at_barrier(me: Me, register: Register, page: PageLookup, waited: float) -> Answer:
+def _at_barrier(me: OwnState, register: Register, page: PageLookup, waited: float) -> Answer:
     if register.rules != me.rules:
         return Mismatch(
             theirs=register.rules,
@@ -238,12 +239,12 @@ def _at_barrier(me: Me, register: Register, page: PageLookup, waited: float) -> 
         return ReadPage(why=f"the page of round {register.round} is not there yet")
     if page.rank is None:
         return _passed_over(register)
-    return _seated(me, register, page.rank, waited)
+    return _assigned(me, register, page.rank, waited)
 
 
-def _not_needed(me: Me, register: Register, page: PageLookup) -> bool:
+def _not_needed(me: OwnState, register: Register, page: PageLookup) -> bool:
     """Whether there is a round without this node that does not have to restart."""
-    if register.disturbed or not register.round_id:
+    if register.must_restart or not register.round_id:
         return False
     if register.round > me.last_round:
         return page.state is PageState.READ and page.rank is None
@@ -251,13 +252,13 @@ def _not_needed(me: Me, register: Register, page: PageLookup) -> bool:
 
 
 def _passed_over(register: Register) -> Wait:
-    if register.disturbed:
+    if register.must_restart:
         return Wait(spare=False, why=f"round {register.round} is about to end: {register.reason}")
     return Wait(spare=True, why=f"round {register.round} runs with {register.world} members without this node")
 
 
-def _seated(me: Me, register: Register, rank: int, waited: float) -> Answer:
-    seat = Seat(
+def _assigned(me: OwnState, register: Register, rank: int, waited: float) -> Answer:
+    assignment = Assignment(
         life=register.life,
         round=register.round,
         round_id=register.round_id,
@@ -271,11 +272,13 @@ def _seated(me: Me, register: Register, rank: int, waited: float) -> Answer:
         return GiveUp(round=register.round, why=why)
     if register.bootstrap is not None:
         return Completed(
-            seat=seat,
+            assignment=assignment,
             bootstrap=register.bootstrap,
             why=f"in round {register.round} as rank {rank} of {register.world}",
         )
     if waited >= me.bootstrap_timeout:
         why = f"rank 0 of round {register.round} did not publish its TCPStore within {waited:.0f} s"
         return GiveUp(round=register.round, why=why)
-    return Seated(seat=seat, why=f"round {register.round} has no TCPStore yet; rank {rank} of {register.world} here")
+    return Assigned(
+        assignment=assignment, why=f"round {register.round} has no TCPStore yet; rank {rank} of {register.world} here"
+    )

@@ -18,7 +18,7 @@ class Counts:
     reports: tuple[tuple[Record, Standstill], ...]
     is_complete: bool
     """Each live member that has not finished has reported one."""
-    are_all: bool = True
+    has_all_reports: bool = True
     """No other member lives that cannot report."""
 
     @property
@@ -48,7 +48,7 @@ class Counts:
         if not self.is_complete or not self.waiting or any(position.works for _, position in self.positions):
             return False
         # A member that cannot report may be the one that works, unless the others show a cause among themselves.
-        return self.are_all or bool(self.behind) or any(position.loads for _, position in self.positions)
+        return self.has_all_reports or bool(self.behind) or any(position.loads for _, position in self.positions)
 
     @property
     def is_overdue(self) -> bool:
@@ -79,12 +79,12 @@ class Counts:
         return f"{zlib.crc32(repr((sorted(places), sorted(_highest_counts(positions).items()))).encode()):08x}"
 
 
-def read_counts(members: Sequence[Record], number: int, *, are_all: bool = True) -> Counts:
+def read_counts(members: Sequence[Record], number: int, *, has_all_reports: bool = True) -> Counts:
     """Collect what these live members have reported about the round. One that has finished need not report."""
     reports = tuple((record, still) for record in members if (still := record.report_on(number).standstill))
     unfinished = [record for record in members if not record.has_finished(number)]
     is_complete = bool(unfinished) and all(record.report_on(number).standstill for record in unfinished)
-    return Counts(reports=reports, is_complete=is_complete, are_all=are_all)
+    return Counts(reports=reports, is_complete=is_complete, has_all_reports=has_all_reports)
 
 
 def _highest_counts(positions: Sequence[Position]) -> dict[str, int]:
@@ -108,9 +108,9 @@ class Delay:
     reason: str
 
 
-def find_delay(members: Sequence[Record], number: int, *, are_all: bool = True) -> Delay | None:
+def find_delay(members: Sequence[Record], number: int, *, has_all_reports: bool = True) -> Delay | None:
     """Say where the ranks are, for how long, and why the round goes on; None if the job moves, or if it hangs."""
-    counts = read_counts(members, number, are_all=are_all)
+    counts = read_counts(members, number, has_all_reports=has_all_reports)
     stands_still = counts.is_complete and not any(still.moves for _, still in counts.reports)
     if not (counts.waiting or stands_still) or counts.is_hang or counts.is_overdue:
         return None

@@ -24,7 +24,7 @@ from rdzv_engine.machine.record import (
 )
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 
 LONGEST_NAME, MOST_ADDRESSES = 100, 4
 
@@ -74,7 +74,7 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def needs_other_run_than(self, other: Job) -> bool:
         """Whether the two were launched apart, and only happen to have one id."""
-        return compare(self, other) is Kin.OTHER_LAUNCH
+        return compare(self, other) is Relation.OTHER_LAUNCH
 
     @property
     def master(self) -> str:
@@ -87,7 +87,7 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return msgspec.json.encode(structs.replace(self, command="", tag="")).decode() if self.port else ""
 
 
-class Kin(Enum):
+class Relation(Enum):
     """What a node is to a job."""
 
     SAME = "it belongs to the job"
@@ -99,23 +99,23 @@ class Kin(Enum):
     @property
     def may_join(self) -> bool:
         """Whether it may be in a round with the job's nodes."""
-        return self not in (Kin.OTHER_COMMAND, Kin.OTHER_LAUNCH)
+        return self not in (Relation.OTHER_COMMAND, Relation.OTHER_LAUNCH)
 
 
-def compare(own: Job, job: Job, *, has_begun: bool = True) -> Kin:
+def compare(own: Job, job: Job, *, has_begun: bool = True) -> Relation:
     """Compare a node with a job that ``has_begun``, or with another node that waits for a first round."""
     if own.port and job.port:
         is_elsewhere = _is_elsewhere(own, job)
         if is_elsewhere and not (own.named or job.named):
-            return Kin.OTHER_LAUNCH
+            return Relation.OTHER_LAUNCH
         # Nodes that were sent to one master may begin with different programs, as they may with torch.
         if (is_elsewhere or has_begun) and _run_differently(own, job):
-            return Kin.OTHER_COMMAND
+            return Relation.OTHER_COMMAND
         if is_elsewhere or _may_be_elsewhere(own, job):
-            return Kin.DOUBTFUL
+            return Relation.DOUBTFUL
     elif own.tag and job.tag and not _share_a_part(own.tag, job.tag):
-        return Kin.LOOSE if own.tag.endswith("/") and job.tag.endswith("/") else Kin.OTHER_LAUNCH
-    return Kin.DOUBTFUL if has_begun and _differ(own.command, job.command) else Kin.SAME
+        return Relation.LOOSE if own.tag.endswith("/") and job.tag.endswith("/") else Relation.OTHER_LAUNCH
+    return Relation.DOUBTFUL if has_begun and _differ(own.command, job.command) else Relation.SAME
 
 
 def _run_differently(one: Job, other: Job) -> bool:
@@ -186,17 +186,17 @@ def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, mem
         return list(nodes)
     if last is not None and any(record.node_id in members for record in nodes):
         return [record for record in nodes if record.node_id in members or may_join(record, last)]
-    groups: list[tuple[Job, list[Record]]] = []
+    by_key: list[tuple[Job, list[Record]]] = []
     for record in nodes:
         own = job_of(record)
-        fitting = (index for index, (job, _) in enumerate(groups) if compare(own, job, has_begun=False).may_join)
+        fitting = (index for index, (job, _) in enumerate(by_key) if compare(own, job, has_begun=False).may_join)
         if (index := next(fitting, None)) is None:
-            groups.append((own, [record]))
+            by_key.append((own, [record]))
             continue
-        job, group = groups[index]
+        job, group = by_key[index]
         group.append(record)
-        groups[index] = own if own.port and (job.local or not job.port) else job, group  # the one that says more
-    return next((group for _, group in groups if len(group) >= minimum), groups[0][1])
+        by_key[index] = own if own.port and (job.local or not job.port) else job, group  # the one that says more
+    return next((group for _, group in by_key if len(group) >= minimum), by_key[0][1])
 
 
 def may_join(record: Record, register: Register) -> bool:
@@ -220,6 +220,6 @@ def nodes_of_job(view: View, own: Rules) -> list[Record]:
 
     def is_alike(record: Record) -> bool:
         has_same_work = not has_other_command(record, register) and may_join(record, register)
-        return not only_members and record.plays_by(theirs) and has_same_work
+        return not only_members and record.has_nnodes_of(theirs) and has_same_work
 
     return [r for r in view.records if r.node_id in members or r.claim or r.report.round or is_alike(r)]

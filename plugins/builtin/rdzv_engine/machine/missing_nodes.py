@@ -8,19 +8,19 @@ from rdzv_core.text import some
 from rdzv_engine.machine.placement import choose, incomplete_domains
 from rdzv_engine.machine.record import Record, split_by_nnodes
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View, next_life, stand
+from rdzv_engine.machine.view import View, group_nodes, next_life
 
 NAMED = 8
 """The most nodes to list by name; the rest are counted."""
 
 
-def attendance(view: View, rules: Rules, segment: int = 0) -> str:
+def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
     """Say why no round formed, and what to do."""
     leaving: Sequence[Record] = ()
     if view.register is not None and view.register.closed is not None:
         view, leaving = next_life(view)
-    standing, register = stand(view, overstayed=False), view.register
-    present, others = split_by_nnodes((*standing.returned, *standing.newcomers), rules)
+    groups, register = group_nodes(view, overstayed=False), view.register
+    present, others = split_by_nnodes((*groups.back_at_barrier, *groups.newcomers), rules)
     parts = [f"waiting: {len(present)} of at least {rules.min_nodes} nodes ({_named(present)})"]
     if view.register is None and view.withdrawn:
         parts.append(f"left a moment ago: {len(view.withdrawn)}")
@@ -29,16 +29,16 @@ def attendance(view: View, rules: Rules, segment: int = 0) -> str:
         parts.append(f"with an --nnodes other than {ours}: {len(others)} ({_named(others)})")
     if leaving:
         parts.append(f"still leaving the run that has ended: {len(leaving)} ({_named(leaving)})")
-    if register is not None and standing.inside:
-        parts.append(f"still in round {register.round}: {len(standing.inside)} ({_named(standing.inside)})")
-    if register is not None and standing.absent:
+    if register is not None and groups.in_round:
+        parts.append(f"still in round {register.round}: {len(groups.in_round)} ({_named(groups.in_round)})")
+    if register is not None and groups.absent:
         names = f" ({some([view.hosts.get(n, n) for n in view.gone], NAMED)})" if view.gone else ""
-        parts.append(f"gone from round {register.round}: {standing.absent}{names}")
+        parts.append(f"gone from round {register.round}: {groups.absent}{names}")
     if incomplete := incomplete_domains(present, segment):
         parts.append(f"domains with too few nodes: {some(incomplete, NAMED)}")
     short = len(choose(present, rules.max_nodes, segment)) < rules.min_nodes
     has_left = view.register is None and bool(view.withdrawn)
-    advice = _advice(bool(standing.inside or leaving), bool(others), short, has_left)
+    advice = _advice(bool(groups.in_round or leaving), bool(others), short, has_left)
     return f"{'; '.join(parts)}. {advice}"
 
 
@@ -67,7 +67,7 @@ def _named(records: Sequence[Record]) -> str:
     return some([record.who for record in records], NAMED) or "nobody"
 
 
-def by_nnodes(records: Sequence[Record]) -> str:
+def describe_nnodes(records: Sequence[Record]) -> str:
     """List the ``--nnodes`` that the nodes were started with, and on which hosts."""
     hosts: dict[str, list[str]] = {}
     for record in records:

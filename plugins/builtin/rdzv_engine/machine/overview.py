@@ -11,12 +11,12 @@ from rdzv_engine.machine.bad_nodes import stragglers
 from rdzv_engine.machine.causes import stall_cause
 from rdzv_engine.machine.hangs import find_delay
 from rdzv_engine.machine.jobs import of_one_job
-from rdzv_engine.machine.missing_nodes import NAMED, by_nnodes
+from rdzv_engine.machine.missing_nodes import NAMED, describe_nnodes
 from rdzv_engine.machine.record import Record, most_common_nnodes, split_by_nnodes
 from rdzv_engine.machine.register import Closed, Outlook, Register, Unfit
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View, next_life, stand
 from rdzv_engine.machine.verdicts import has_time_to_save
+from rdzv_engine.machine.view import View, group_nodes, next_life
 
 GAVE_UP = "gave up"
 """The outcome of a run whose nodes stopped waiting for a round."""
@@ -95,12 +95,25 @@ class Overview:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PastFailure:
+    """A loss, a failure or a stall in the history of a run."""
+
+    reason: str
+    at: str
+    is_hang: bool = False
+
+    def __str__(self) -> str:
+        kind = "a hang: " if self.is_hang else ""
+        return f"{kind}{self.reason} ({self.at})"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Past:
     """What is known of a run besides its register and records. Times are text."""
 
     members: tuple[str, ...] = ()
     """The hosts of the last round."""
-    failure: str = ""
+    failure: PastFailure | None = None
     """The last loss, failure or stall."""
     warnings: Mapping[str, str] = field(default_factory=dict)
     """The last sentence of each kind of event that says that a restart has spoilt the training."""
@@ -141,14 +154,14 @@ def overview(view: View, past: Past | None = None) -> Overview:
     else:
         seen = _with_nodes(view)
     kept_out = (*(past.drained if register is None and not view.records else _drained(view)), *past.unfit)
-    reason = past.failure.removeprefix("a hang: ").rpartition(" (")[0]
+    reason = past.failure.reason if past.failure else ""
     is_told = seen.state in ("waiting", "restarting") or reason in seen.sentence
     remarks = {
         "Hung": [node.host for node in seen.nodes if node.trouble == "stalled"],
         "Slow": [node.host for node in seen.nodes if node.trouble == "slow"],
         "Kept out": [node.host for node in kept_out if node.state == "drained"],
         "Unfit": [node.host for node in kept_out if node.state == "unfit"],
-        "Last failure": [past.failure] if past.failure and not is_told else [],
+        "Last failure": [str(past.failure)] if past.failure and not is_told else [],
     }
     more = "".join(f" {what}: {some(names, NAMED)}." for what, names in remarks.items() if names)
     more += "".join(f" Warning: {sentence}" for sentence in past.warnings.values())
@@ -156,32 +169,32 @@ def overview(view: View, past: Past | None = None) -> Overview:
 
 
 def _with_nodes(view: View) -> Overview:
-    register, standing = view.register, stand(view, overstayed=False)
-    waiting = (*standing.returned, *standing.newcomers)
+    register, groups = view.register, group_nodes(view, overstayed=False)
+    waiting = (*groups.back_at_barrier, *groups.newcomers)
     states = dict.fromkeys((r.node_id for r in view.records), "waiting")
-    states |= {r.node_id: "running" for r in standing.inside}
+    states |= {r.node_id: "running" for r in groups.in_round}
     states |= {r.node_id: "finished" for r in view.records if r.done}
     nodes = _nodes(view, states)
     if register is None or not register.round_id:
         return Overview(state="waiting", sentence=_awaited(view, waiting, _rules(view)), nodes=nodes)
     troubles = _troubles(view, register)
     nodes = tuple(replace(n, trouble=t[0], reason=t[1]) if (t := troubles.get(n.node_id)) else n for n in nodes)
-    if has_time_to_save(view, standing) or not (register.disturbed or standing.broken):
+    if has_time_to_save(view, groups) or not (register.must_restart or groups.has_dropouts):
         sentence = f"Round {register.round} runs on {count_nodes(register.world)}."
         silent = [node.host or node.node_id for node in nodes if node.state == "lost"]
-        if standing.cut_off:
+        if groups.cut_off:
             sentence += f" At work, but cut off from the backend: {some(silent, NAMED)}."
             nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
         elif silent:
             sentence += f" Not heard of any more: {some(silent, NAMED)}."
-        if delay := find_delay(view.live_members, register.round, are_all=view.hears_all):
+        if delay := find_delay(view.live_members, register.round, has_all_reports=view.has_all_reports):
             sentence += f" {delay.reason[0].upper()}{delay.reason[1:]}."
         if waiting:
             sentence += f" Waiting for a place: {_hosts(waiting)}."
         if register.notice is not None:
             more = ", or longer while they write" if register.notice.soft else ""
             sentence += f" Its workers have {register.notice.seconds:.0f} s to save{more}: {register.notice.reason}."
-            if unsaved := [r for r in standing.inside if not (r.done or r.report_on(register.round).saved)]:
+            if unsaved := [r for r in groups.in_round if not (r.done or r.report_on(register.round).saved)]:
                 sentence += f" Not saved yet: {_hosts(unsaved)}."
         return Overview(state="running", sentence=sentence, nodes=nodes)
     reason = f" ({register.reason})" if register.reason else ""
@@ -189,10 +202,10 @@ def _with_nodes(view: View) -> Overview:
         sentence = f"Round {register.round} has failed with no restart left{reason}. Its workers get time to end."
     elif register.unfit is Unfit.MOST and (faults := [r.report.unfit for r in view.reporting if r.report.unfit]):
         sentence = f"Round {register.round} is over. Most hosts fail their checks, and wait: {faults[0]}."
-    elif register.pause and not standing.absent:
+    elif register.pause and not groups.absent:
         sentence = f"Round {register.round} is over{reason}. The next one follows a pause of {register.pause:g} s."
-    elif standing.inside:
-        sentence = f"Round {register.round} restarts{reason}. Still running: {_hosts(standing.inside)}."
+    elif groups.in_round:
+        sentence = f"Round {register.round} restarts{reason}. Still running: {_hosts(groups.in_round)}."
     else:
         sentence = f"Round {register.round} is over{reason}. {_awaited(view, waiting, register.rules)}"
     return Overview(state="restarting", sentence=sentence, nodes=nodes)
@@ -241,7 +254,7 @@ def _describe_end(end: Closed) -> str:
 def _troubles(view: View, register: Register) -> dict[str, tuple[str, str]]:
     """What is wrong with live members, and why, by node id. Of members that all stall, only the cause counts."""
     found = {n: ("slow", f"its steps take {factor:.1f} times the median") for n, factor in stragglers(view).items()}
-    cause = stall_cause(view.live_members, register.round, are_all=view.hears_all)
+    cause = stall_cause(view.live_members, register.round, has_all_reports=view.has_all_reports)
     for record in view.live_members:
         report = record.report_on(register.round)
         if exclusion := register.drain_reason(record.node_id, record.addr):
@@ -283,7 +296,7 @@ def _awaited(view: View, present: Sequence[Record], rules: Rules) -> str:
         ids = {record.node_id for record in counted}
         sentence += f" Not counted, because of another job: {_hosts([r for r in alike if r.node_id not in ids])}."
     if others:
-        sentence += f" Not counted, because it differs: {by_nnodes(others)}."
+        sentence += f" Not counted, because it differs: {describe_nnodes(others)}."
     return sentence
 
 

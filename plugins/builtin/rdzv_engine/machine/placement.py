@@ -100,10 +100,12 @@ def _by_domain(members: Sequence[Record], previous: Mapping[str, int]) -> tuple[
         order = _keep_places([*domains], {name: rank // len(domains[name]) for name, rank in lowest.items()})
     else:
         order = tuple(sorted(domains, key=lambda name: lowest.get(name, math.inf)))
-    seats: list[str] = []
+    member_ids: list[str] = []
     for name in order:
-        seats += _keep_places(domains[name], {n: previous[n] - len(seats) for n in domains[name] if n in previous})
-    return tuple(seats)
+        member_ids += _keep_places(
+            domains[name], {n: previous[n] - len(member_ids) for n in domains[name] if n in previous}
+        )
+    return tuple(member_ids)
 
 
 def _domains(nodes: Sequence[Record]) -> dict[str, list[Record]]:

@@ -12,9 +12,9 @@ LONGEST_RETRY = 30.0
 """Seconds between two rounds that fail in this way."""
 
 
-def unreachable(returned: Sequence[Record]) -> str:
+def unreachable(back_at_barrier: Sequence[Record]) -> str:
     """Say which of these members could not connect in their last round, and why; empty if all could."""
-    failed = _failed(returned)
+    failed = _failed(back_at_barrier)
     if not failed:
         return ""
     more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
@@ -26,14 +26,14 @@ def no_connection(hosts: str, error: str) -> str:
     return f"no connection to rank 0 from {hosts}: {error.rstrip('.')}"
 
 
-def retry_pause(returned: Sequence[Record]) -> float:
+def retry_pause(back_at_barrier: Sequence[Record]) -> float:
     """Seconds until the next round. The first retry is immediate: rank 0 may just have died."""
-    attempts = max((record.report.attempts for record in _failed(returned)), default=0)
+    attempts = max((record.report.attempts for record in _failed(back_at_barrier)), default=0)
     return min(2.0 ** min(attempts - 2, 10), LONGEST_RETRY) if attempts > 1 else 0.0
 
 
-def _failed(returned: Sequence[Record]) -> list[Record]:
-    return [record for record in returned if record.report.attempts and record.report.round == record.last_round]
+def _failed(back_at_barrier: Sequence[Record]) -> list[Record]:
+    return [record for record in back_at_barrier if record.report.attempts and record.report.round == record.last_round]
 
 
 def ip_versions(records: Iterable[Record]) -> frozenset[int]:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.report import NO_REPORT, Report
 from rdzv_engine.machine.rules import Rules
 
@@ -27,9 +28,6 @@ ONCE_ATTRIBUTE = "rdzv-once"
 
 NODE_RANK_ATTRIBUTE = "rdzv-node-rank"
 """The attribute for the ``--node-rank`` that a launcher has typed."""
-
-MINOR = 9
-"""The minor version of the stored format that this code knows. ``docs/internals/wire.md`` says what each one adds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,12 +63,16 @@ class Record:
     min_nodes: int
     max_nodes: int
     minor: int = 0
-    """The :data:`MINOR` of this node."""
+    """The :data:`~.abilities.MINOR` of this node."""
     tls: bool = False
     """This node can use TLS for rank 0's store."""
     lags: bool = False
     """This node's keep-alives have been slow of late, so it may not stay informed as a leader (rule 11)."""
     report: Report = NO_REPORT
+
+    def has_ability(self, ability: Ability) -> bool:
+        """Whether this node's release is new enough for that."""
+        return self.minor >= ability
 
     def has_finished(self, number: int) -> bool:
         """Whether its workers have finished in this round. It may be back at the barrier by now."""
@@ -97,7 +99,7 @@ class Record:
         return command if re.fullmatch(r"[0-9a-f]{8}", command) else ""
 
     @property
-    def is_retired(self) -> bool:
+    def is_done_for_good(self) -> bool:
         """It is done, and joins no other round: a launcher of an older release, or a program without one."""
         return self.done and not self.report.rejoins
 
@@ -106,7 +108,7 @@ class Record:
         """The highest round that this node says it was in."""
         return max(self.last_round, self.claim.round if self.claim is not None else 0)
 
-    def plays_by(self, rules: Rules) -> bool:
+    def has_nnodes_of(self, rules: Rules) -> bool:
         """Whether this node has the same minimum and maximum of nodes."""
         return self.min_nodes == rules.min_nodes and self.max_nodes == rules.max_nodes
 
@@ -121,15 +123,22 @@ def common_minor(records: Sequence[Record]) -> int:
     return min((record.minor for record in records), default=0)
 
 
+def all_have_ability(records: Sequence[Record], ability: Ability) -> bool:
+    """Whether there are nodes, and the release of each is new enough for that."""
+    return common_minor(records) >= ability
+
+
 def able_to_lead(records: Sequence[Record], rules: Rules) -> frozenset[str]:
-    """The ids of the nodes that reach the store fast. Those before minor version 6 do not say, and do not count."""
-    return frozenset(r.node_id for r in records if r.minor >= 6 and not r.lags and r.plays_by(rules))
+    """The ids of the nodes that reach the store fast. Older ones do not say, and do not count."""
+    return frozenset(
+        r.node_id for r in records if r.has_ability(Ability.REPORTS_LAG) and not r.lags and r.has_nnodes_of(rules)
+    )
 
 
 def split_by_nnodes(records: Sequence[Record], rules: Rules) -> tuple[tuple[Record, ...], tuple[Record, ...]]:
     """Split records into those with the ``--nnodes`` of ``rules``, which count for a round, and the others."""
-    same = tuple(record for record in records if record.plays_by(rules))
-    return same, tuple(record for record in records if not record.plays_by(rules))
+    same = tuple(record for record in records if record.has_nnodes_of(rules))
+    return same, tuple(record for record in records if not record.has_nnodes_of(rules))
 
 
 def most_common_nnodes(records: Sequence[Record]) -> tuple[int, int]:

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any
 from zlib import crc32
 
+from rdzv_engine.machine.abilities import Ability
+from rdzv_engine.machine.rank_masks import decode_ranks, encode_ranks
 from rdzv_engine.machine.report import Notice
+from rdzv_engine.machine.round_ids import facts_of
 from rdzv_engine.machine.rules import Rules
 
 PAGE_SIZE = 8
 """Members per page, on average. A node reads one page to learn its rank, so small pages make a round cheap. A new
 leader reads all pages: 1,250 for 10,000 members."""
-
-WITH_COMMAND, MIXED_COMMANDS, AFTER_LOSS, ONLY_ONCE, WITH_TLS = "job", "mix", "loss", "once", "tls"
-"""Marks in the id of a round, in this order, for facts that are fixed when it forms. Older nodes would refuse fields of
-the register, or drop them when they write it."""
 
 MOST_NAMES = 32
 """The most entries of each list in the register."""
@@ -205,7 +204,7 @@ class Register:
     notice: Notice | None = None
     ledger: Ledger | None = None
     done: str = ""
-    """The ranks that have finished, as the bits of a hexadecimal number. This outlasts their records."""
+    """The stored form of :attr:`finished_ranks`."""
     job: str = ""
     """The tag of the members' job, if the run has a default id."""
     origin: str = ""
@@ -219,7 +218,7 @@ class Register:
 
     def for_minor(self, minor: int) -> Register:
         """Without the fields that nodes of this minor version do not know."""
-        if minor >= 1:
+        if minor >= Ability.ACCEPTS_NEW_FIELDS:
             return self
         plain = replace(
             self, asked=(), notice=None, ledger=None, done="", job="", origin="", outlook=Outlook.READY, excused=False
@@ -229,12 +228,13 @@ class Register:
     @property
     def command(self) -> str:
         """The checksum of the command that all members run; empty if they differ, or one does not say."""
-        return self.round_id.partition(WITH_COMMAND)[2][:8]
+        facts = facts_of(self.round_id)
+        return facts.first_command if facts.has_one_command else ""
 
     @property
     def first_command(self) -> str:
         """The checksum of the command of the member that came first; empty if that is unknown."""
-        return first_command_of(self.round_id)
+        return facts_of(self.round_id).first_command
 
     @property
     def is_abandoned(self) -> bool:
@@ -244,12 +244,12 @@ class Register:
     @property
     def follows_loss(self) -> bool:
         """The round before this one lost a member, so its failures cost no restart."""
-        return AFTER_LOSS in self.round_id
+        return facts_of(self.round_id).follows_loss
 
     @property
     def fails_at_loss(self) -> bool:
         """The job has a fixed size and allows no restart, so it waits for no replacement unless it is ``excused``."""
-        return ONLY_ONCE in self.round_id
+        return facts_of(self.round_id).fails_at_loss
 
     @property
     def restart_kind(self) -> Restart | None:
@@ -261,9 +261,13 @@ class Register:
         return (self.trouble or Restart.ADMISSION) if self.waiting else None
 
     @property
-    def done_bits(self) -> int:
-        """``done`` as a number."""
-        return int(self.done or "0", 16)
+    def finished_ranks(self) -> frozenset[int]:
+        """The ranks that have finished. This outlasts their records."""
+        return decode_ranks(self.done)
+
+    def with_finished_ranks(self, ranks: Set[int]) -> Register:
+        """Return the register with these as its :attr:`finished_ranks`."""
+        return replace(self, done=encode_ranks(ranks))
 
     @property
     def is_closed_by_hand(self) -> bool:
@@ -271,14 +275,14 @@ class Register:
         return self.closed is not None and self.closed.by_hand
 
     @property
-    def disturbed(self) -> bool:
+    def must_restart(self) -> bool:
         """The members were told to restart."""
         return self.waiting > 0 or self.lost > 0 or self.restart
 
     @property
     def is_quiet(self) -> bool:
         """It has no news for the members of its round."""
-        return not (self.disturbed or self.closed or self.notice or self.rollcall or self.asked)
+        return not (self.must_restart or self.closed or self.notice or self.rollcall or self.asked)
 
     def drain_reason(self, node_id: str, addr: str) -> Exclusion | None:
         """Why this node must stay out; None if it need not."""
@@ -305,11 +309,6 @@ class Register:
         return self.closed is not None, self.closed is not None and self.closed.outcome == "success", self.revision
 
 
-def marks_of(round_id: str) -> str:
-    """Return the id of a round without its random word."""
-    return round_id.lstrip("0123456789abcdef")
-
-
 def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
     """The register with ``changes``, as one more write of the same life."""
     if "reason" in changes:
@@ -330,11 +329,6 @@ class Page:
 
     round_id: str
     ranks: Mapping[str, int]
-
-
-def first_command_of(round_id: str) -> str:
-    """See :attr:`Register.first_command`."""
-    return (round_id.partition(WITH_COMMAND)[2] or round_id.partition(MIXED_COMMANDS)[2])[:8]
 
 
 def page_count(world: int) -> int:

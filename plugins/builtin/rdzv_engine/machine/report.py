@@ -187,12 +187,12 @@ NO_REPORT = Report()
 
 def merged(places: Iterable[Place]) -> list[Place]:
     """Add up the workers at each place. Those that do not wait come first, and then the smaller groups."""
-    groups: dict[tuple[str, bool], Place] = {}
+    by_key: dict[tuple[str, bool], Place] = {}
     for place in places:
         key = place.where, place.waits
-        old = groups.get(key)
-        groups[key] = replace(old, rank=min(old.rank, place.rank), count=old.count + place.count) if old else place
-    return sorted(groups.values(), key=lambda place: (place.waits, place.count, place.rank))
+        old = by_key.get(key)
+        by_key[key] = replace(old, rank=min(old.rank, place.rank), count=old.count + place.count) if old else place
+    return sorted(by_key.values(), key=lambda place: (place.waits, place.count, place.rank))
 
 
 def shortened(text: str, size: int) -> str:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.bad_nodes import (
     allowed_restarts,
     cause_of_end,
     cause_of_loss,
-    count_unfit,
+    classify_unfit,
     drain_for,
     has_used_up_restarts,
     name_of,
@@ -20,7 +21,7 @@ from rdzv_engine.machine.bad_nodes import (
 from rdzv_engine.machine.causes import Cause, stall_cause
 from rdzv_engine.machine.outcome import describe_loss, losses_to_tell
 from rdzv_engine.machine.placement import choose
-from rdzv_engine.machine.record import Record, common_minor
+from rdzv_engine.machine.record import Record, all_have_ability
 from rdzv_engine.machine.register import (
     MOST_NAMES,
     DrainKind,
@@ -33,7 +34,7 @@ from rdzv_engine.machine.register import (
 )
 from rdzv_engine.machine.report import Notice
 from rdzv_engine.machine.rules import Policy
-from rdzv_engine.machine.standing import Standing, View
+from rdzv_engine.machine.view import NodeGroups, View
 
 SLOW_PATIENCE = 180.0
 """Seconds that a node must be slow before it is drained. If all get slower, each reports it within a minute."""
@@ -63,19 +64,19 @@ class Intervention:
     """With a delay: the delay starts again when this changes."""
 
 
-def has_time_to_save(view: View, standing: Standing) -> bool:
+def has_time_to_save(view: View, groups: NodeGroups) -> bool:
     """Whether a notice runs. Then no failure or loss restarts the round: only :func:`intervention` does."""
     register = view.register
-    if register is None or register.disturbed or register.bootstrap is None or not standing.inside:
+    if register is None or register.must_restart or register.bootstrap is None or not groups.in_round:
         return False
     # One signal may give the notice and end the workers, so the leader may see both in one report.
-    return register.notice is not None or any(r.report_on(register.round).notice for r in standing.inside if not r.done)
+    return register.notice is not None or any(r.report_on(register.round).notice for r in groups.in_round if not r.done)
 
 
 def planned_notice(view: View, reason: str, *, admits: bool = False) -> Notice | None:
     """The soft notice that begins a restart which no fault forces. None if no worker would save."""
     seconds = max((record.report.time_to_save for record in view.reporting if not record.done), default=0.0)
-    if not seconds or common_minor(view.records) < 1:
+    if not seconds or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         return None
     return Notice(seconds=seconds, reason=reason, soft=True, admits=admits)
 
@@ -88,17 +89,19 @@ def is_replaced_by_hard_notice(running: Notice | None, seconds: float) -> bool:
     return running is None or running.soft or seconds < running.seconds
 
 
-def intervention(view: View, standing: Standing, policy: Policy) -> Intervention | None:
+def intervention(view: View, groups: NodeGroups, policy: Policy) -> Intervention | None:
     """What to do about a round whose members were not told to restart; None if it may go on."""
-    register, members = view.register, standing.inside
-    if register is None or register.disturbed or not members:
+    register, members = view.register, groups.in_round
+    if register is None or register.must_restart or not members:
         return None
-    if standing.returned and not has_time_to_save(view, standing):
+    if groups.back_at_barrier and not has_time_to_save(view, groups):
         return None
     if register.notice is None and not [record for record in members if record.report.round == register.round]:
         return None  # the usual case: no member has anything to report
     working = [record for record in members if not record.done]
-    if cause := stall_cause(members, register.round, are_all=view.hears_all and not standing.returned):
+    if cause := stall_cause(
+        members, register.round, has_all_reports=view.has_all_reports and not groups.back_at_barrier
+    ):
         return Intervention(
             register=_restarted(register, members, f"no worker progresses: {cause.reason}", Restart.STALL)
         )
@@ -106,29 +109,29 @@ def intervention(view: View, standing: Standing, policy: Policy) -> Intervention
         notice = record.report_on(register.round).notice
         if notice and is_replaced_by_hard_notice(register.notice, notice.seconds):
             reason = f"{record.addr} leaves: {notice.reason}"
-            if common_minor(view.records) < 1:
+            if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
                 return Intervention(register=_restarted(register, members, reason))
             notice = Notice(seconds=notice.seconds, reason=reason)
             return Intervention(register=replace(register, notice=notice, reason=reason))
     if register.notice is not None:
-        return _end_notice(register, register.notice, view, standing, policy)
+        return _end_notice(register, register.notice, view, groups, policy)
     if policy.drain_stragglers and len(working) == len(members):
-        return _drain_slowest(register, view, standing, policy)
+        return _drain_slowest(register, view, groups, policy)
     return None
 
 
-def _end_notice(register: Register, notice: Notice, view: View, standing: Standing, policy: Policy) -> Intervention:
+def _end_notice(register: Register, notice: Notice, view: View, groups: NodeGroups, policy: Policy) -> Intervention:
     """Restart when no member that is still in the round can save any more, or when the time is over."""
-    reports = [record.report_on(register.round) for record in standing.inside if not record.done]
+    reports = [record.report_on(register.round) for record in groups.in_round if not record.done]
     unsaved = sum(not (report.saved or report.stopped) for report in reports)
-    lost = losses_to_tell(view, standing, register.rules, policy)
+    lost = losses_to_tell(view, groups, register.rules, policy)
     if unsaved:
         how = f"nodes that have not saved in time: {unsaved}"
     else:
-        how = "all workers have saved or ended" if standing.broken else "all workers have saved"
-    reason = "; ".join([notice.reason, *([describe_loss(view, standing)] if lost else []), how])
-    restarted = _restarted(register, standing.inside, reason)
-    restarted = replace(restarted, lost=lost, planned=restarted.planned and not standing.broken)
+        how = "all workers have saved or ended" if groups.has_dropouts else "all workers have saved"
+    reason = "; ".join([notice.reason, *([describe_loss(view, groups)] if lost else []), how])
+    restarted = _restarted(register, groups.in_round, reason)
+    restarted = replace(restarted, lost=lost, planned=restarted.planned and not groups.has_dropouts)
 
     if not unsaved:
         return Intervention(register=restarted)
@@ -141,14 +144,14 @@ def _end_notice(register: Register, notice: Notice, view: View, standing: Standi
     return Intervention(register=restarted, delay=max(notice.seconds, LONGEST_SOFT_NOTICE), about="soft notice")
 
 
-def _drain_slowest(register: Register, view: View, standing: Standing, policy: Policy) -> Intervention | None:
+def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Intervention | None:
     slow, ledger = stragglers(view), register.ledger or Ledger()
     tried = {min(rank, register.world - 1) for rank in ledger.slow_ranks}  # these may have more to do than others
-    suspects = [record for record in standing.inside if record.node_id in slow and rank_of(record, view) not in tried]
-    if not suspects or common_minor(view.records) < 1:
+    suspects = [record for record in groups.in_round if record.node_id in slow and rank_of(record, view) not in tried]
+    if not suspects or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         return None
     node = max(suspects, key=lambda record: slow[record.node_id])
-    nodes = [record for record in (*standing.inside, *standing.newcomers) if record.plays_by(register.rules)]
+    nodes = [record for record in (*groups.in_round, *groups.newcomers) if record.has_nnodes_of(register.rules)]
     kept = room_to_drain(register, view)
     if kept is None or not _can_do_without(node, nodes, register, policy):
         return None
@@ -157,26 +160,26 @@ def _drain_slowest(register: Register, view: View, standing: Standing, policy: P
     exclusion = Exclusion(reason=reason, kind=DrainKind.SLOWNESS)
     drained = replace(register, drained={**kept, name_of(node, view): exclusion}, ledger=ledger)
     notice = planned_notice(view, reason)
-    told = replace(drained, notice=notice, reason=reason) if notice else _restarted(drained, standing.inside, reason)
+    told = replace(drained, notice=notice, reason=reason) if notice else _restarted(drained, groups.in_round, reason)
     return Intervention(register=told, delay=SLOW_PATIENCE, about=node.node_id)
 
 
-def judge_unfit(view: View, standing: Standing) -> Intervention | None:
+def judge_unfit(view: View, groups: NodeGroups) -> Intervention | None:
     """Tell the members that fail their checks whether they must leave; None if the register says so already."""
-    register, unfit = view.register, count_unfit(view, standing)
-    if register is None or unfit is register.unfit or common_minor(view.records) < 1:
+    register, unfit = view.register, classify_unfit(view, groups)
+    if register is None or unfit is register.unfit or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         return None
     delay = RECOVERY if register.unfit is Unfit.MOST and unfit is not None else 0.0
     return Intervention(register=replace(register, unfit=unfit), delay=delay, about="recovery")
 
 
-def reprieve(register: Register, view: View, standing: Standing, policy: Policy) -> Register | None:
+def restart_without_bad_host(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Register | None:
     """A job is about to fail with no restart left. Restart it for nothing if the next round will drain the cause."""
     cause = cause_of_end(view, policy)
     if cause is None or not has_used_up_restarts(cause, view, policy):
         return None
-    here = (*standing.inside, *standing.returned, *standing.newcomers)
-    nodes = [record for record in here if record.plays_by(register.rules) and not record.is_retired]
+    here = (*groups.in_round, *groups.back_at_barrier, *groups.newcomers)
+    nodes = [record for record in here if record.has_nnodes_of(register.rules) and not record.is_done_for_good]
     if settle_round(register, view, nodes, policy).drained.keys() <= register.drained.keys():
         return None
     reason = f"no restart is left, so the job goes on without {cause.host}: {cause.reason}"
@@ -185,7 +188,7 @@ def reprieve(register: Register, view: View, standing: Standing, policy: Policy)
 
 def settle_round(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Register:
     """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
-    if common_minor(view.records) < 1:
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         return register
     cause = cause_of_end(view, policy) or cause_of_loss(view)
     ledger = next_ledger(register, view, cause, policy)
@@ -250,7 +253,7 @@ def pause_before(settled: Register, view: View) -> int:
     Older nodes would count a pause against their join timeout.
     """
     streak = (settled.ledger or Ledger()).streak
-    if not 1 < streak <= allowed_restarts(view) or common_minor(view.records) < 6:
+    if not 1 < streak <= allowed_restarts(view) or not all_have_ability(view.records, Ability.WAITS_OUT_PAUSES):
         return 0
     return min(FIRST_PAUSE << min(streak - 2, 10), LONGEST_PAUSE)
 

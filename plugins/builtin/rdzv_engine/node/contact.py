@@ -178,7 +178,7 @@ class Contact:
         """The store holds no record of this node."""
         self._kept_alive.clear()
 
-    def is_fit(self, now: float) -> bool:
+    def is_informed(self, now: float) -> bool:
         """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3)."""
         sent, longest = self._kept_alive, LONGEST_GAP * self._rules.interval
         if not sent or sent[0] > now - self._rules.ttl or now - sent[-1] > longest:

@@ -36,12 +36,12 @@ class CutOffMembers:
 
         Another thread calls this, because the session may be waiting for the store.
         """
-        seat, rules, silence = stage.member_of, self._settings.rules, now - self._contact.kept_alive_at
+        assignment, rules, silence = stage.member_of, self._settings.rules, now - self._contact.kept_alive_at
         is_cut_off = self._contact.at_risk_after < silence < self._settings.store_outage_timeout + rules.ttl
-        if seat is None or not is_cut_off or stage.own_report.failure:
+        if assignment is None or not is_cut_off or stage.own_report.failure:
             return None
-        others = stage.own_report.vouches if seat.rank == 0 else ()  # it cannot write their ranks itself
-        return Plea(seat.round_id, (seat.rank, *others))
+        others = stage.own_report.vouches if assignment.rank == 0 else ()  # it cannot write their ranks itself
+        return Plea(assignment.round_id, (assignment.rank, *others))
 
     def take(self, message: PeerCutOff, now: float) -> None:
         """Another member has said that it lives."""
@@ -57,8 +57,10 @@ class CutOffMembers:
         if not self._heard:
             return ()
         self._heard = {name: (plea, until) for name, (plea, until) in self._heard.items() if now < until}
-        seat = stage.member_of
-        pleas = (plea for plea, _ in self._heard.values() if seat is not None and plea.round_id == seat.round_id)
+        assignment = stage.member_of
+        pleas = (
+            plea for plea, _ in self._heard.values() if assignment is not None and plea.round_id == assignment.round_id
+        )
         return tuple(sorted({rank for plea in pleas for rank in plea.ranks})[:MOST_VOUCHED])
 
     def wake_at(self) -> float | None:

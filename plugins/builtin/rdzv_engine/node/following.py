@@ -1,4 +1,4 @@
-"""What the register asks of a node: to take its seat in a round, to stay, to go back to the barrier, or to end.
+"""What the register asks of a node: to take its rank in a round, to stay, to go back to the barrier, or to end.
 
 :func:`rdzv_engine.machine.follow.follow` says what the register means; each of its answers has a method here.
 """
@@ -35,18 +35,18 @@ from rdzv_core.events import (
 from rdzv_engine.machine.follow import (
     PAGE_PATIENCE,
     Answer,
+    Assigned,
     BeginAnew,
     Completed,
     Drained,
     Ended,
     GiveUp,
-    Me,
     Mismatch,
+    OwnState,
     PageLookup,
     PageState,
     ReadPage,
     Republish,
-    Seated,
     Stay,
     Superseded,
     Wait,
@@ -190,7 +190,7 @@ class Follower:
         reject(joining.promise, self._reporter.sign(error))
 
     def abandon(self) -> None:
-        """The join was interrupted: give up the seat, so that the others do not wait for this node."""
+        """The join was interrupted: give up the rank, so that the others do not wait for this node."""
         self.fail(RendezvousError("The wait for a round was interrupted."))
         self.stage, self.news = self.stage.leaves(), structs.replace(self.news, waiting=0, restart=None)
         self._reporter.note("the caller was interrupted and no longer waits for a round")
@@ -198,21 +198,26 @@ class Follower:
     def finish(self, message: Finish) -> None:
         """The workers have succeeded. If those of all members have, so has the job (rule 15)."""
         self.stage = self.stage.finishes(rejoins=message.rejoins)
-        seat, known = self.stage.member_of, self._replica.known
-        if seat is not None and known is not None and known.round_id == seat.round_id and message.count >= seat.world:
+        assignment, known = self.stage.member_of, self._replica.known
+        if (
+            assignment is not None
+            and known is not None
+            and known.round_id == assignment.round_id
+            and message.count >= assignment.world
+        ):
             self.news = structs.replace(self.news, outcome=self.news.outcome or "success")
 
     @property
     def may_depart(self) -> bool:
         """This node has finished, and the others would not take it for lost if it left."""
-        seat, known = self.stage.member_of, self._replica.known
-        if seat is None or known is None or self.news.is_over or self.news.outcome:
+        assignment, known = self.stage.member_of, self._replica.known
+        if assignment is None or known is None or self.news.is_over or self.news.outcome:
             return True
-        return bool(known.done_bits >> seat.rank & 1)
+        return assignment.rank in known.finished_ranks
 
     def claim(self) -> None:
         """Let the record name the round that this node is in."""
-        self.stage = self.stage.claims_seat()
+        self.stage = self.stage.claims_assignment()
 
     def extend(self, seconds: float) -> None:
         """Give the join so much time from now on."""
@@ -230,8 +235,8 @@ class Follower:
             if self._replica.is_read and self.newcomer.see(self._presence.identity, self._replica.stored):
                 self._replica.remember(own=True)
             answer = self._ask()
-            if isinstance(answer, Seated | Completed):
-                self.newcomer.belongs(answer.seat.life)
+            if isinstance(answer, Assigned | Completed):
+                self.newcomer.belongs(answer.assignment.life)
             is_outside = isinstance(answer, Republish | Mismatch) or self.newcomer.may_be_next_job
             if not is_outside and self._restorer.recorded_end is None:
                 self._replica.remember()
@@ -264,18 +269,18 @@ class Follower:
             self._has_seen_loss |= stored.round <= self._entered + 1
         if stored.round_id != self._page.round_id:
             self._page = PageLookup(round_id=stored.round_id, since=self._clock.monotonic())
-        if stage.join is not None and stage.seat is not None and stage.seat.round_id != stored.round_id:
-            self.stage = stage.loses_seat()
+        if stage.join is not None and stage.assignment is not None and stage.assignment.round_id != stored.round_id:
+            self.stage = stage.loses_assignment()
 
     def _ask(self) -> Answer:
         stage = self.stage
-        me = Me(
+        me = OwnState(
             node_id=self._node_id,
             addr=self._presence.identity.addr,
             rules=self._settings.rules,
             last_round=stage.last_round,
             last_round_id=stage.last_round_id,
-            seat=stage.member_of,
+            assignment=stage.member_of,
             joining=stage.join is not None,
             may_be_next_job=self.newcomer.may_be_next_job,
             bootstrap_timeout=self._settings.bootstrap_timeout,
@@ -293,7 +298,7 @@ class Follower:
                 return (yield from self._read_page(answer))
             case Completed():
                 yield from self._connect(answer)
-            case Seated():
+            case Assigned():
                 return (yield from self._sit_down(answer))
             case Wait():
                 if not (yield from self._is_refused(is_spare=answer.spare)):
@@ -323,11 +328,11 @@ class Follower:
 
     def wake_at(self) -> list[float | None]:
         """When time alone changes what is to be done."""
-        joining, seat, page = self.stage.join, self.stage.seat, self._page
+        joining, assignment, page = self.stage.join, self.stage.assignment, self._page
         if joining is None:
             own = self.workers.own_notice
             return [own.deadline] if own is not None and self._is_at_work else []
-        times = [self._steady_at()] if seat is None else []
+        times = [self._steady_at()] if assignment is None else []
         if joining.spare_since is None and self.stage.is_join_timed:
             times.append(joining.deadline)
         stored = self._replica.stored
@@ -336,7 +341,7 @@ class Follower:
         if stored is not None and stored.closed is None and stored.round > self.stage.last_round:
             if page.state is PageState.MISSING:
                 times.append(page.retry_at)
-            elif seat is not None and self.stage.address is None:
+            elif assignment is not None and self.stage.address is None:
                 times.append(page.since + self._settings.bootstrap_timeout)
         return times
 
@@ -426,17 +431,17 @@ class Follower:
 
     # --- on the way into a round -------------------------------------------------------------------------
 
-    def _sit_down(self, answer: Seated) -> Steps[bool]:
+    def _sit_down(self, answer: Assigned) -> Steps[bool]:
         """Returns True if this node has published its store."""
-        self._take_seat(answer)
+        self._take_assignment(answer)
         self._answer_rollcall()
-        return answer.seat.rank == 0 and (yield from self._hosting.host(answer.seat))
+        return answer.assignment.rank == 0 and (yield from self._hosting.host(answer.assignment))
 
-    def _take_seat(self, answer: Seated | Completed, address: Bootstrap | None = None) -> None:
-        seat = answer.seat
-        if seat != self.stage.seat:
-            self._reporter.tell(RankAssigned, round=seat.round, rank=seat.rank, world=seat.world)
-        self.stage = self.stage.sits_down(seat, address)
+    def _take_assignment(self, answer: Assigned | Completed, address: Bootstrap | None = None) -> None:
+        assignment = answer.assignment
+        if assignment != self.stage.assignment:
+            self._reporter.tell(RankAssigned, round=assignment.round, rank=assignment.rank, world=assignment.world)
+        self.stage = self.stage.sits_down(assignment, address)
         self._reporter.note(answer.why)
 
     def hosted(self, message: Hosted) -> None:
@@ -446,31 +451,43 @@ class Follower:
 
     def _connect(self, answer: Completed) -> Steps[None]:
         if self.stage.address is None:
-            self._take_seat(answer, answer.bootstrap)
+            self._take_assignment(answer, answer.bootstrap)
             self.workers.begin(self._replica.changed_at)
-            yield Connect(answer.seat, answer.bootstrap)
+            yield Connect(answer.assignment, answer.bootstrap)
 
     def connected(self, message: Connected) -> None:
         """The store of the round is connected, or could not be."""
-        joining, seat, address, register = self.stage.join, self.stage.seat, self.stage.address, self._replica.stored
-        if joining is None or seat is None or address is None or message.round_id != seat.round_id:
+        joining, assignment, address, register = (
+            self.stage.join,
+            self.stage.assignment,
+            self.stage.address,
+            self._replica.stored,
+        )
+        if joining is None or assignment is None or address is None or message.round_id != assignment.round_id:
             return
-        if register is not None and (register.round_id != seat.round_id or register.closed is not None):
+        if register is not None and (register.round_id != assignment.round_id or register.closed is not None):
             return  # too late: the register names another round by now, or is closed
         if message.error is not None:
-            self._give_up(seat.round, f"the TCPStore of round {seat.round} could not be reached: {message.error}")
+            self._give_up(
+                assignment.round, f"the TCPStore of round {assignment.round} could not be reached: {message.error}"
+            )
             self.stage = self.stage.cannot_connect(storable(str(message.error)))
             if isinstance(message.error, RendezvousStateError) or getattr(message.error, "permanent", False):
                 self._fatal = _as_rendezvous_error(message.error)
             return
         self.stage = self.stage.enters()
         self.newcomer.has_run = True
-        self._events.entered(seat.round_id)
-        follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, seat.round, False
+        self._events.entered(assignment.round_id)
+        follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, assignment.round, False
         waited = self._clock.monotonic() - joining.since
-        place = {"round": seat.round, "round_id": seat.round_id, "rank": seat.rank, "world": seat.world}
+        place = {
+            "round": assignment.round,
+            "round_id": assignment.round_id,
+            "rank": assignment.rank,
+            "world": assignment.world,
+        }
         self._reporter.tell(RoundCompleted, **place, waited=waited, addr=self._presence.identity.addr)
-        joined = Joined(seat, message.address or address, message.store, joining.was_spare, follows_loss)
+        joined = Joined(assignment, message.address or address, message.store, joining.was_spare, follows_loss)
         resolve(joining.promise, joined)
 
     def _report_and_fail(self, error: RendezvousError) -> Steps[None]:
@@ -479,7 +496,7 @@ class Follower:
         if (
             register is not None
             and register.round == self.stage.last_round
-            and not (register.disturbed or register.closed)
+            and not (register.must_restart or register.closed)
         ):
             reason = no_connection(self._presence.identity.addr, self.stage.report.unreachable)
             changes = {"restart": True, "reason": reason, "trouble": Restart.UNREACHABLE}
@@ -490,7 +507,7 @@ class Follower:
         self.stage = self.stage.gives_up(number)
         register = self._replica.stored
         self._hosting.forget()
-        self.last_trouble = Trouble(why, register.trouble if register and register.disturbed else None)
+        self.last_trouble = Trouble(why, register.trouble if register and register.must_restart else None)
         self._reporter.note(f"gives up round {number}: {why}")
         self._reporter.tell(RoundGivenUp, round=number, reason=why)
 
@@ -524,12 +541,12 @@ class Follower:
             self.claim()
 
     def _superseded(self, answer: Superseded) -> None:
-        assert self.stage.seat is not None
+        assert self.stage.assignment is not None
         if self.waiting == 0 or not self.stage.claims:
-            self._reporter.tell(NodeSuperseded, round=self.stage.seat.round, reason=answer.why)
+            self._reporter.tell(NodeSuperseded, round=self.stage.assignment.round, reason=answer.why)
         self.claim()
         stored, outcome = self._replica.stored, self.news.outcome
-        if self.stage.done and stored is not None and stored.life != self.stage.seat.life:
+        if self.stage.done and stored is not None and stored.life != self.stage.assignment.life:
             outcome = outcome or "ended"  # nobody remembers how
         self.news = News(waiting=1, restart=Restart.LOSS, reason=answer.why, is_over=True, outcome=outcome)
         self._reporter.note(answer.why)
@@ -545,18 +562,20 @@ class Follower:
 
     def _ended(self, answer: Ended) -> None:
         closed, stage, run = answer.closed, self.stage, self._settings.run_id
-        seat, known = stage.member_of, self._replica.known
+        assignment, known = stage.member_of, self._replica.known
         self._reporter.note(answer.why)
         stored = self._replica.stored
-        if seat is not None and stored is not None and stored.life != seat.life:
+        if assignment is not None and stored is not None and stored.life != assignment.life:
             self.claim()  # adrift: the next life must not take this node for a newcomer
         if self.news.closed is None:
             which = {"life": known.life, "round": known.round} if known is not None else {}
             self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which)
-        is_superseded = seat is not None and known is not None and (known.round_id != seat.round_id or not known.closed)
-        must_stop = seat is not None and not stage.done and (closed.stops_workers or is_superseded)
+        is_superseded = (
+            assignment is not None and known is not None and (known.round_id != assignment.round_id or not known.closed)
+        )
+        must_stop = assignment is not None and not stage.done and (closed.stops_workers or is_superseded)
         gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
-        is_own = seat is None or known is None or known.life == seat.life
+        is_own = assignment is None or known is None or known.life == assignment.life
         outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
         has_not_run = self.newcomer.is_stranger or (self.newcomer.has_run is False and outcome == "success")
         self.news = News(

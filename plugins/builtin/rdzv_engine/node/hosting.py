@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from rdzv_engine.machine.follow import (
-    Seat,
+    Assignment,
 )
 from rdzv_engine.machine.reach import ip_versions
 from rdzv_engine.machine.register import Bootstrap, Restart, rewritten
@@ -40,13 +40,13 @@ class Hosting:
         self._hosted = message
         return message.error
 
-    def host(self, seat: Seat) -> Steps[bool]:
+    def host(self, assignment: Assignment) -> Steps[bool]:
         """Take the next step. Returns True if that has published the address."""
         hosted = self._hosted
-        if hosted is None or hosted.round_id != seat.round_id:
+        if hosted is None or hosted.round_id != assignment.round_id:
             versions = yield from self._ip_versions()
-            self._hosted = Hosted(seat.round_id, None)
-            yield Host(seat, versions)
+            self._hosted = Hosted(assignment.round_id, None)
+            yield Host(assignment, versions)
         elif hosted.address is not None:
             return (yield from self._publish_bootstrap(hosted.address))
         return False

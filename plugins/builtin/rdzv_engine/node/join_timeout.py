@@ -49,7 +49,7 @@ class JoinTimeout:
         """Look, withdraw, look once more, and only then give up.
 
         The first look spares the others a member that seems to leave; only the second one can be relied on.
-        On a slow store the record must outlast these calls, because the node may have a seat.
+        On a slow store the record must outlast these calls, because the node may have a rank.
         """
         if self._follower.newcomer.is_kept_out:
             raise self._follower.newcomer.refusal()
@@ -58,16 +58,16 @@ class JoinTimeout:
         can_name = calls * self._contact.delay < self._presence.interval
         view = yield from read_view(register, largest=NAMED_WORLD if can_name else 0)
         yield from self._stay_present()
-        if (yield from self._find_seat()):
+        if (yield from self._find_assignment()):
             return
         if self._presence.is_there:
             yield from self._withdraw()
-        if not (yield from self._find_seat()):
+        if not (yield from self._find_assignment()):
             text = yield from self._waiting.explain_timeout(view)
             text += self._contact.last_refusal + self._contact.slowness
             self._follower.fail(RendezvousTimeoutError(f"{text} {see('It waits')}"))
 
-    def _find_seat(self) -> Steps[bool]:
+    def _find_assignment(self) -> Steps[bool]:
         """Look whether a round lists this node by now; if so, give it the time to go into it."""
         yield from self._replica.read()
         register = self._replica.stored

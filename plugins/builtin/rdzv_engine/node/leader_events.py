@@ -19,7 +19,7 @@ from rdzv_engine.machine.bad_nodes import stragglers
 from rdzv_engine.machine.hangs import find_delay
 from rdzv_engine.machine.placement import shared_hints
 from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.round_faults import RoundFaults
 from rdzv_engine.node.settings import SessionSettings
@@ -50,7 +50,7 @@ class LeaderEvents:
         if register is None:
             return
         self._faults_of(register).saw(register, view, now)
-        if register.disturbed:
+        if register.must_restart:
             return
         for node_id, factor in stragglers(view).items():
             if (register.round, node_id) not in self._slow:
@@ -64,7 +64,7 @@ class LeaderEvents:
 
         Tell of it again when nobody works any more.
         """
-        delay = find_delay(view.live_members, number, are_all=view.hears_all) if view.reporting else None
+        delay = find_delay(view.live_members, number, has_all_reports=view.has_all_reports) if view.reporting else None
         if delay is None:
             self._delay = None
             return
@@ -75,8 +75,8 @@ class LeaderEvents:
             self._tell(RanksWaiting, round=number, host=delay.node.addr if delay.node else "", reason=delay.reason)
         self._delay = number, due
 
-    def wrote(self, register: Register, view: View, seats: Sequence[str], now: float) -> None:
-        """Report the write that followed from ``view``. ``seats`` are the members of a new round."""
+    def wrote(self, register: Register, view: View, member_ids: Sequence[str], now: float) -> None:
+        """Report the write that followed from ``view``. ``member_ids`` are the members of a new round."""
         before, faults = view.register, RoundFaults(0, self._reporter)
         if before is not None and before.closed is None:
             faults = self._faults_of(before)
@@ -86,12 +86,12 @@ class LeaderEvents:
                 faults.wrote(before, register, view, now)
             for name in register.drained.keys() - before.drained.keys():
                 self._tell(HostDrained, round=before.round, host=name, reason=register.drained[name].reason)
-        if seats:
-            self._round(register, view, seats, faults)
+        if member_ids:
+            self._round(register, view, member_ids, faults)
 
-    def hints(self, number: int, view: View, seats: Sequence[str]) -> None:
+    def hints(self, number: int, view: View, member_ids: Sequence[str]) -> None:
         """Warn if members of a new round ask for the same rank."""
-        chosen = set(seats)
+        chosen = set(member_ids)
         for hint, node_ids in shared_hints([r for r in view.records if r.node_id in chosen]).items():
             self._tell(HintShared, round=number, rank_hint=hint, node_ids=node_ids)
 
@@ -105,10 +105,10 @@ class LeaderEvents:
             self._has_told_of_crowd = True
             self._tell(HostCrowded, host=host, launchers=launchers, max_nodes=most)
 
-    def _round(self, register: Register, view: View, seats: Sequence[str], last: RoundFaults) -> None:
+    def _round(self, register: Register, view: View, member_ids: Sequence[str], last: RoundFaults) -> None:
         is_same_job = view.register is not None and view.register.life == register.life
         old = (view.members or {}) if is_same_job else {}
-        joined = sorted((n for n in seats if n not in old), key=view.hosts.__getitem__)
+        joined = sorted((n for n in member_ids if n not in old), key=view.hosts.__getitem__)
         self._tell(
             RoundDecided,
             round=register.round,
@@ -117,7 +117,7 @@ class LeaderEvents:
             reason=register.reason,
             joined=view.hosts_of(joined),
             joined_ids=tuple(joined),
-            left=tuple(sorted(view.hosts_of(old.keys() - seats))),
+            left=tuple(sorted(view.hosts_of(old.keys() - member_ids))),
             addr=view.hosts.get(self._node_id, ""),
             keep=self._settings.keep,
             idle=round(last.idle, 3),

@@ -16,12 +16,13 @@ from msgspec import Struct
 from rdzv_core.backend import Audience, CoordinationBackend, Roster
 from rdzv_core.errors import RendezvousStateError, visible
 from rdzv_core.events import DecisionDropped, PlacementFailed, RecordIgnored
-from rdzv_engine.machine.decide import Decision, Fresh, Timers, decide
+from rdzv_engine.machine.decide import Decision, Timers, WriteStamp, decide
 from rdzv_engine.machine.placement import place
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Page, Register, marks_of, page_count
+from rdzv_engine.machine.register import Page, Register, page_count
+from rdzv_engine.machine.round_ids import facts_of
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.leader_events import LeaderEvents
 from rdzv_engine.node.node_lists import publish, read_hosts, read_page_at, readable_record
@@ -46,7 +47,7 @@ class _Draft(Struct, frozen=True, kw_only=True):
 
     decided: tuple[str, ...]
     """The members as the decision has ordered them."""
-    seats: tuple[str, ...]
+    member_ids: tuple[str, ...]
     """The same in order of rank."""
     members: Page
     audience: Audience
@@ -55,8 +56,8 @@ class _Draft(Struct, frozen=True, kw_only=True):
         """Whether the pages are right for this decision too."""
         return (
             decision.register is not None
-            and decision.seats == self.decided
-            and marks_of(decision.register.round_id) == marks_of(self.members.round_id)
+            and decision.member_ids == self.decided
+            and facts_of(decision.register.round_id) == facts_of(self.members.round_id)
         )
 
 
@@ -178,12 +179,12 @@ class Tenure:
             yield WatchRoster(on=True, roster=self._roster)
         return True
 
-    def lead(self, replica: Replica, *, fit: bool, leaving: bool = False) -> Steps[tuple[str, ...]]:
+    def lead(self, replica: Replica, *, is_informed: bool, leaving: bool = False) -> Steps[tuple[str, ...]]:
         """Decide once, and write what was decided.
 
         Args:
             replica: The register.
-            fit: Whether this node may take silence for death.
+            is_informed: Whether this node may take silence for death.
             leaving: Decide as if this node had already withdrawn.
 
         Returns:
@@ -198,14 +199,14 @@ class Tenure:
             return self._go_on_soon()
         for _ in range(8):  # the roster may change under us; then the next wake-up decides
             now = self._clock.monotonic()
-            view = self._view(register, not self._awaits_returns(now, fit=fit), leaving)
+            view = self._view(register, not self._awaits_returns(now, is_informed=is_informed), leaving)
             self._events.saw(view, now)
             decision = self._decide(view, now)
             if decision.register is None:
                 self._review_late(decision)
                 return ()
             # A push may have waited while this process was stopped. Read before a silent member is left out.
-            is_risky = bool(decision.seats) and not view.withdrawn.issuperset(view.gone)
+            is_risky = bool(decision.member_ids) and not view.withdrawn.issuperset(view.gone)
             age = now - self._asked_at if is_risky else self.roster_age
             if age > FRESH_ENOUGH + self.delay:
                 if self._asked_at >= began and now > began + STALE:
@@ -261,25 +262,25 @@ class Tenure:
             return None
         return self.held.ranks
 
-    def _awaits_returns(self, now: float, *, fit: bool) -> bool:
+    def _awaits_returns(self, now: float, *, is_informed: bool) -> bool:
         """Whether silence proves nothing yet. After an outage, a busy store may let the nodes in one by one."""
-        if fit and self._returning is None:
+        if is_informed and self._returning is None:
             return False
         size = len(self.records)
         largest, grew_at = self._returning or (size, -math.inf)
         grew_at = now if size > largest else grew_at
-        is_over = fit and now - grew_at > 2 * self._settings.rules.interval
-        self._returning = None if is_over else (max(size, largest) if fit else size, grew_at)
+        is_over = is_informed and now - grew_at > 2 * self._settings.rules.interval
+        self._returning = None if is_over else (max(size, largest) if is_informed else size, grew_at)
         return not is_over
 
-    def _view(self, register: Register | None, fit: bool, leaving: bool) -> View:
+    def _view(self, register: Register | None, is_informed: bool, leaving: bool) -> View:
         records = self.records
         withdrawn = self._roster.withdrawn if self._roster is not None else frozenset()
         if leaving:
             records = tuple(r for r in records if r.node_id != self._node_id)
             withdrawn |= {self._node_id}
         elif not self.sees_itself:
-            fit = False  # the store has lost our record, and may have lost those of others
+            is_informed = False  # the store has lost our record, and may have lost those of others
         round_id = register.round_id if register is not None else ""
         return View(
             register=register,
@@ -288,7 +289,7 @@ class Tenure:
             members=self._members(register),
             hosts=self.hosts,
             seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
-            fit=fit,
+            is_informed=is_informed,
             may_be_next_job=self.may_be_next_job,
             seen_job=self.seen_job,
             is_interrupted=self.is_interrupted,
@@ -298,7 +299,7 @@ class Tenure:
 
     def _decide(self, view: View, now: float) -> Decision:
         life, round_id, write_id = (word(self._chance) for _ in range(3))
-        fresh = Fresh(life=life, round_id=round_id, write_id=write_id, by=self._node_id, at=self._clock.wall())
+        fresh = WriteStamp(life=life, round_id=round_id, write_id=write_id, by=self._node_id, at=self._clock.wall())
         decision = decide(view, self._settings.rules, self._settings.policy, self.decision.timers, now, fresh)
         self.decision, self.wake_at = decision, decision.wake_at
         register = view.register
@@ -311,15 +312,15 @@ class Tenure:
         late, self._late = self._late, None
         if self._draft is not None and not self._draft.fits(decision):
             self._draft = None
-        if late is not None and (decision.register is None or decision.seats != late.seats):
+        if late is not None and (decision.register is None or decision.member_ids != late.member_ids):
             self._reporter.note(f"as leader dropped a late decision: {late.why}")
             self._reporter.tell(DecisionDropped, dropped=late.why, reason=decision.why)
 
     def _write(self, decision: Decision, view: View, replica: Replica) -> Steps[tuple[str, ...]]:
         register = decision.register
         assert register is not None
-        if decision.seats and self._draft is None:
-            self._draft = yield from self._publish(register.round_id, decision.seats, view)
+        if decision.member_ids and self._draft is None:
+            self._draft = yield from self._publish(register.round_id, decision.member_ids, view)
         if self.roster_age > STALE + self.delay:
             self._reporter.note(f"as leader checks a decision again: its roster is {self.roster_age:.1f} s old")
             self._late = decision
@@ -330,29 +331,29 @@ class Tenure:
         if not (yield from replica.write(register, draft.audience if draft is not None else None)):
             return ()
         self._reporter.note(f"as leader wrote revision {register.revision}: {decision.why}")
-        seats: tuple[str, ...] = ()
+        member_ids: tuple[str, ...] = ()
         if draft is not None:
-            self.held, seats = draft.members, draft.seats
-        self._events.wrote(register, view, seats, self._clock.monotonic())
-        if seats and seats == decision.seats and self._settings.policy.placement == "hint":
-            self._events.hints(register.round, view, seats)
-        return seats
+            self.held, member_ids = draft.members, draft.member_ids
+        self._events.wrote(register, view, member_ids, self._clock.monotonic())
+        if member_ids and member_ids == decision.member_ids and self._settings.policy.placement == "hint":
+            self._events.hints(register.round, view, member_ids)
+        return member_ids
 
     def _publish(self, round_id: str, decided: tuple[str, ...], view: View) -> Steps[_Draft]:
-        seats = yield from self._placed(decided, view)
-        members = Page(round_id=round_id, ranks={node_id: rank for rank, node_id in enumerate(seats)})
+        member_ids = yield from self._placed(decided, view)
+        members = Page(round_id=round_id, ranks={node_id: rank for rank, node_id in enumerate(member_ids)})
         pages = yield from publish(members, self._settings.keep)
-        audience = Audience(first=seats[0], group=round_id, readers=[[*page.ranks] for page in pages])
-        return _Draft(decided=decided, seats=seats, members=members, audience=audience)
+        audience = Audience(first=member_ids[0], group=round_id, readers=[[*page.ranks] for page in pages])
+        return _Draft(decided=decided, member_ids=member_ids, members=members, audience=audience)
 
-    def _placed(self, seats: tuple[str, ...], view: View) -> Steps[tuple[str, ...]]:
+    def _placed(self, member_ids: tuple[str, ...], view: View) -> Steps[tuple[str, ...]]:
         records = {record.node_id: record for record in view.records}
-        ordered = tuple(map(records.__getitem__, seats))
+        ordered = tuple(map(records.__getitem__, member_ids))
         placed = yield from Place(members=ordered, previous=dict(view.members or {})).ask()
         if placed.failure is not None:
             self._reporter.tell(PlacementFailed, reason=placed.failure)
             return place("sorted", ordered, {})
-        return placed.order or seats
+        return placed.order or member_ids
 
 
 def word(chance: Random) -> str:

@@ -6,7 +6,7 @@ from random import Random
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_core.events import LeaderChanged, LeaderGaveWay
-from rdzv_engine.machine.missing_nodes import by_nnodes
+from rdzv_engine.machine.missing_nodes import describe_nnodes
 from rdzv_engine.machine.record import able_to_lead
 from rdzv_engine.machine.register import Page
 from rdzv_engine.node.clock import Clock
@@ -73,7 +73,7 @@ class Lease:
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
         # If the store has become slow for all, the others need this time to find that out, and to say so.
         is_certain = now >= min(self._faster_since.values(), default=now) + rules.ttl + rules.interval
-        if is_certain and not contact.is_fit(now) and self.is_wanted:
+        if is_certain and not contact.is_informed(now) and self.is_wanted:
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
             self._reporter.tell(LeaderGaveWay, addr=addr)
 
@@ -124,17 +124,17 @@ class Lease:
     def _is_news(self, replica: Replica) -> bool:
         return self._has_news or replica.changes != self._decided_on
 
-    def decide(self, replica: Replica, *, fit: bool) -> Steps[tuple[str, ...]]:
+    def decide(self, replica: Replica, *, is_informed: bool) -> Steps[tuple[str, ...]]:
         """Decide as leader; returns the members of a new round in order of rank, empty if there is none."""
         assert self.tenure is not None
         self._has_news, self._decided_on = False, replica.changes
         began = self._clock.monotonic()
         try:
-            seats = yield from self.tenure.lead(replica, fit=fit)
+            member_ids = yield from self.tenure.lead(replica, is_informed=is_informed)
         except RendezvousConnectionError as error:
             self.decline(f"a decision could not be written: {error.message}")
             raise
-        if seats:
+        if member_ids:
             self._decided_on = replica.changes  # its own new round is no news, and rank 0 may need this process
         ended = self._clock.monotonic()
         self._pause_until = ended + (ended - began)
@@ -144,16 +144,17 @@ class Lease:
             if was_outvoted:
                 raise RendezvousStateError(
                     f"Run '{self._settings.run_id}' cannot start, because its nodes do not agree on --nnodes: "
-                    f"{by_nnodes(self.tenure.records)}. Start all nodes with the same --nnodes, or use another run id."
+                    f"{describe_nnodes(self.tenure.records)}. "
+                    "Start all nodes with the same --nnodes, or use another run id."
                 )
-        return seats
+        return member_ids
 
-    def resign(self, replica: Replica, *, fit: bool) -> Steps[None]:
+    def resign(self, replica: Replica, *, is_informed: bool) -> Steps[None]:
         """Decide once more as if this node had left, and stop leading (rule 9)."""
         tenure, self.tenure = self.tenure, None
         assert tenure is not None
         try:
-            yield from tenure.lead(replica, fit=fit, leaving=True)
+            yield from tenure.lead(replica, is_informed=is_informed, leaving=True)
         except RendezvousError as error:
             self._reporter.note(f"left without a last decision: {error.message}")
         yield WatchRoster(on=False)

@@ -15,7 +15,8 @@ from msgspec import Struct, structs
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import HostSilent, LauncherDied
-from rdzv_engine.machine.record import Record, common_minor
+from rdzv_engine.machine.abilities import Ability
+from rdzv_engine.machine.record import Record, all_have_ability
 from rdzv_engine.machine.register import MOST_NAMES, rewritten
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.contact import Contact
@@ -178,7 +179,7 @@ class Losses:
         for node_id in [*seqs][room:]:
             self._postponed.add(node_id)
             del seqs[node_id]
-        if not seqs or common_minor(records) < 1:
+        if not seqs or not all_have_ability(records, Ability.ACCEPTS_NEW_FIELDS):
             return
         self._listed |= seqs.keys()
         if (yield from self._write_asked(add=seqs)) and self._is_reliable(since):

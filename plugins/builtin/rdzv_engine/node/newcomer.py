@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from rdzv_core.errors import RendezvousStateError, visible
 from rdzv_core.events import OtherJobFound
-from rdzv_engine.machine.jobs import Job, Kin, compare, has_other_command, job_of, nodes_of_job
+from rdzv_engine.machine.jobs import Job, Relation, compare, has_other_command, job_of, nodes_of_job
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.node_lists import read_members, read_roster, readable_records
 from rdzv_engine.node.orders import Steps
@@ -33,7 +33,7 @@ class Newcomer:
         self._own = self._job = Job()
         self._rules = settings.rules
         """Those of the job."""
-        self._kin = Kin.SAME
+        self._kin = Relation.SAME
         self._found: str | None = None
         """The open round that the register named when this node came; empty if there was none."""
         self._suspects: frozenset[str] = frozenset()
@@ -41,7 +41,7 @@ class Newcomer:
         self._look_at: float | None = None
         self._has_seen_life = False
         self._life = ""
-        """The life in which this node has got a seat. It is no newcomer there."""
+        """The life in which this node has got a rank. It is no newcomer there."""
         self.may_be_next_job = False
         """This node has another command than the job, and has not seen the job live."""
         self.seen_job: Rules | None = None
@@ -75,7 +75,7 @@ class Newcomer:
         return False
 
     def belongs(self, life: str) -> None:
-        """This node has got a seat."""
+        """This node has got a rank."""
         self._life, self._has_seen_life, self._look_at = life, True, None
         self.is_stranger = self.may_be_next_job = False
 
@@ -84,14 +84,14 @@ class Newcomer:
         self.is_stranger, self.has_run = False, None
 
     def is_refused(self, register: Register | None, *, is_spare: bool) -> Steps[bool]:
-        """This node waits without a seat. Returns whether a live node keeps it out."""
+        """This node waits without a rank. Returns whether a live node keeps it out."""
         self.is_stranger = False
         if register is None or not register.round_id or register.life == self._life:
             return False
         self._kin = kin = compare(self._own, self._job)
-        self.has_run = self.has_run or kin is Kin.SAME
+        self.has_run = self.has_run or kin is Relation.SAME
         has_members = register.lost < register.world
-        is_unwanted = not kin.may_join or (is_spare and kin is Kin.LOOSE)
+        is_unwanted = not kin.may_join or (is_spare and kin is Relation.LOOSE)
         self.is_stranger = register.rules != self._settings.rules or (has_members and is_unwanted)
         if not self._has_seen_life and (self.is_stranger or (has_members and self.may_be_next_job)):
             yield from self._look_for_life(register)
@@ -139,7 +139,7 @@ class Newcomer:
                 f"Run '{run}' has succeeded, but with a different command, working directory or master address: this "
                 "node's program has not run. Give each job its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
             )
-        elif self._kin is Kin.OTHER_COMMAND:
+        elif self._kin is Relation.OTHER_COMMAND:
             ours = "it with different arguments" if job.program in ("", own.program) else own.program
             text = (
                 f"All members of run '{run}' run {job.program or 'their program'}, and this node would run {ours}. "

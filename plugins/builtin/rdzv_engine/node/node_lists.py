@@ -12,7 +12,7 @@ from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError, visible
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Closed, Page, Register, page_count, page_index, paginate
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.orders import Steps, ask
 from rdzv_engine.wire import decode_page, decode_record, encode_page
 

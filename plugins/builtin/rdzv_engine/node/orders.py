@@ -15,7 +15,7 @@ from msgspec import Struct
 from rdzv_core.api import Placed
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.events import LeaveKind
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Bootstrap, Register
 from rdzv_engine.machine.report import Notice, Stall, Standstill, WorkerFailure
@@ -68,7 +68,7 @@ class FindDead(Query[frozenset[str]], frozen=True):
 class Host(Struct, frozen=True):
     """Open the store of this round as its rank 0, while the session goes on; :class:`Hosted` tells how it went."""
 
-    seat: Seat
+    assignment: Assignment
     versions: frozenset[int] = frozenset()
     """The IP versions of the members' addresses, if they are known to differ."""
 
@@ -76,7 +76,7 @@ class Host(Struct, frozen=True):
 class Connect(Struct, frozen=True):
     """Connect to the store of this round, while the session goes on; :class:`Connected` tells how it went."""
 
-    seat: Seat
+    assignment: Assignment
     address: Bootstrap
 
 
@@ -114,7 +114,7 @@ class Promise(Protocol[T_contra]):
 class Joined(Struct, frozen=True):
     """What a completed join hands to the caller."""
 
-    seat: Seat
+    assignment: Assignment
     address: Bootstrap
     store: object
     was_spare: bool = False
@@ -130,7 +130,7 @@ class Join(Struct, frozen=True):
 
 
 class Abandon(Struct, frozen=True):
-    """The user who waited for a round was interrupted, and will not take the seat that comes of it."""
+    """The user who waited for a round was interrupted, and will not take the rank that comes of it."""
 
 
 class Leave(Struct, frozen=True):

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 from rdzv_core.backend import CoordinationBackend, KeepAliveAnswer
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_engine.machine.record import LONGEST_DOMAIN, MINOR, Claim, Record
+from rdzv_engine.machine.abilities import MINOR
+from rdzv_engine.machine.record import LONGEST_DOMAIN, Claim, Record
 from rdzv_engine.machine.register import Register
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.orders import Locate, Steps, ask
@@ -85,7 +86,7 @@ class Presence:
         self.identity = replace(self.identity, addr=(yield from Locate().ask()))
 
     def _record_of(self, stage: Stage) -> Record:
-        claimed = stage.seat if stage.claims else None
+        claimed = stage.assignment if stage.claims else None
         facts = self.identity, stage.last_round, claimed, stage.steady, stage.after, stage.done, stage.report
         if facts != self._built_from:  # each turn asks twice, and comparing is much cheaper than building
             self._built_from = facts

@@ -87,8 +87,8 @@ class Requests:
                     yield from self._presence.withdraw(self._settings.closed_ttl)
 
     def _owns(self, register: Register | None) -> bool:
-        seat = self._follower.stage.member_of
-        return seat is not None and register is not None and register.round_id == seat.round_id
+        assignment = self._follower.stage.member_of
+        return assignment is not None and register is not None and register.round_id == assignment.round_id
 
     def _closed(self, register: Register | None, close: Close) -> Register:
         reason = f"{close.reason} (host {self._presence.identity.addr})" if close.outcome == "failed" else close.reason

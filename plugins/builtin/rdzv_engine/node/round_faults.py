@@ -10,8 +10,8 @@ from rdzv_engine.machine.causes import failure_cause, stall_cause
 from rdzv_engine.machine.register import MOST_NAMES, DrainKind, Register, Restart
 from rdzv_engine.machine.report import Evidence
 from rdzv_engine.machine.rules import Policy
-from rdzv_engine.machine.standing import View
 from rdzv_engine.machine.verdicts import room_to_drain
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.reporter import Reporter
 
 
@@ -40,7 +40,7 @@ class RoundFaults:
         """Take in a register of this round, and the nodes."""
         if self._is_new and view.members is not None:
             self._is_new = False
-            if register.lost >= len(view.gone) or (register.notice and register.disturbed):
+            if register.lost >= len(view.gone) or (register.notice and register.must_restart):
                 self._told.update(view.gone)  # an earlier leader has reported them, and knew which had given notice
         self._keep_time(register, view, now)
         if reporting := view.reporting:
@@ -52,7 +52,7 @@ class RoundFaults:
                     self._leavers[record.node_id] = f"{record.addr} leaves: {notice.reason}"
         if register.notice is not None:
             self._note_drained(register, register.notice.reason, view)
-            if register.disturbed or not self._has_told_notice:  # all nodes may give notice, one after the other
+            if register.must_restart or not self._has_told_notice:  # all nodes may give notice, one after the other
                 self._tell_leavers(view)
 
     def wrote(self, before: Register, register: Register, view: View, now: float) -> None:
@@ -62,12 +62,12 @@ class RoundFaults:
             self._tell_lost(register, view, view.gone, unnamed=register.lost if view.members is None else 0)
         is_for_newcomers = register.planned and register.restart_kind is Restart.ADMISSION
         gives_notice = register.notice is not None and before.notice is None and not self._leavers
-        if (is_for_newcomers or gives_notice) and not before.disturbed:
+        if (is_for_newcomers or gives_notice) and not before.must_restart:
             self._tell(NodesWaiting, round=self.number, waiting=len(view.records) - len(view.live_members))
 
     def end(self, before: Register, view: View, policy: Policy, *, is_closed: bool) -> None:
         """The next round has formed, or the run is closed. So all members have added their evidence."""
-        are_lost = view.fit or not is_closed
+        are_lost = view.is_informed or not is_closed
         self._tell_lost(before, view, tuple(name for name in view.gone if are_lost or name in view.withdrawn))
         stall = stall_cause(view.live_members, self.number) if view.reporting else None
         cause = cause_of_end(view, policy)
@@ -86,7 +86,7 @@ class RoundFaults:
             self._tell(NodeFailed, round=self.number, host=self._crash[0], reason=self._crash[1])
 
     def _keep_time(self, register: Register, view: View, now: float) -> None:
-        if not register.disturbed:  # a silent member may have come back
+        if not register.must_restart:  # a silent member may have come back
             self._seen_at, self.idle, self.short = None, 0.0, 0.0
             return
         if self._seen_at is not None:

@@ -415,13 +415,13 @@ class Session:
         stage, register, presence = self.follower.stage, self.replica.stored, self.presence
         if stage.join is None:
             return presence.keep_alive_at
-        if stage.seat is None and self.lease.is_due(self.replica):
+        if stage.assignment is None and self.lease.is_due(self.replica):
             return presence.keep_alive_after(2)  # the roster, and a write
         # A follower may read the register, its page, and the register again.
         at = presence.keep_alive_after(3) if self.lease.tenure is None else presence.keep_alive_at
-        if stage.seat is not None and register is not None and register.bootstrap is not None:
+        if stage.assignment is not None and register is not None and register.bootstrap is not None:
             return max(at, min(presence.keep_alive_after(1), self.replica.changed_at + self.contact.delay + CONNECTING))
-        return presence.keep_alive_after(1) if stage.seat is not None and stage.seat.rank == 0 else at
+        return presence.keep_alive_after(1) if stage.assignment is not None and stage.assignment.rank == 0 else at
 
     @property
     def _must_give_up_lease(self) -> bool:
@@ -480,10 +480,10 @@ class Session:
         """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
         yield from self.follower.excuse(leave)
         if self.lease.tenure is not None and self.replica.is_read:
-            if self.follower.stage.done and (seat := self.follower.stage.member_of) is not None:
-                self.lease.tenure.finished(seat.round_id)
+            if self.follower.stage.done and (assignment := self.follower.stage.member_of) is not None:
+                self.lease.tenure.finished(assignment.round_id)
             self.lease.tenure.is_interrupted = leave.kind == "interrupted"
-            yield from self.lease.resign(self.replica, fit=self._is_fit())
+            yield from self.lease.resign(self.replica, is_informed=self._is_informed())
             if self._is_closed:
                 yield from self.follower.react()  # its last decision may belong in the history
         if self.presence.is_there or self.requests.has_closed:
@@ -500,10 +500,10 @@ class Session:
 
     # --- leading -----------------------------------------------------------------------------------------
 
-    def _is_fit(self) -> bool:
+    def _is_informed(self) -> bool:
         """This node may take the silence of others for their death (rule 3)."""
         now = self._clock.monotonic()
-        return self.contact.is_fit(now) and now - self.replica.lost_at > self._settings.rules.ttl
+        return self.contact.is_informed(now) and now - self.replica.lost_at > self._settings.rules.ttl
 
     def _lead(self) -> Steps[None]:
         before, tenure = self.replica.stored, self.lease.tenure
@@ -512,12 +512,12 @@ class Session:
         if tenure is not None:
             tenure.may_be_next_job = self.follower.newcomer.may_be_next_job
             tenure.seen_job = self.follower.newcomer.seen_job
-        seats = yield from self.lease.decide(self.replica, fit=self._is_fit())
-        if self.reporter.node_id in seats:
-            self.follower.has_rank(seats.index(self.reporter.node_id))
-        if seats and before is not None and before.closed is not None:
+        member_ids = yield from self.lease.decide(self.replica, is_informed=self._is_informed())
+        if self.reporter.node_id in member_ids:
+            self.follower.has_rank(member_ids.index(self.reporter.node_id))
+        if member_ids and before is not None and before.closed is not None:
             self.presence.keep_alive_soon()  # the register still has the time to live of the job that had ended
-        if seats or (self._is_closed and self.replica.stored is not before):
+        if member_ids or (self._is_closed and self.replica.stored is not before):
             yield from self.follower.react()
 
     # --- a register with another run key -------------------------------------------------------------------

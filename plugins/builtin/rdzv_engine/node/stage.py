@@ -7,7 +7,7 @@ import dataclasses
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.machine.report import NO_REPORT, Report
 from rdzv_engine.node.orders import Joined, Promise
@@ -32,11 +32,11 @@ class Stage(Struct, frozen=True, kw_only=True):
     """The stage of a node, by what it has:
 
     ========== ====== ====== =========
-    stage      join   seat   address
+    stage      join   rank   address
     ========== ====== ====== =========
     idle
     at barrier yes
-    seated     yes    yes
+    assigned   yes    yes
     connecting yes    yes    yes
     member            yes
     ========== ====== ====== =========
@@ -45,14 +45,14 @@ class Stage(Struct, frozen=True, kw_only=True):
     """
 
     join: Joining | None = None
-    seat: Seat | None = None
+    assignment: Assignment | None = None
     address: Bootstrap | None = None
     """The store of the round, while this node connects to it."""
     last_round: int = 0
     """The highest round that this node has left, or given up."""
     last_round_id: str = ""
     claims: bool = False
-    """The record names the seat, since the store, or the leader, does not know of it."""
+    """The record names the rank, since the store, or the leader, does not know of it."""
     steady: bool = False
     """This newcomer has been at the barrier for ``scale_up_delay``."""
     after: str = ""
@@ -65,18 +65,18 @@ class Stage(Struct, frozen=True, kw_only=True):
     @property
     def is_idle(self) -> bool:
         """This node takes no part in the run."""
-        return self.join is None and self.seat is None
+        return self.join is None and self.assignment is None
 
     @property
-    def member_of(self) -> Seat | None:
-        """The seat of a member; None while it is still on its way there."""
-        return self.seat if self.join is None else None
+    def member_of(self) -> Assignment | None:
+        """The assignment of a member; None while it is still on its way there."""
+        return self.assignment if self.join is None else None
 
     @property
     def own_report(self) -> Report:
         """The report about the round that this node is a member of."""
-        seat = self.member_of
-        return self.report if seat is not None and self.report.round == seat.round else NO_REPORT
+        assignment = self.member_of
+        return self.report if assignment is not None and self.report.round == assignment.round else NO_REPORT
 
     @property
     def needs_leader(self) -> bool:
@@ -86,8 +86,8 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     @property
     def is_join_timed(self) -> bool:
-        """The join timeout applies. With a seat it is ``bootstrap_timeout``, unless connecting has failed before."""
-        return self.join is not None and (self.seat is None or self.report.attempts > 0)
+        """The join timeout applies. With a rank it is ``bootstrap_timeout``, unless connecting has failed before."""
+        return self.join is not None and (self.assignment is None or self.report.attempts > 0)
 
     def joins(self, join: Joining) -> Stage:
         """``next_rendezvous()``: from any stage to the barrier."""
@@ -115,17 +115,17 @@ class Stage(Struct, frozen=True, kw_only=True):
         """This node found that life of the run ended, and waits for the next one. Rounds that it only saw are void."""
         return replace(self, after=life, last_round=self.last_round if self.last_round_id else 0)
 
-    def sits_down(self, seat: Seat, address: Bootstrap | None = None) -> Stage:
+    def sits_down(self, assignment: Assignment, address: Bootstrap | None = None) -> Stage:
         """A round lists this node, and the address of its store is known or not yet."""
-        return replace(self, seat=seat, address=address)
+        return replace(self, assignment=assignment, address=address)
 
     def enters(self) -> Stage:
         """Connected: a member."""
         return replace(self, join=None, address=None)
 
-    def claims_seat(self) -> Stage:
-        """The record names the seat from now on, if there is one."""
-        return replace(self, claims=self.seat is not None)
+    def claims_assignment(self) -> Stage:
+        """The record names the rank from now on, if there is one."""
+        return replace(self, claims=self.assignment is not None)
 
     def finishes(self, *, rejoins: bool) -> Stage:
         """The workers of this member have succeeded."""
@@ -133,14 +133,14 @@ class Stage(Struct, frozen=True, kw_only=True):
             return self
         return replace(self.reports(dataclasses.replace(self.own_report, rejoins=rejoins)), done=True, claims=True)
 
-    def loses_seat(self) -> Stage:
-        """Back at the barrier: the register does not name the round of the seat any more."""
-        return replace(self, seat=None, address=None, claims=False)
+    def loses_assignment(self) -> Stage:
+        """Back at the barrier: the register does not name the round of the rank any more."""
+        return replace(self, assignment=None, address=None, claims=False)
 
     def gives_up(self, number: int) -> Stage:
         """Back at the barrier, and this round is not entered any more."""
-        round_id = self.seat.round_id if self.seat is not None else self.last_round_id
-        return replace(self.loses_seat(), last_round=max(self.last_round, number), last_round_id=round_id)
+        round_id = self.assignment.round_id if self.assignment is not None else self.last_round_id
+        return replace(self.loses_assignment(), last_round=max(self.last_round, number), last_round_id=round_id)
 
     def cannot_connect(self, why: str) -> Stage:
         """Rank 0 of the round that this node has just given up could not be reached."""
@@ -149,12 +149,12 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def reports(self, report: Report) -> Stage:
         """This member has something new to say about its round. Like each write during a round, it needs a claim."""
-        seat = self.member_of
-        if seat is None or report == self.own_report:
+        assignment = self.member_of
+        if assignment is None or report == self.own_report:
             return self
-        return replace(self, report=dataclasses.replace(report, round=seat.round), claims=True)
+        return replace(self, report=dataclasses.replace(report, round=assignment.round), claims=True)
 
     def leaves(self) -> Stage:
         """Out of the round and away from the barrier."""
-        seat = self.member_of
-        return replace(self.loses_seat() if seat is None else self.gives_up(seat.round), join=None)
+        assignment = self.member_of
+        return replace(self.loses_assignment() if assignment is None else self.gives_up(assignment.round), join=None)

@@ -9,10 +9,10 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError, visible
 from rdzv_core.events import FinishAwaited, RoundAwaited
 from rdzv_core.text import some
-from rdzv_engine.machine.missing_nodes import NAMED, attendance
+from rdzv_engine.machine.missing_nodes import NAMED, describe_missing_nodes
 from rdzv_engine.machine.record import split_by_nnodes
 from rdzv_engine.machine.register import Restart
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.contact import REMINDER
 from rdzv_engine.node.following import Follower
@@ -54,7 +54,7 @@ class WaitReports:
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, again after a loss or in the last call, and each minute."""
         stage, now = self._follower.stage, self._clock.monotonic()
-        awaits_round = stage.join is not None and stage.seat is None and stage.join.spare_since is None
+        awaits_round = stage.join is not None and stage.assignment is None and stage.join.spare_since is None
         had_loss, self._had_loss = self._had_loss, self._has_loss
         was_last_call, self._was_last_call = self._was_last_call, self._last_call_until is not None
         is_new_last_call = self._was_last_call and not was_last_call and now + 1.0 < (self.report_at or 0.0)
@@ -120,8 +120,8 @@ class WaitReports:
         """Name the members that have not finished. In a large round, the register alone says their ranks."""
         if (register := self._replica.stored) is None:
             return
-        done = register.done_bits
-        names = {rank: f"rank {rank}" for rank in range(register.world) if not done >> rank & 1}
+        finished = register.finished_ranks
+        names = {rank: f"rank {rank}" for rank in range(register.world) if rank not in finished}
         if register.world <= COUNTED_WORLD:
             with suppress(RendezvousError):
                 view = yield from read_view(register)
@@ -156,7 +156,7 @@ class WaitReports:
         elif trouble.kind is Restart.UNREACHABLE:
             cause = f"{trouble.text}."
         else:
-            cause = attendance(view, settings.rules, settings.policy.segment)
+            cause = describe_missing_nodes(view, settings.rules, settings.policy.segment)
         return (
             f"Round {number} of run '{settings.run_id}' (backend '{settings.backend}') did not complete in "
             f"{waited:.0f} s: {cause}"

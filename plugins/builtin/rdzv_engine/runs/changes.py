@@ -7,12 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 from rdzv_core.backend import CoordinationBackend
+from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.overview import NodeOverview, overview
-from rdzv_engine.machine.record import common_minor
+from rdzv_engine.machine.record import all_have_ability
 from rdzv_engine.machine.register import MOST_NAMES, Exclusion, Register
 from rdzv_engine.machine.report import Notice
-from rdzv_engine.machine.standing import View
 from rdzv_engine.machine.verdicts import is_replaced_by_hard_notice, planned_notice, room_to_drain
+from rdzv_engine.machine.view import View
 from rdzv_engine.runs.present import read_view, rewrite
 
 
@@ -30,7 +31,7 @@ def restart(backend: CoordinationBackend, reason: str, notice: float = 0.0) -> N
     """
 
     def change(register: Register) -> dict[str, Any] | None:
-        if register.disturbed or register.closed:
+        if register.must_restart or register.closed:
             return None
         return _restarting(register, read_view(backend), reason, notice) or None
 
@@ -71,12 +72,12 @@ def nodes_named(name: str, nodes: Iterable[NodeOverview]) -> list[NodeOverview]:
 
 
 def _running_notice(register: Register | None) -> Notice | None:
-    return None if register is None or register.disturbed else register.notice
+    return None if register is None or register.must_restart else register.notice
 
 
 def _restarting(register: Register, view: View, reason: str, seconds: float | None) -> dict[str, Any]:
     """Return the changes that begin a restart. ``seconds`` is the time of a hard notice; None asks for a soft one."""
-    if seconds == 0 or register.disturbed:
+    if seconds == 0 or register.must_restart:
         return _restarting_at_once(register, view, reason)
 
     if seconds is None:
@@ -87,14 +88,14 @@ def _restarting(register: Register, view: View, reason: str, seconds: float | No
 
     if not is_replaced_by_hard_notice(register.notice, seconds):
         return {}
-    if common_minor(view.records) < 1:
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         raise ValueError("The run has nodes of an older version, which cannot pass a notice on. Omit --notice.")
     return {"notice": Notice(seconds=seconds, reason=reason), "reason": reason}
 
 
 def _restarting_at_once(register: Register, view: View, reason: str) -> dict[str, Any]:
     all_at_work = all(node.state == "running" for node in overview(view).nodes if node.rank is not None)
-    planned = register.planned or (all_at_work and not register.disturbed)
+    planned = register.planned or (all_at_work and not register.must_restart)
 
     # A running notice stays in the register, because it makes the restart free. But it is no longer the cause.
     notice = replace(register.notice, admits=False) if register.notice else None

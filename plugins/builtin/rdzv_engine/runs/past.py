@@ -31,8 +31,9 @@ from rdzv_core.text import count_nodes, some
 from rdzv_engine.history.entries import JobStopped, decode_event
 from rdzv_engine.history.job_totals import TOGETHER, Notes
 from rdzv_engine.machine.missing_nodes import NAMED
-from rdzv_engine.machine.overview import GAVE_UP, NodeOverview, Past
-from rdzv_engine.machine.register import Closed, first_command_of
+from rdzv_engine.machine.overview import GAVE_UP, NodeOverview, Past, PastFailure
+from rdzv_engine.machine.register import Closed
+from rdzv_engine.machine.round_ids import facts_of
 
 
 def read_history(backend: CoordinationBackend) -> Iterator[Event]:
@@ -160,27 +161,27 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
         case RoundDecided():
             is_all_new = len(event.joined) == event.world
             stayed = Counter[str]() if is_all_new else Counter(past.members) - Counter(_named(event.left, hosts))
-            command = first_command_of(event.round_id)
+            command = facts_of(event.round_id).first_command
             is_same_job = event.round > 1 or command == past.command
             return Past(
                 command=command,
                 members=(*stayed.elements(), *_named(event.joined, hosts)),
-                failure=past.failure if is_same_job else "",
+                failure=past.failure if is_same_job else None,
                 warnings=past.warnings if is_same_job else {},
                 unfit=tuple(node for node in past.unfit if node.host not in event.joined),
                 drained=tuple(node for node in past.drained if node.host not in event.joined and event.round > 1),
             )
         case MembersLost():
             lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)
-            return replace(_without(past, event.node_ids), failure=f"lost {lost} ({_time(event)})")
+            return replace(_without(past, event.node_ids), failure=PastFailure(reason=f"lost {lost}", at=_time(event)))
         case NoticeGiven():
             return _without(past, event.node_ids)
         case JobStopped():
             return replace(past, stopped_at=_time(event), was_interrupted=event.interrupted)
         case RoundStalled():
-            return replace(past, failure=f"a hang: {visible(event.reason)} ({_time(event)})")
+            return replace(past, failure=PastFailure(reason=visible(event.reason), at=_time(event), is_hang=True))
         case NodeFailed():
-            return replace(past, failure=f"{visible(event.reason)} ({_time(event)})")
+            return replace(past, failure=PastFailure(reason=visible(event.reason), at=_time(event)))
         case StartedOver() | TrainingChanged():
             return replace(past, warnings={**past.warnings, event.name: visible(event.log_line)})
         case JoinVetoed():

@@ -19,7 +19,7 @@ from rdzv_core.kit.key_value import FIRST_KEEP
 from rdzv_core.text import read_time
 from rdzv_engine.machine.overview import Overview, overview
 from rdzv_engine.machine.register import Register, page_count, rewritten
-from rdzv_engine.machine.standing import View
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.node_lists import readable_records
 from rdzv_engine.runs.past import hosts_of, past_of, read_events
 from rdzv_engine.runtime.signed import SignedBackend

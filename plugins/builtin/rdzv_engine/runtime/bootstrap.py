@@ -20,7 +20,7 @@ from rdzv_core.kit.interfaces import address_of_other_version
 from rdzv_core.kit.limits import MORE_FILES, count_open_files, raise_file_limit
 from rdzv_core.kit.store_tls import StoreTLS, check_store, describe_refusal
 from rdzv_core.kit.tcp_store import PORT_TAKEN, listen, listen_at, serve_tcp_store, torch_distributed
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.runtime.localhost import LOOPBACK, check_own_address, own_address
 from rdzv_engine.runtime.reach import Probe
@@ -104,11 +104,11 @@ class TCPBootstrap:
         self._local_addr = own_address(self._endpoint, shared=self._shared)
         return self._local_addr
 
-    def host(self, seat: Seat, versions: frozenset[int] = frozenset()) -> Bootstrap:
+    def host(self, assignment: Assignment, versions: frozenset[int] = frozenset()) -> Bootstrap:
         """Open the store of this round, as its rank 0, on a free port.
 
         Args:
-            seat: This node's place in the round.
+            assignment: This node's place in the round.
             versions: The IP versions (4, 6) of the members' own addresses, if they differ and a member could not reach
                 the last store. This store and later ones then get an address of the other version.
 
@@ -122,12 +122,14 @@ class TCPBootstrap:
         torch_distributed()  # before a port is taken
         self._keep_servers(self._connected)
         self._close_relay()
-        self._check_file_limit(seat.world)
+        self._check_file_limit(assignment.world)
         with self._listen() as listener:
-            server = serve_tcp_store(self._published_addr, listener, timeout=self._timeout, tls=self._tls_of(seat))
-        self._hosted = seat.round_id  # set first: connect() drops servers that it does not know
-        self._servers[seat.round_id] = server
-        if seat.world == 1:
+            server = serve_tcp_store(
+                self._published_addr, listener, timeout=self._timeout, tls=self._tls_of(assignment)
+            )
+        self._hosted = assignment.round_id  # set first: connect() drops servers that it does not know
+        self._servers[assignment.round_id] = server
+        if assignment.world == 1:
             with suppress(OSError):  # the store itself may listen there
                 self._relay = Relay(listen(LOOPBACK, server.port), (self._published_addr, server.port))
         return Bootstrap(addr=self._published_addr, port=server.port)
@@ -162,7 +164,7 @@ class TCPBootstrap:
             permanent=True,
         )
 
-    def connect(self, seat: Seat, address: Bootstrap) -> Any:
+    def connect(self, assignment: Assignment, address: Bootstrap) -> Any:
         """Connect to the store of this round, and drop the servers of all rounds but this and the one before.
 
         Returns:
@@ -174,49 +176,49 @@ class TCPBootstrap:
         distributed = torch_distributed()
         store = self._store
         if store is None:
-            store = self._servers.get(seat.round_id)
+            store = self._servers.get(assignment.round_id)
         if store is None:
-            store = self._open_client(seat, Address(host=address.addr, port=address.port))
+            store = self._open_client(assignment, Address(host=address.addr, port=address.port))
         # A connection of a round that was given up may come about when the next one has begun.
-        self._keep_servers(self._connected, seat.round_id, self._hosted)
-        if seat.round >= self._connected_round:
-            self._connected, self._connected_round = seat.round_id, seat.round
-        prefix = f"rdzv/{self._run_id}/{seat.round}/{seat.round_id}"
+        self._keep_servers(self._connected, assignment.round_id, self._hosted)
+        if assignment.round >= self._connected_round:
+            self._connected, self._connected_round = assignment.round_id, assignment.round
+        prefix = f"rdzv/{self._run_id}/{assignment.round}/{assignment.round_id}"
         return distributed.PrefixStore(prefix, store)
 
-    def _open_client(self, seat: Seat, address: Address) -> Any:
-        tls = self._tls_of(seat)
-        probe = self._probe.connect(self._local_addr, address, seat.world)
+    def _open_client(self, assignment: Assignment, address: Address) -> Any:
+        tls = self._tls_of(assignment)
+        probe = self._probe.connect(self._local_addr, address, assignment.world)
         try:
             with probe:
-                if not seat.tls:  # else all members have agreed on it
+                if not assignment.tls:  # else all members have agreed on it
                     check_store(probe, tls)
             return torch_distributed().TCPStore(
                 address.host, address.port, is_master=False, wait_for_workers=False, timeout=self._timeout, **tls
             )
         except RuntimeError as error:
             failed = f"{self._local_addr} cannot use the TCPStore of rank 0 at {address}"
-            if seat.tls or (difference := describe_refusal(error)) is None:
+            if assignment.tls or (difference := describe_refusal(error)) is None:
                 first_line = str(error).partition("\n")[0]
                 raise RendezvousConnectionError(f"{failed}: {first_line}") from error
             raise RendezvousConnectionError(
                 f"{failed}: {difference}. Set the same TORCH_TCPSTORE_TLS_* on all nodes, or on none.", permanent=True
             ) from error
 
-    def _tls_of(self, seat: Seat) -> dict[str, str]:
-        if seat.tls:
-            return self._tls.secured("round", self._run_id, seat.life, seat.round_id)
+    def _tls_of(self, assignment: Assignment) -> dict[str, str]:
+        if assignment.tls:
+            return self._tls.secured("round", self._run_id, assignment.life, assignment.round_id)
         self._tls.do_without(
             "the TCPStore of rank 0",
             "another node has a torch before 2.16, an older rdzv-core, store_tls=off, or TORCH_TCPSTORE_TLS_* set",
         )
         return self._tls.unsecured()
 
-    def export_key(self, seat: Seat | None) -> None:
+    def export_key(self, assignment: Assignment | None) -> None:
         """Let workers that start from now on into the store of this round; None takes the key away."""
-        self._tls.export(self._tls_of(seat) if seat is not None and seat.tls else {})
+        self._tls.export(self._tls_of(assignment) if assignment is not None and assignment.tls else {})
 
-    def address_for_workers(self, seat: Seat, store: Any) -> Bootstrap:
+    def address_for_workers(self, assignment: Assignment, store: Any) -> Bootstrap:
         """Where the workers of this round meet, if not in its store: rank 0 tells the others, through the store.
 
         The port is one of those that stores may listen at. It is free at present, but not held.
@@ -227,11 +229,11 @@ class TCPBootstrap:
             RendezvousStateError: What is stored is no address.
         """
         port = None
-        if seat.rank == 0 and self._ports is not None:
+        if assignment.rank == 0 and self._ports is not None:
             with self._listen() as listener:
                 port = int(listener.getsockname()[1])
         told = RendezvousStoreInfo.build(
-            seat.rank, store, local_addr=self._published_addr, server_port=port, timeout=self._timeout
+            assignment.rank, store, local_addr=self._published_addr, server_port=port, timeout=self._timeout
         )
         return Bootstrap(addr=told.master_addr, port=told.master_port)
 

@@ -285,10 +285,12 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             self.abandon()
             raise
         self._joined_well = True
-        seat, address = joined.seat, joined.address
-        self._runner.export_key(seat)
-        self.round, self.follows_loss = seat.round, joined.follows_loss
-        return RendezvousInfo(joined.store, seat.rank, seat.world, RendezvousStoreInfo(address.addr, address.port))
+        assignment, address = joined.assignment, joined.address
+        self._runner.export_key(assignment)
+        self.round, self.follows_loss = assignment.round, joined.follows_loss
+        return RendezvousInfo(
+            joined.store, assignment.rank, assignment.world, RendezvousStoreInfo(address.addr, address.port)
+        )
 
     def is_closed(self) -> bool:
         """Read the register, and say whether the run is closed."""

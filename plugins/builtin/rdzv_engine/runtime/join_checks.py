@@ -111,12 +111,12 @@ class JoinChecks:
         return None
 
     def after_join(self, joined: Joined, is_current: Callable[[], bool]) -> None:
-        """Raise if this node must give its seat back."""
+        """Raise if this node must give its rank back."""
         report = self._session.follower.stage.report
         shown = JoinedRound(
             store=joined.store,
-            rank=joined.seat.rank,
-            world=joined.seat.world,
+            rank=joined.assignment.rank,
+            world=joined.assignment.world,
             addr=self._session.presence.identity.addr,
             follows_failure=bool(report.failure or report.stall),
             is_current=is_current,

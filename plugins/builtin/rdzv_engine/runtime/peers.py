@@ -30,7 +30,7 @@ from typing import Any
 from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.limits import MORE_FILES, files_of_rank_0, raise_file_limit
 from rdzv_core.kit.tcp_store import BACKLOG, listen_at
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.node.orders import Plea
 from rdzv_engine.runtime.forks import keep_from_children, may_be_inherited
@@ -161,9 +161,9 @@ class Peers:
                 MORE_FILES,
             )
 
-    def connect(self, seat: Seat, address: Bootstrap) -> None:
+    def connect(self, assignment: Assignment, address: Bootstrap) -> None:
         """This node is in a round: connect to its rank 0, and say goodbye if another had that rank before."""
-        self._do(self._connect, seat, address)
+        self._do(self._connect, assignment, address)
 
     def close(self, *, left: bool = True) -> None:
         """End all connections. Without ``left``, no goodbye is sent, and the others remove this node's record."""
@@ -262,18 +262,18 @@ class Peers:
             loop.remove_reader(listener)
             loop.call_later(ACCEPT_PAUSE, self._accept_when_ready, listener)
 
-    async def _connect(self, seat: Seat, address: Bootstrap) -> None:
-        if seat.round < self._round:
+    async def _connect(self, assignment: Assignment, address: Bootstrap) -> None:
+        if assignment.round < self._round:
             return  # this took so long that the next round has begun
-        self._round, self._rank = seat.round, seat.rank
+        self._round, self._rank = assignment.round, assignment.rank
         for writer in [writer for writer, last in self._takes_news.items() if last]:
             self._tell(writer)  # it has pleaded, and must stop its workers before those of this round start
-        if seat.rank > 0 and self._holds == (address.addr, address.peer_port):
+        if assignment.rank > 0 and self._holds == (address.addr, address.peer_port):
             return  # the same launcher again; new connections of thousands of members would cost it seconds
         if self._to_rank_0 is not None:
             self._to_rank_0.cancel()
         self._to_rank_0 = self._holds = None
-        if seat.rank > 0 and address.peer_port:
+        if assignment.rank > 0 and address.peer_port:
             self._to_rank_0 = asyncio.create_task(self._stay_connected(address))
 
     async def _serve(self, connection: socket.socket) -> None:

@@ -23,7 +23,7 @@ from functools import partial
 from rdzv_core.api import Placed, PlacementHook
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
-from rdzv_engine.machine.follow import Seat
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.node.orders import (
     Call,
     Connect,
@@ -149,10 +149,10 @@ class Runner:
         if self.ended:
             self._return_mail()
 
-    def export_key(self, seat: Seat) -> None:
+    def export_key(self, assignment: Assignment) -> None:
         """Give workers that start from now on the key of this round's store, if it has one."""
         if isinstance(self.stores, TCPBootstrap):  # a caller's own stores need not know of TLS
-            self.stores.export_key(seat)
+            self.stores.export_key(assignment)
 
     def start(self) -> None:
         """Call this before each request of a user. The first call starts the threads."""
@@ -300,23 +300,27 @@ class Runner:
 
     def _host(self, order: Host) -> Hosted:
         try:
-            # A program may bring its own stores, whose host() takes the seat only.
-            address = self.stores.host(order.seat, order.versions) if order.versions else self.stores.host(order.seat)
+            # A program may bring its own stores, whose host() takes the rank only.
+            address = (
+                self.stores.host(order.assignment, order.versions)
+                if order.versions
+                else self.stores.host(order.assignment)
+            )
             if self._peers is not None:
-                address = replace(address, peer_port=self._peers.listen(address.addr, order.seat.world))
+                address = replace(address, peer_port=self._peers.listen(address.addr, order.assignment.world))
         except Exception as error:
-            return Hosted(order.seat.round_id, None, error)
-        return Hosted(order.seat.round_id, address)
+            return Hosted(order.assignment.round_id, None, error)
+        return Hosted(order.assignment.round_id, address)
 
     def _connect(self, order: Connect) -> Connected:
         try:
-            store = self.stores.connect(order.seat, order.address)
+            store = self.stores.connect(order.assignment, order.address)
             if self._peers is not None:
-                self._peers.connect(order.seat, order.address)
-            address = None if self._shares_store else self.stores.address_for_workers(order.seat, store)
+                self._peers.connect(order.assignment, order.address)
+            address = None if self._shares_store else self.stores.address_for_workers(order.assignment, store)
         except Exception as error:
-            return Connected(order.seat.round_id, None, error)
-        return Connected(order.seat.round_id, store, address=address)
+            return Connected(order.assignment.round_id, None, error)
+        return Connected(order.assignment.round_id, store, address=address)
 
 
 def _package_at_fault(error: BaseException) -> str:

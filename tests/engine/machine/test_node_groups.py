@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 
-from rdzv_engine.machine.standing import Standing, View, stand
+from rdzv_engine.machine.view import NodeGroups, View, group_nodes
 from tests.engine.machine.draw import views
 from tests.engine.machine.script import Scene, record
 
 TABLE = Path(__file__).parent / "tables" / "stand.txt"
 PLACES = {
-    "inside": "inside",
-    "returned": "returned",
+    "in_round": "inside",
+    "back_at_barrier": "returned",
     "newcomers": "newcomer",
     "overstayers": "overstayer",
-    "retired": "retired",
+    "done_for_good": "retired",
 }
 
 
@@ -31,8 +31,8 @@ def cases() -> list:
     return found
 
 
-def places(standing: Standing, node_id: str) -> list[str]:
-    found = [word for name, word in PLACES.items() if any(r.node_id == node_id for r in getattr(standing, name))]
+def places(groups: NodeGroups, node_id: str) -> list[str]:
+    found = [word for name, word in PLACES.items() if any(r.node_id == node_id for r in getattr(groups, name))]
     return found or ["adrift"]
 
 
@@ -48,17 +48,17 @@ def test_where_a_node_stands(where: str, said: str, place: str):
         scene.play("unreadable")
     node = record(said, scene.rules)
     view = replace(scene.view(), records=(node,))
-    assert places(stand(view, overstayed="late" in words), node.node_id) == [place]
+    assert places(group_nodes(view, overstayed="late" in words), node.node_id) == [place]
 
 
 @given(views())
 def test_every_live_node_stands_in_one_place_at_most_and_keeps_its_turn(view: View):
     for overstayed in (False, True):
-        standing = stand(view, overstayed=overstayed)
+        groups = group_nodes(view, overstayed=overstayed)
         turn = {r.node_id: i for i, r in enumerate(view.records)}
         seen: list[str] = []
         for name in PLACES:
-            ids = [r.node_id for r in getattr(standing, name)]
+            ids = [r.node_id for r in getattr(groups, name)]
             assert ids == sorted(ids, key=turn.__getitem__)
             seen += ids
         assert len(seen) == len(set(seen))
@@ -67,16 +67,16 @@ def test_every_live_node_stands_in_one_place_at_most_and_keeps_its_turn(view: Vi
 
 @given(views())
 def test_only_a_fit_judge_counts_more_lost_than_is_proven(view: View):
-    standing = stand(view, overstayed=False)
-    assert 0 <= standing.lost <= standing.absent
-    if view.fit:
-        assert standing.settled
+    groups = group_nodes(view, overstayed=False)
+    assert 0 <= groups.lost <= groups.absent
+    if view.is_informed:
+        assert groups.are_all_absent_lost
         return
     live = {r.node_id for r in view.records}
     proven = {n for n in view.members or {} if n not in live and n in view.withdrawn}
     said = view.register.lost if view.register is not None else 0
-    assert standing.lost <= max(len(proven), said)
-    assert standing.lost >= len(proven)
+    assert groups.lost <= max(len(proven), said)
+    assert groups.lost >= len(proven)
 
 
 def test_more_claims_than_seats_are_no_negative_number_of_missing_members():
@@ -84,5 +84,5 @@ def test_more_claims_than_seats_are_no_negative_number_of_missing_members():
     scene = Scene()
     for line in ("round 4: a rollcall", "unreadable", "live: a claim=4/r4, b claim=4/r4"):
         scene.play(line)
-    standing = stand(scene.view(), overstayed=False)
-    assert (standing.absent, standing.lost) == (0, 0)
+    groups = group_nodes(scene.view(), overstayed=False)
+    assert (groups.absent, groups.lost) == (0, 0)

@@ -26,7 +26,7 @@ class View:
     """The address of every node that this leader has seen, also of those that are gone."""
     seen_done: frozenset[str] = frozenset()
     """The members whose report that they have finished this leader has seen. The register may not list them yet."""
-    fit: bool = False
+    is_informed: bool = False
     """The leader was in contact with the store for a whole TTL, so silent members count as lost (rule 3)."""
     may_be_next_job: bool = False
     """The leader has another command than the register's job, and has not seen that job live (rule 10)."""
@@ -48,9 +48,9 @@ class View:
         return [record for record in self.live_members if not record.has_finished(number)]
 
     @property
-    def hears_all(self) -> bool:
+    def has_all_reports(self) -> bool:
         """Whether each member that has not finished is live, so that the leader has its report."""
-        return self.register is not None and len(self.live_members) + len(self.departed) == self.register.world
+        return self.register is not None and len(self.live_members) + len(self.finished_and_left) == self.register.world
 
     @property
     def reporting(self) -> list[Record]:
@@ -61,15 +61,15 @@ class View:
     @property
     def gone(self) -> tuple[str, ...]:
         """The known members that are not live and have not finished, sorted."""
-        return tuple(sorted(self._not_live - self.departed))
+        return tuple(sorted(self._not_live - self.finished_and_left))
 
     @property
-    def departed(self) -> set[str]:
+    def finished_and_left(self) -> set[str]:
         """The known members that have finished, and are not live any more."""
-        if self.register is None or self.members is None or not (self.register.done or self.seen_done):
+        if self.register is None or self.members is None or not (self.register.finished_ranks or self.seen_done):
             return set()
-        done = self.register.done_bits
-        return {name for name in self._not_live if name in self.seen_done or done >> self.members[name] & 1}
+        listed = self.register.finished_ranks
+        return {name for name in self._not_live if name in self.seen_done or self.members[name] in listed}
 
     def hosts_of(self, node_ids: Iterable[str]) -> tuple[str, ...]:
         """Their addresses; the id of one whose address this leader does not know."""
@@ -100,18 +100,18 @@ def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class NodeGroups:
     """The live nodes in groups, and the number of missing members."""
 
-    inside: tuple[Record, ...]
+    in_round: tuple[Record, ...]
     """In the round. The next round waits for them."""
-    returned: tuple[Record, ...]
+    back_at_barrier: tuple[Record, ...]
     """Members that are back at the barrier."""
     newcomers: tuple[Record, ...]
     """At the barrier, and not members of the last round."""
     overstayers: tuple[Record, ...]
     """Members that did not leave the round in time (rule 16)."""
-    retired: tuple[Record, ...]
+    done_for_good: tuple[Record, ...]
     """Members that are done in a round that must restart, and join no other one (rule 15)."""
     failed: tuple[Record, ...]
     """Members that have reported a failure of their workers, and have not left the round yet."""
@@ -125,65 +125,65 @@ class Standing:
     """Members without a record for which another vouches. They are not absent while the round can go on (rule 8)."""
 
     @property
-    def settled(self) -> bool:
+    def are_all_absent_lost(self) -> bool:
         """All absent members count as lost."""
         return self.lost == self.absent
 
     @property
-    def broken(self) -> bool:
+    def has_dropouts(self) -> bool:
         """A member has failed, has left the round or is lost."""
-        return self.lost > 0 or bool(self.returned or self.failed)
+        return self.lost > 0 or bool(self.back_at_barrier or self.failed)
 
 
-def stand(view: View, *, overstayed: bool) -> Standing:
+def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
     """Sort the live nodes into groups. ``overstayed`` says that ``leave_timeout`` is over."""
     register = view.register
-    inside: list[Record] = []
-    returned: list[Record] = []
+    in_round: list[Record] = []
+    back_at_barrier: list[Record] = []
     newcomers: list[Record] = []
-    retired: list[Record] = []
+    done_for_good: list[Record] = []
     for record in view.records:
-        if register is not None and _inside(record, register, view.members):
-            (retired if record.is_retired and register.disturbed else inside).append(record)
+        if register is not None and _is_in_round(record, register, view.members):
+            (done_for_good if record.is_done_for_good and register.must_restart else in_round).append(record)
         elif record.claim is not None or record.done:
             continue  # adrift, or done in an earlier round
         elif register is not None and register.drained and register.drain_reason(record.node_id, record.addr):
             continue  # about to leave
         elif view.members is not None and record.node_id in view.members:
-            returned.append(record)
+            back_at_barrier.append(record)
         else:
             newcomers.append(record)
     absent, lost = _missing(view)
     number = register.round if register is not None else 0
-    done_here = sum(r.done for r in inside) + sum(r.report_on(number).rejoins for r in returned)
-    failed = tuple(record for record in inside if record.report.failure and record.report.round == number)
-    goes_on = register is not None and not (register.restart or returned or failed or overstayed)
-    cut_off = absent if absent and goes_on and _are_vouched_for(view, inside, number) else 0
-    return Standing(
-        inside=() if overstayed else tuple(inside),
-        returned=tuple(returned),
+    done_here = sum(r.done for r in in_round) + sum(r.report_on(number).rejoins for r in back_at_barrier)
+    failed = tuple(record for record in in_round if record.report.failure and record.report.round == number)
+    goes_on = register is not None and not (register.restart or back_at_barrier or failed or overstayed)
+    cut_off = absent if absent and goes_on and _are_vouched_for(view, in_round, number) else 0
+    return NodeGroups(
+        in_round=() if overstayed else tuple(in_round),
+        back_at_barrier=tuple(back_at_barrier),
         newcomers=tuple(newcomers),
-        overstayers=tuple(inside) if overstayed else (),
-        retired=tuple(retired),
+        overstayers=tuple(in_round) if overstayed else (),
+        done_for_good=tuple(done_for_good),
         failed=failed,
-        done=done_here + len(retired) + len(view.departed),
+        done=done_here + len(done_for_good) + len(view.finished_and_left),
         absent=absent - cut_off,
         lost=0 if cut_off else lost,
         cut_off=cut_off,
     )
 
 
-def _inside(record: Record, register: Register, members: Mapping[str, int] | None) -> bool:
+def _is_in_round(record: Record, register: Register, members: Mapping[str, int] | None) -> bool:
     if record.claim is not None:
         return record.claim.round_id == register.round_id
     return members is not None and record.node_id in members and record.last_round < register.round
 
 
-def _are_vouched_for(view: View, inside: list[Record], number: int) -> bool:
+def _are_vouched_for(view: View, in_round: list[Record], number: int) -> bool:
     """Whether each member without a record has told one of these that it lives."""
     if view.members is None:
         return False
-    ranks = {rank for record in inside for rank in record.report_on(number).vouches}
+    ranks = {rank for record in in_round for rank in record.report_on(number).vouches}
     return all(view.members[name] in ranks and name not in view.withdrawn for name in view.gone)
 
 
@@ -203,6 +203,6 @@ def _missing(view: View) -> tuple[int, int]:
     else:
         gone = view.gone
         absent, proven = len(gone), sum(1 for node_id in gone if node_id in view.withdrawn)
-    if view.fit:
+    if view.is_informed:
         return absent, absent
     return absent, max(proven, min(register.lost, absent))

@@ -1,0 +1,28 @@
+"""What the nodes of each release can do. Nodes of two releases meet in one run while it is upgraded.
+
+Each node says which *minor version* of the stored format it knows. ``docs/internals/wire.md`` lists what each one adds.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+MINOR = 9
+"""The minor version that this code knows."""
+
+
+class Ability(IntEnum):
+    """Something that older nodes cannot do. Its value is the first minor version that can."""
+
+    ACCEPTS_NEW_FIELDS = 1
+    """It reads a register with fields such as ``notice``, ``ledger`` or ``asked``. Older nodes refuse all of it."""
+    REPORTS_EVIDENCE = 3
+    """It says how strongly a failure points to its own host. Older nodes describe the failure only in words."""
+    REPORTS_ERROR_KIND = 4
+    """It also says the kind of the error, such as a GPU fault or a lack of memory."""
+    REPORTS_LAG = 6
+    """It says when its keep-alives are slow."""
+    WAITS_OUT_PAUSES = 6
+    """It adds the pause between two rounds to its join timeout."""
+    REPLACES_ABANDONED_JOB = 7
+    """It begins a new job when its leader closes a run without members. Older nodes take that end for their own."""
