@@ -25,7 +25,8 @@ class Backoff:
 
     def next(self) -> float:
         """Return the seconds to wait before the next try."""
-        limit, self._limit = self._limit, min(2 * self._limit, self._longest)
+        limit = self._limit
+        self._limit = min(2 * limit, self._longest)
         return _CHANCE.uniform(limit / 2, limit)
 
     def reset(self) -> None:

@@ -38,7 +38,7 @@ _KEEP_ALIVE = {
 }
 
 
-class Notes:
+class ConnectProgress:
     """What some attempts to connect wait for, and their sockets. Another thread reads it."""
 
     def __init__(self) -> None:
@@ -49,14 +49,16 @@ class Notes:
         """Return when a server last sent something, by the monotonic clock. The kernel also sees a handshake."""
         ages = []
         with suppress(RuntimeError):  # an attempt has added a socket meanwhile
-            for one in list(self.sockets):
+            for connection in list(self.sockets):
                 with suppress(OSError, AttributeError, struct.error):  # closed, or not on Linux
-                    info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
-                    ages.append(_LAST_DATA_RECEIVED.unpack(info)[0] / 1000)
+                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
+                    (milliseconds,) = _LAST_DATA_RECEIVED.unpack(info)
+                    ages.append(milliseconds / 1000)
         return monotonic() - min(ages, default=math.inf)
 
 
-_NOTES: ContextVar[Notes] = ContextVar("notes")
+_PROGRESS: ContextVar[ConnectProgress] = ContextVar("progress")
+"""Set in the thread of an attempt to connect. Elsewhere, progress goes to an object that nobody reads."""
 
 
 def time_left(deadline: float) -> float:
@@ -80,23 +82,25 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
         OSError: The name was not resolved in time, or no address answered.
     """
     deadline = monotonic() + seconds
-    found = _addresses(host, port, seconds)
+    candidates = _addresses(host, port, seconds)
     deadline = min(deadline, monotonic() + connect_timeout)
+
     failure = OSError(f"The name '{host}' has no address.")
-    for number, (family, kind, protocol, _, address) in enumerate(found):
-        with ExitStack() as unless_connected:
+    for index, (family, kind, protocol, _, address) in enumerate(candidates):
+        candidates_left = len(candidates) - index
+        with ExitStack() as close_on_failure:
             try:
-                opened = unless_connected.enter_context(socket.socket(family, kind, protocol))
-                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                keep_alive(opened)
-                opened.settimeout(time_left(deadline) / (len(found) - number))
-                opened.connect(address)
+                connection = close_on_failure.enter_context(socket.socket(family, kind, protocol))
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                keep_alive(connection)
+                connection.settimeout(time_left(deadline) / candidates_left)
+                connection.connect(address)
             except OSError as error:
                 failure = error
             else:
-                unless_connected.pop_all()
-                _NOTES.get(Notes()).sockets.add(opened)
-                return opened
+                close_on_failure.pop_all()
+                _PROGRESS.get(ConnectProgress()).sockets.add(connection)
+                return connection
     raise failure
 
 
@@ -118,11 +122,12 @@ def send(connection: socket.socket, data: bytes, deadline: float) -> None:
     Raises:
         OSError: The connection broke, or the other end did not take all data in time.
     """
-    rest = memoryview(data)
-    while rest:
+    unsent = memoryview(data)
+    while unsent:
         connection.settimeout(time_left(deadline))
-        rest = rest[connection.send(rest) :]
-        if rest and monotonic() > deadline:
+        sent = connection.send(unsent)
+        unsent = unsent[sent:]
+        if unsent and monotonic() > deadline:
             raise TimeoutError("The other end did not take the whole request in time.")
 
 
@@ -158,14 +163,22 @@ def resolve(host: str, port: int, seconds: float) -> list[str]:
     Raises:
         OSError: The name was not resolved, or not within ``seconds``.
     """
-    found = (address for *_, address in _addresses(host, port, max(seconds, 0)))
-    return [*dict.fromkeys(f"{one[0]}%{one[3]}" if any(one[3:]) else one[0] for one in found)]
+    addresses = [_ip_with_zone(address) for *_, address in _addresses(host, port, max(seconds, 0))]
+    return list(dict.fromkeys(addresses))
+
+
+def _ip_with_zone(address: tuple[Any, ...]) -> str:
+    """Return the IP of a socket address, which is ``(ip, port)``, or for IPv6 ``(ip, port, flow, zone)``."""
+    ip: str = address[0]
+    zone = address[3] if len(address) > 3 else 0
+    return f"{ip}%{zone}" if zone else ip
 
 
 @contextmanager
 def awaiting(cause: str) -> Iterator[None]:
     """In an attempt of a ``Connector``: if a caller stops waiting during this block, its error has this text."""
-    (causes := _NOTES.get(Notes()).awaited).append(cause)
+    causes = _PROGRESS.get(ConnectProgress()).awaited
+    causes.append(cause)
     try:
         yield
     finally:
@@ -173,18 +186,20 @@ def awaiting(cause: str) -> Iterator[None]:
 
 
 @contextmanager
-def noting(notes: Notes) -> Iterator[None]:
-    """Keep ``notes`` of the calls in this block."""
-    token = _NOTES.set(notes)
+def recording_progress(progress: ConnectProgress) -> Iterator[None]:
+    """Let ``dial`` and ``awaiting`` report to ``progress`` in this block."""
+    token = _PROGRESS.set(progress)
     try:
         yield
     finally:
-        _NOTES.reset(token)
+        _PROGRESS.reset(token)
 
 
 def _addresses(host: str, port: int, seconds: float) -> list[tuple[Any, ...]]:
-    with suppress(socket.gaierror):
+    """Call ``getaddrinfo`` with a timeout."""
+    with suppress(socket.gaierror):  # a numeric address needs no DNS, and so no thread
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+
     try:
         with awaiting(AWAITS_DNS):
             return ask_dns(lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), seconds)

@@ -28,14 +28,14 @@ class PerProcess(Generic[T]):
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
         self._values: dict[int, T] = {}
-        self._making: dict[int, threading.Lock] = {}
+        self._making: dict[int, threading.Lock] = {}  # one for each process: the parent's may be held at a fork
 
     def get(self) -> T:
         """Return the value of this process."""
         pid = os.getpid()
         if pid not in self._values:
             with self._making.setdefault(pid, threading.Lock()):
-                if pid not in self._values:
+                if pid not in self._values:  # another thread may have made it meanwhile
                     self._values[pid] = self._make()
         return self._values[pid]
 

@@ -2,6 +2,10 @@
 
 A caller that times out only stops waiting. The connection, or the attempt to make one, continues for the next caller.
 All times are those of ``time.monotonic()``.
+
+A node's *record* is the value that it writes about itself. It expires after its *TTL* unless the node sends
+keep-alives, so most limits here are fractions of the TTL. A connection is *silent* while an answer is due and no byte
+arrives.
 """
 
 from __future__ import annotations
@@ -18,17 +22,26 @@ from time import monotonic
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
-from rdzv_core.kit.dialling import AWAITS_DNS, Notes, in_thread, noting
+from rdzv_core.kit.dialling import AWAITS_DNS, ConnectProgress, in_thread, recording_progress
 
 __all__ = ["Connector", "DnsTimeout", "Patience", "insisting", "waiting_until"]
 
 T = TypeVar("T")
 
 _USUAL_TTL = 15.0
-_SLOWEST_UPLOAD = 100_000  # bytes a second; a server is silent until it has the whole request
+"""The default TTL, in seconds. The limits shrink with a shorter TTL, and do not grow with a longer one."""
+
+_SLOWEST_UPLOAD = 100_000
+"""Bytes a second. A server is silent until it has the whole request."""
+
 _MOST_ATTEMPTS = 6
-_MOST_PAUSES = 3  # by which the answers of a server put the next attempt off; it may only drip
-_MEMORY = 60.0  # seconds for which a late call makes the next ones wait longer
+"""An attempt to connect is given up after this many pauses. A pause is the least time between two attempts."""
+
+_MOST_PAUSES = 3
+"""Answers of the server delay the next attempt by at most this many pauses: they may only trickle in."""
+
+_MEMORY = 60.0
+"""Seconds for which a late call makes the next ones wait longer."""
 
 _END: ContextVar[float] = ContextVar("end", default=-math.inf)
 _INSISTS: ContextVar[bool] = ContextVar("insists", default=False)
@@ -78,8 +91,8 @@ class Patience:
         self._late_at = -math.inf
 
     def note_answer(self, seconds: float) -> None:
-        """Record how long an answer took."""
-        self.delay = min(max(seconds, self.delay / 2), self._longest / 2)
+        """Record how long an answer took. A slow one raises ``delay`` at once, and a fast one at most halves it."""
+        self.delay = min(max(seconds, self.delay / 2), self._longest_delay)
 
     def wait_for(self, call: Future[Any], deadline: float) -> bool:
         """Wait for a call that another thread has just begun. Return whether it has ended.
@@ -90,16 +103,26 @@ class Patience:
         asked_at = monotonic()
         if asked_at > self._late_at + _MEMORY:
             self.delay = 0.0
+
         with suppress(futures.TimeoutError, futures.CancelledError):
-            call.exception(max(deadline - asked_at, 2 * self.delay))
+            # Unlike result(), this waits without raising the call's own error.
+            call.exception(timeout=max(deadline - asked_at, 2 * self.delay))
         has_ended = call.done()
-        call.add_done_callback(partial(self._note_end, asked_at, self.timeout))
+
+        call.add_done_callback(partial(self._note_if_late, asked_at, self.timeout))
         return has_ended
 
-    def _note_end(self, asked_at: float, timeout: float, call: Future[Any]) -> None:
+    def _note_if_late(self, asked_at: float, timeout: float, call: Future[Any]) -> None:
+        """Raise ``delay`` if a call has succeeded after its timeout."""
         now = monotonic()
-        if now - asked_at > timeout and not call.cancelled() and call.exception() is None:
-            self.delay, self._late_at = min(max(now - asked_at, self.delay), self._longest / 2), now
+        took = now - asked_at
+        if took <= timeout:
+            return
+        if call.cancelled() or call.exception() is not None:
+            return  # only a success shows that a longer wait helps
+
+        self.delay = min(max(took, self.delay), self._longest_delay)
+        self._late_at = now
 
     @property
     def silence(self) -> float:
@@ -109,7 +132,7 @@ class Patience:
     @property
     def shortest_silence(self) -> float:
         """The same for a server that has been fast."""
-        return max(self.timeout, self._longest / 3)
+        return max(self.timeout, self._capped_ttl / 3)
 
     @property
     def reconnect(self) -> float:
@@ -117,7 +140,9 @@ class Patience:
 
         After an outage, a leader waits for one TTL before it counts silent nodes as dead. This time is shorter.
         """
-        return self.timeout if self.is_balanced else max(self.timeout, 2 * self._longest / 3)
+        if self.is_balanced:
+            return self.timeout  # the next attempt may reach another server
+        return max(self.timeout, 2 * self._capped_ttl / 3)
 
     @property
     def end(self) -> float:
@@ -131,15 +156,21 @@ class Patience:
     def answer_due(self, deadline: float, asked_at: float, silent_at: float) -> float:
         """Return until when a caller waits for its answer: the ``deadline`` of its call, or later."""
         end = self.end if _INSISTS.get() else min(self.end, silent_at)
-        return max(deadline, asked_at + 2 * self.delay, end)
+        due_if_slow = asked_at + 2 * self.delay
+        return max(deadline, due_if_slow, end)
 
     def late_answer_due(self, asked_at: float, silent_at: float) -> float:
         """Return until when a connection is kept for an answer whose caller has gone. It may come byte by byte."""
-        return min(silent_at, asked_at + max(self.timeout, self._longest))
+        return min(silent_at, asked_at + max(self.timeout, self._capped_ttl))
 
     @property
-    def _longest(self) -> float:
+    def _capped_ttl(self) -> float:
         return min(self.ttl, _USUAL_TTL)
+
+    @property
+    def _longest_delay(self) -> float:
+        """A call waits for twice the delay, and that must fit into the TTL."""
+        return self._capped_ttl / 2
 
 
 class Connector(Generic[T]):
@@ -154,8 +185,8 @@ class Connector(Generic[T]):
         self._patience = patience
         self._spare = spare
         self._lock = threading.Lock()
-        self._left: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
-        self._notes = Notes()
+        self._unclaimed: dict[Future[T], float] = {}  # attempts that no caller waits for, and when they began
+        self._progress = ConnectProgress()
         self._is_closed = False
 
     def take(self, connect: Callable[[float], T], deadline: float, *, is_open: Callable[[T], bool]) -> T:
@@ -171,57 +202,92 @@ class Connector(Generic[T]):
             Exception: From ``connect``.
         """
         with self._lock:
-            left, self._left = self._left, {}
-        ended = {one: left[one] for one in left if one.done() and (one.exception() or not is_open(one.result()))}
-        attempts = {one: began for one, began in left.items() if one not in ended}
-        self._discard(ended)
+            attempts = self._unclaimed
+            self._unclaimed = {}
+
+        # What went wrong while nobody waited must not fail this caller: the server may be back.
+        useless = {attempt: began for attempt, began in attempts.items() if _is_useless(attempt, is_open)}
+        attempts = {attempt: began for attempt, began in attempts.items() if attempt not in useless}
+        self._discard(useless)
+
         try:
             return self._await_first(attempts, connect, deadline)
         finally:
             with self._lock:
-                self._left |= attempts
-            if self._is_closed:
+                self._unclaimed |= attempts
+            if self._is_closed:  # close() did not see the attempts while this caller had them
                 self.close()
 
     def timeout_error(self) -> TimeoutError:
         """Return the error for a caller that stops waiting. It says what the attempts are ``awaiting``."""
-        cause = ["timeout", *self._notes.awaited][-1]
+        causes = self._progress.awaited.copy()  # the threads of the attempts change it
+        cause = causes[-1] if causes else "timeout"
         return DnsTimeout(cause) if cause == AWAITS_DNS else TimeoutError(cause)
 
     def close(self) -> None:
         """Pass the connections that no caller has taken to ``spare``, also those that are made later."""
         with self._lock:
-            self._is_closed, left, self._left = True, self._left, {}
-        self._discard(left)
+            self._is_closed = True
+            attempts = self._unclaimed
+            self._unclaimed = {}
+        self._discard(attempts)
 
     def _await_first(self, attempts: dict[Future[T], float], connect: Callable[[float], T], deadline: float) -> T:
-        while not (done := [one for one in attempts if one.done()]):
-            now, pause = monotonic(), self._patience.reconnect
-            if attempts and now >= deadline:
+        """Return the result of the first attempt that ends. Leave in ``attempts`` those for the next caller."""
+        while not (ended := [attempt for attempt in attempts if attempt.done()]):
+            now = monotonic()
+            pause = self._patience.reconnect
+            if attempts and now >= deadline:  # even a caller without time starts an attempt, for the next caller
                 raise self.timeout_error()
-            if not attempts or now >= self._silent_at(attempts, pause):  # the others may lead to a frozen server
-                self._notes.sockets = WeakSet()
-                attempts[in_thread(self._attempt, connect, now + self._life(pause))] = now
-            wait(attempts, min(deadline, self._silent_at(attempts, pause)) - now, FIRST_COMPLETED)
-        first = max(done, key=lambda one: (not one.exception(), attempts[one]))
-        del attempts[first]
-        connection = first.result()
+
+            # The running attempts may lead to a frozen server, so another one starts beside them.
+            if not attempts or now >= self._next_attempt_at(attempts, pause):
+                self._progress.sockets = WeakSet()
+                attempt = in_thread(self._run_attempt, connect, now + self._attempt_timeout(pause))
+                attempts[attempt] = now
+
+            wake_at = min(deadline, self._next_attempt_at(attempts, pause))
+            wait(attempts, wake_at - now, FIRST_COMPLETED)
+
+        # Prefer a success to a failure, and then the attempt that began last.
+        best = max(ended, key=lambda attempt: (not attempt.exception(), attempts[attempt]))
+        del attempts[best]
+        connection = best.result()  # if this raises, the other attempts go on for the next caller
         self._discard(attempts)
         return connection
 
-    def _life(self, pause: float) -> float:
+    def _attempt_timeout(self, pause: float) -> float:
         """Return the seconds after which an attempt is given up."""
         return _MOST_ATTEMPTS * pause
 
-    def _silent_at(self, attempts: dict[Future[T], float], pause: float) -> float:
-        """A login that the server answers, however slowly, needs no second one. That would add to its load."""
-        began = max(attempts.values())
-        return min(max(began, self._notes.heard_at()), began + _MOST_PAUSES * pause) + pause
+    def _next_attempt_at(self, attempts: dict[Future[T], float], pause: float) -> float:
+        """Return when to start another attempt: one pause after the newest has begun, or has heard the server.
 
-    def _attempt(self, connect: Callable[[float], T], deadline: float) -> T:
-        with noting(self._notes):
+        A login that the server answers, however slowly, needs no second one. That would add to its load.
+        """
+        began = max(attempts.values())
+        active_at = max(began, self._progress.heard_at())
+        return min(active_at, began + _MOST_PAUSES * pause) + pause
+
+    def _run_attempt(self, connect: Callable[[float], T], deadline: float) -> T:
+        with recording_progress(self._progress):
             return connect(deadline)
 
     def _discard(self, attempts: dict[Future[T], float]) -> None:
+        """Empty ``attempts``. Each connection that they have made, or still make, goes to ``spare``."""
         while attempts:
-            attempts.popitem()[0].add_done_callback(lambda one: one.exception() or self._spare(one.result()))
+            attempt, _ = attempts.popitem()
+            attempt.add_done_callback(self._pass_to_spare)
+
+    def _pass_to_spare(self, attempt: Future[T]) -> None:
+        if not attempt.exception():
+            self._spare(attempt.result())
+
+
+def _is_useless(attempt: Future[T], is_open: Callable[[T], bool]) -> bool:
+    """Return whether an attempt has failed, or its connection has been closed since."""
+    if not attempt.done():
+        return False
+    if attempt.exception():
+        return True
+    return not is_open(attempt.result())

@@ -19,7 +19,7 @@ from rdzv_core.kit.dialling import dial, time_left
 __all__ = ["Stream"]
 
 _PIECE = 65536  # more than a record of TLS, so none stays half read where poll() does not see it
-_LONGEST_POLL = 3600.0
+_LONGEST_POLL = 3600.0  # seconds; a deadline may be further away than poll() can wait
 _NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -45,24 +45,28 @@ class Stream:
     ) -> None:
         self._socket = dial(address.host, address.port, time_left(deadline), connect_timeout=connect_timeout)
         if tls is not None:
-            with self._socket as plain:
+            with self._socket as plain:  # closes it if wrap_socket() fails before it has taken it over
                 plain.settimeout(time_left(deadline))
                 self._socket = tls.wrap_socket(plain, server_hostname=server_name or address.host)
-        self._socket.setblocking(False)  # each new timeout would be a system call
-        self._readable, self._writable = select.poll(), select.poll()
+
+        # Wait with poll(), not with the socket's timeout: each new timeout would be a system call.
+        self._socket.setblocking(False)
+        self._readable = select.poll()
+        self._writable = select.poll()
         self._readable.register(self._socket, select.POLLIN)
         self._writable.register(self._socket, select.POLLOUT)
-        self._missed = -math.inf  # the latest deadline that has had its last read
+        self._spent_deadline = -math.inf  # the latest deadline that has had its last read
 
     def write(self, data: bytes, deadline: float) -> None:
         """Send all data, or raise ``TimeoutError``."""
-        rest = memoryview(data)
-        while rest:
+        unsent = memoryview(data)
+        while unsent:
             try:
-                rest = rest[self._socket.send(rest) :]
+                sent = self._socket.send(unsent)
+                unsent = unsent[sent:]
             except _NOT_READY:
                 self._writable.poll(_milliseconds_until(deadline))
-            if rest and monotonic() >= deadline:
+            if unsent and monotonic() >= deadline:
                 raise TimeoutError("timed out")
 
     def read(self, deadline: float) -> bytes:
@@ -73,11 +77,13 @@ class Stream:
         Raises:
             TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline continues.
         """
-        while deadline > self._missed:
+        while deadline > self._spent_deadline:
             if monotonic() >= deadline:
-                self._missed = deadline
-            if self._socket.fileno() < 0 or self._readable.poll(_milliseconds_until(deadline)):
-                with suppress(*_NOT_READY):
+                self._spent_deadline = deadline  # so this pass is the last one
+
+            is_closed = self._socket.fileno() < 0  # then recv() raises; the old descriptor must not be polled
+            if is_closed or self._readable.poll(_milliseconds_until(deadline)):
+                with suppress(*_NOT_READY):  # TLS may have received bytes, but no data yet
                     return self._socket.recv(_PIECE)
         raise TimeoutError("timed out")
 
@@ -90,10 +96,12 @@ class Stream:
             return False
         if not self._readable.poll(0):
             return True
+
+        # Something has arrived. That is harmless only if it is neither data nor the end, such as a TLS session ticket.
         try:
             self._socket.recv(1)
         except OSError as error:
-            return isinstance(error, _NOT_READY)  # TLS has sent a session ticket
+            return isinstance(error, _NOT_READY)
         return False
 
     def interrupt(self) -> None:
@@ -107,4 +115,5 @@ class Stream:
 
 
 def _milliseconds_until(deadline: float) -> float:
-    return 1000 * min(max(deadline - monotonic(), 0.0), _LONGEST_POLL)
+    seconds = max(deadline - monotonic(), 0.0)
+    return 1000 * min(seconds, _LONGEST_POLL)

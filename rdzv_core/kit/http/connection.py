@@ -1,4 +1,9 @@
-"""One HTTP connection."""
+"""One HTTP connection.
+
+An answer is *late* if its request has timed out. The connection stays open, and the next caller reads that answer
+first. A connection is *silent* while an answer is due and no byte arrives. ``Patience`` has the limits for both. A
+*watch* is a request whose answer stays open, and brings one line for each change.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from rdzv_core.kit.http.response import Response
 from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.stream import Stream
 
-_PATH = re.compile(r"[!-~]+")
+_PATH = re.compile(r"[!-~]+")  # printable ASCII, without spaces
 _BURST = 256  # pieces that one read of a watch takes at most
 
 
@@ -51,12 +56,14 @@ class Connection:
         self._host = str(address)
         self._response = Response()
         self._patience = patience
-        self.asked_at, began = -math.inf, monotonic()
-        self._size = 0  # of the last request
+        self._request_size = 0
+        self.asked_at = -math.inf
         self.is_late = False
+        self.has_tls = tls is not None
+
+        began = monotonic()
         connect_timeout = math.inf if patience is None else patience.timeout
         self._stream = Stream(address, tls, deadline, server_name=server_name, connect_timeout=connect_timeout)
-        self.has_tls = tls is not None
         self.heard_at = monotonic()
         self.took = self.heard_at - began
 
@@ -66,20 +73,25 @@ class Connection:
             raise ConnectionError("the path or a header of the request has characters that HTTP does not allow")
         fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
+
         self._response.expect()
         self.asked_at = self.heard_at = monotonic()
-        self._size = len(body)
-        self._stream.write(head.encode() + body, self._due(deadline))
+        self._request_size = len(body)
+        self._stream.write(head.encode() + body, self._extend(deadline))
+
         while not self._response.status:
-            self._read(self._due(deadline))
+            self._read(self._extend(deadline))
         return Head(self._response.status, self._response.headers)
 
     def read_body(self, deadline: float) -> bytes:
         """Return the whole body of the answer."""
         while not self._response.is_complete:
-            self._read(self._due(deadline))
+            self._read(self._extend(deadline))
         self.took = monotonic() - self.asked_at
-        if (patience := self._patience) is not None:  # only a late answer raises it: another server may be faster
+
+        # An answer in time can only lower the delay. Only a late one raises it: another server may be faster.
+        patience = self._patience
+        if patience is not None:
             patience.note_answer(min(self.took, patience.delay))
         return self._response.take_body()
 
@@ -91,21 +103,26 @@ class Connection:
         Raises:
             TimeoutError: The answer may still come after the deadline.
         """
-        if (patience := self._patience) is None:
+        patience = self._patience
+        if patience is None:
             return False
 
-        def due() -> float:
-            return patience.late_answer_due(self.asked_at, patience.silent_at(self.heard_at, self._size))
+        def give_up_at() -> float:  # moves with each piece that arrives
+            return patience.late_answer_due(self.asked_at, self._silent_at(patience))
 
-        is_recent = monotonic() < due()  # otherwise the answer came at some time since it was last missed
+        # After that time, the answer may have lain unread for long. The time until now is then not the server's delay.
+        can_measure_delay = monotonic() < give_up_at()
         try:
             while not self._response.is_complete:
-                self._read(max(monotonic(), min(due(), max(deadline, patience.end))))
+                now = monotonic()
+                wait_until = min(give_up_at(), max(deadline, patience.end))
+                self._read(max(now, wait_until))  # even without time left, take what has arrived
         except OSError:
-            if self.is_late and monotonic() < due():
-                raise
+            if self.is_late and monotonic() < give_up_at():
+                raise  # only this caller is out of time
             return False
-        if is_recent:
+
+        if can_measure_delay:
             self.took = monotonic() - self.asked_at
         patience.note_answer(self.took)
         return self.is_reusable()
@@ -138,7 +155,7 @@ class Connection:
             try:
                 response.feed(self._stream.read(deadline))
             except TimeoutError as error:
-                if error.errno:  # not our deadline: TCP has given up
+                if _has_tcp_given_up(error):
                     raise
                 break
             self._read_what_has_arrived()
@@ -156,24 +173,39 @@ class Connection:
         """Close the connection."""
         self._stream.close()
 
-    def _due(self, deadline: float) -> float:
-        if (patience := self._patience) is None:
+    def _extend(self, deadline: float) -> float:
+        """Return until when to wait for the current answer: the caller's deadline, or later for a slow server."""
+        patience = self._patience
+        if patience is None:
             return deadline
-        return patience.answer_due(deadline, self.asked_at, patience.silent_at(self.heard_at, self._size))
+        return patience.answer_due(deadline, self.asked_at, self._silent_at(patience))
+
+    def _silent_at(self, patience: Patience) -> float:
+        return patience.silent_at(self.heard_at, self._request_size)
 
     def _read(self, deadline: float) -> None:
+        """Read the next piece of the answer."""
         self.is_late = False
         try:
             self._response.feed(self._stream.read(deadline))
         except TimeoutError as error:
-            self.is_late = not error.errno  # otherwise TCP has given up
+            self.is_late = not _has_tcp_given_up(error)
             self.took = monotonic() - self.asked_at
             raise
         self.heard_at = monotonic()
 
     def _read_what_has_arrived(self) -> None:
+        """Read more pieces of a watch without waiting, so that the caller gets their lines together."""
         with suppress(TimeoutError):
             for _ in range(_BURST):
-                if self._response.is_complete or not (piece := self._stream.read(monotonic())):
+                if self._response.is_complete:
+                    return
+                piece = self._stream.read(monotonic())
+                if not piece:  # the server has closed: a later read reports that, after the lines that came before
                     return
                 self._response.feed(piece)
+
+
+def _has_tcp_given_up(error: TimeoutError) -> bool:
+    """Return whether the timeout is the kernel's, so that the connection is dead. Our own have no error number."""
+    return bool(error.errno)

@@ -3,6 +3,15 @@
 A silent connection is dead, or its server is busy. Only an answer tells which. So the pool keeps it, and tries one new
 connection beside it. If the old one answers, both serve on. If the new one answers first, the old ones were dead.
 A TLS handshake adds to the server's load, so these tries become rarer while nothing answers.
+
+A connection of the pool is in one of four states:
+
+* *idle*: ready for a request.
+* *lent*: a thread uses it.
+* *late*: its request has timed out. The next caller waits for that answer before it sends a request of its own.
+* *silent*: late for longer than ``Patience`` allows. It is kept in case the answer still comes.
+
+A *watch* is a request whose answer stays open. Its connection leaves the pool.
 """
 
 from __future__ import annotations
@@ -18,52 +27,76 @@ from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.http.connection import Connection
 from rdzv_core.kit.patience import Connector, Patience
 
-_SLOWER = 4  # a slow server may take so many times as long for its next answer
-_LONGEST = 12  # a pause between two tries grows to so many silences, and to twice that if the server has been slow
-_MEMORY = 60.0  # seconds for which a slow answer counts
-_MOST_SILENT = 4  # connections that are kept for their answers
-_LOOK = 0.1  # seconds between two looks at them
+_SLOWER = 4
+"""A slow server may take this many times as long for its next answer."""
+
+_LONGEST_PAUSE = 12
+"""The limit of the pause between two handshakes, in units of ``shortest_silence``: a minute by default.
+
+It is twice that if the server has been slow.
+"""
+
+_MEMORY = 60.0
+"""Seconds for which a slow answer counts."""
+
+_MOST_SILENT = 4
+"""How many silent connections are kept for their answers."""
+
+_CHECK_INTERVAL = 0.1
+"""Seconds between two checks of the silent connections, while a caller waits."""
 
 
-class _Held:
+class _State:
     """What a pool has in one process."""
 
     def __init__(self, patience: Patience | None, keep: Callable[[Connection], None]) -> None:
-        self.connector = None if patience is None else _Handshakes(patience, keep, self)
+        self.connector = None if patience is None else _HandshakeConnector(patience, keep, self)
         self.connecting = threading.Lock()  # else each thread would start attempts of its own
         self.reading = threading.Lock()  # held by the thread that waits for late answers
+
         self.lock = threading.Condition()  # guards what follows
         self.idle: list[Connection] = []
         self.late: list[Connection] = []
-        self.silent: list[Connection] = []  # late for too long, oldest first
+        self.silent: list[Connection] = []  # oldest first
         self.lent: set[Connection] = set()
-        self.answered_at = -math.inf  # when the latest request was sent that has its answer
-        self.slowness = 0.0  # seconds for a slow answer or handshake, of late
-        self.slow_at = -math.inf
+        self.answered_up_to = -math.inf  # when the latest request was sent that has its answer
+        self.slow_seconds = 0.0  # what a recent slow answer or handshake took; 0 if the server is fast
+        self.slow_at = -math.inf  # when that was measured
 
-    def next_try_at(self, patience: Patience, first_pause: float, *tries: float) -> float:
+    def next_handshake_at(self, patience: Patience, first_pause: float, *tried_at: float) -> float:
         """Return when to make another handshake, after tries at these times. The longer it waits, the rarer."""
         with self.lock:
-            unanswered = [one.asked_at for one in (*self.silent, *self.lent) if one.asked_at > self.answered_at]
-        waited = max(tries) - min([*tries, *unanswered])
-        grown = waited if patience.is_balanced else (_SLOWER - 1) * waited  # the next one may find a better server
-        longest = _LONGEST * patience.shortest_silence
-        return max(tries) + max(first_pause, min(grown, longest), min(_SLOWER * self.slowness, 2 * longest))
+            sent_at = [connection.asked_at for connection in (*self.silent, *self.lent)]
+            unanswered = [at for at in sent_at if at > self.answered_up_to]
+        last_try = max(tried_at)
+        waited = last_try - min([*tried_at, *unanswered])
+
+        # With each try, the whole wait grows fourfold. Behind a load balancer it only doubles, because the next try
+        # may find a better server.
+        growing_pause = waited if patience.is_balanced else (_SLOWER - 1) * waited
+        longest = _LONGEST_PAUSE * patience.shortest_silence
+        growing_pause = min(growing_pause, longest)
+
+        pause_for_slow_server = min(_SLOWER * self.slow_seconds, 2 * longest)
+        return last_try + max(first_pause, growing_pause, pause_for_slow_server)
 
 
-class _Handshakes(Connector[Connection]):
-    """An attempt stays open if the host has accepted it, and TLS has not answered yet."""
+class _HandshakeConnector(Connector[Connection]):
+    """Makes fewer and longer attempts than its base class, to spare a busy server.
 
-    def __init__(self, patience: Patience, keep: Callable[[Connection], None], held: _Held) -> None:
+    An attempt stays open if the host has accepted it, and TLS has not answered yet.
+    """
+
+    def __init__(self, patience: Patience, keep: Callable[[Connection], None], state: _State) -> None:
         super().__init__(patience, keep)
-        self._held = held
+        self._state = state
 
-    def _life(self, pause: float) -> float:
-        return 2 * _LONGEST * pause
+    def _attempt_timeout(self, pause: float) -> float:
+        return 2 * _LONGEST_PAUSE * pause
 
-    def _silent_at(self, attempts: dict[Future[Connection], float], pause: float) -> float:
-        next_try_at = self._held.next_try_at(self._patience, pause, *attempts.values())
-        return max(super()._silent_at(attempts, pause), next_try_at)
+    def _next_attempt_at(self, attempts: dict[Future[Connection], float], pause: float) -> float:
+        next_handshake_at = self._state.next_handshake_at(self._patience, pause, *attempts.values())
+        return max(super()._next_attempt_at(attempts, pause), next_handshake_at)
 
 
 class Pool:
@@ -81,214 +114,260 @@ class Pool:
     def __init__(self, connect: Callable[[float], Connection], patience: Patience | None = None) -> None:
         self._connect = connect
         self._patience = patience or Patience(math.inf)
-        self._held = PerProcess(lambda: _Held(patience, self._keep))
+        self._state = PerProcess(lambda: _State(patience, self._keep))
         self._is_closed = False
         self.losses = 0
 
     @property
     def is_silent(self) -> bool:
         """A request has had no answer for too long, and no later one has been answered."""
-        held = self._held.get()
-        with held.lock:
-            return any(silent.asked_at > held.answered_at for silent in held.silent)
+        state = self._state.get()
+        with state.lock:
+            return any(silent.asked_at > state.answered_up_to for silent in state.silent)
 
     def take(self, deadline: float) -> Connection:
         """Return an idle connection, or a new one, which the caller must close. For a watch."""
-        connection = self._take(held := self._held.get(), deadline)
-        with held.lock:
-            held.lent.remove(connection)
+        state = self._state.get()
+        connection = self._lend(state, deadline)
+        with state.lock:
+            state.lent.remove(connection)
         return connection
 
     def take_spare(self, deadline: float) -> Connection:
         """Like ``take``, but leave a connection for requests. If a firewall forgets both, a request shows that."""
-        held = self._held.get()
-        return self._take_spare(held) or self._open(held, deadline, self._take_spare)
+        state = self._state.get()
+        return self._take_spare(state) or self._open(state, deadline, self._take_spare)
 
     def open(self, deadline: float) -> Connection:
         """Return a new connection, which the caller must close."""
-        return self._open(self._held.get(), deadline, lambda _: None)
+        return self._open(self._state.get(), deadline, take_existing=lambda _: None)
 
     @contextmanager
     def borrow(self, deadline: float) -> Iterator[Connection]:
         """Lend a connection for a ``with`` block. An error in the block closes it, unless the answer is only late."""
-        held, has_worked = self._held.get(), False
-        connection = self._take(held, deadline)
+        state = self._state.get()
+        connection = self._lend(state, deadline)
         asked_before = connection.asked_at
+
+        has_worked = False
         try:
-            self._check_open()
+            self._check_open()  # close() could not interrupt a connection that was not lent yet
             yield connection
             has_worked = True
-            if connection.asked_at > asked_before:
-                self._note_answer(held, connection)
+            if connection.asked_at > asked_before:  # else the block has sent no request
+                self._note_answer(state, connection)
         finally:
-            self._take_back(held, connection, has_worked=has_worked, if_late=held.late)
-        if held.silent:
-            self._look_at_silent(held)
+            self._take_back(state, connection, has_worked=has_worked, if_late=state.late)
+
+        if state.silent:  # this answer may show that they are dead
+            self._check_silent(state)
 
     def close_idle(self) -> None:
         """Close the idle connections. Call it when one has failed, not if it is late: the others may be dead too."""
-        held = self._held.get()
-        with held.lock:
-            while held.idle:
-                held.idle.pop().close()
+        state = self._state.get()
+        with state.lock:
+            _close_all(state.idle)
 
     def close_late(self) -> None:
         """Abandon the late answers. Call it when another server has done the work, so that this one cancels it."""
-        held = self._held.get()
-        with held.lock:
-            for connections in (held.late, held.silent):
-                while connections:
-                    connections.pop().close()
-            held.lock.notify_all()
+        state = self._state.get()
+        with state.lock:
+            _close_all(state.late)
+            _close_all(state.silent)
+            state.lock.notify_all()
 
     def close(self) -> None:
         """Close the idle connections, interrupt the lent ones, and lend no more."""
-        held = self._held.get()
-        with held.lock:
+        state = self._state.get()
+        with state.lock:
             self._is_closed = True
-            for connection in held.lent:
+            for connection in state.lent:
                 connection.interrupt()
-        if held.connector is not None:
-            held.connector.close()
+
+        if state.connector is not None:
+            state.connector.close()
         self.close_idle()
         self.close_late()
 
     # --- new and idle connections
 
-    def _take(self, held: _Held, deadline: float) -> Connection:
-        """Return a connection that counts as lent."""
+    def _lend(self, state: _State, deadline: float) -> Connection:
+        """Return an idle or a new connection, and count it as lent."""
         self._check_open()
-        with ExitStack() as turn:
-            if held.late or held.silent or held.reading.locked():
-                turn.enter_context(_holding(held.reading, self._latest(deadline), lambda: TimeoutError("timed out")))
-                self._await_late(held, deadline)
-                self._await_silent(held, deadline)
-            connection = self._take_idle(held) or self._open(held, deadline, self._take_idle)
-            with held.lock:
-                held.lent.add(connection)
+        with ExitStack() as locks:
+            # Send nothing while an answer is late: more requests would make an overloaded server worse.
+            if state.late or state.silent or state.reading.locked():
+                locks.enter_context(_holding(state.reading, self._extend(deadline), lambda: TimeoutError("timed out")))
+                self._await_late(state, deadline)
+                self._await_silent(state, deadline)
+
+            connection = self._take_idle(state) or self._open(state, deadline, self._take_idle)
+            with state.lock:
+                state.lent.add(connection)
             return connection
 
-    def _open(self, held: _Held, deadline: float, take_old: Callable[[_Held], Connection | None]) -> Connection:
-        if held.connector is None:
+    def _open(self, state: _State, deadline: float, take_existing: Callable[[_State], Connection | None]) -> Connection:
+        """Return a new connection, or one from ``take_existing``."""
+        if state.connector is None:  # without patience, nothing connects in the background
             return self._connect(deadline)
-        with _holding(held.connecting, deadline, held.connector.timeout_error):
-            if (connection := take_old(held)) is None:  # one may have come free meanwhile
-                connection = held.connector.take(self._connect, deadline, is_open=Connection.is_reusable)
-                self._note_speed(held, connection)
+
+        with _holding(state.connecting, deadline, state.connector.timeout_error):
+            connection = take_existing(state)  # one may have come free while this thread waited for the lock
+            if connection is None:
+                connection = state.connector.take(self._connect, deadline, is_open=Connection.is_reusable)
+                self._note_speed(state, connection)
             return connection
 
     def _keep(self, connection: Connection) -> None:
-        held = self._held.get()
-        with held.lock:
+        """Take in a connection that was made in the background, and that no caller needed."""
+        state = self._state.get()
+        with state.lock:
             if self._is_closed:
                 connection.close()
             else:
-                held.idle.append(connection)
+                state.idle.append(connection)
 
-    def _trusted(self, held: _Held) -> list[Connection]:
-        """Return the idle connections that have been heard since the others fell silent."""
-        return [idle for idle in held.idle if all(idle.heard_at > silent.asked_at for silent in held.silent)]
+    def _trusted_idle(self, state: _State) -> list[Connection]:
+        """Return the idle connections that have been heard since the others fell silent. Older ones may be dead too."""
+        return [idle for idle in state.idle if all(idle.heard_at > silent.asked_at for silent in state.silent)]
 
-    def _take_idle(self, held: _Held) -> Connection | None:
-        with held.lock:
-            for connection in reversed(self._trusted(held)):
-                held.idle.remove(connection)
+    def _take_idle(self, state: _State) -> Connection | None:
+        """Remove and return the idle connection that was used last. Drop those that the server has closed."""
+        with state.lock:
+            for connection in reversed(self._trusted_idle(state)):
+                state.idle.remove(connection)
                 if connection.is_reusable():
                     return connection
                 connection.close()
         return None
 
-    def _take_spare(self, held: _Held) -> Connection | None:
-        with held.lock:
-            has_spare = len(held.idle) + len(held.lent) + len(held.late) + len(held.silent) > 1
-            return self._take_idle(held) if has_spare else None
+    def _take_spare(self, state: _State) -> Connection | None:
+        """Like ``_take_idle``, but never take the only connection of the pool."""
+        with state.lock:
+            connections = len(state.idle) + len(state.lent) + len(state.late) + len(state.silent)
+            return self._take_idle(state) if connections > 1 else None
 
-    def _take_back(self, held: _Held, connection: Connection, *, has_worked: bool, if_late: list[Connection]) -> None:
-        with held.lock:
-            held.lent.discard(connection)
-            if has_worked and not self._is_closed:
-                held.idle.append(connection)
-            elif connection.is_late and held.connector is not None and not self._is_closed:
+    def _take_back(self, state: _State, connection: Connection, *, has_worked: bool, if_late: list[Connection]) -> None:
+        """End a loan. If the connection's answer is late, it goes to the list ``if_late``."""
+        with state.lock:
+            state.lent.discard(connection)
+            if self._is_closed:
+                connection.close()
+            elif has_worked:
+                state.idle.append(connection)
+            elif connection.is_late and state.connector is not None:  # only a pool with patience awaits late answers
                 if_late.append(connection)
             else:
                 connection.close()
-            held.lock.notify_all()
+            state.lock.notify_all()
 
-    def _note_answer(self, held: _Held, connection: Connection) -> None:
-        with held.lock:
-            held.answered_at = max(held.answered_at, connection.asked_at)
-            self._note_speed(held, connection)
+    def _note_answer(self, state: _State, connection: Connection) -> None:
+        with state.lock:
+            state.answered_up_to = max(state.answered_up_to, connection.asked_at)
+            self._note_speed(state, connection)
 
-    def _note_speed(self, held: _Held, connection: Connection) -> None:
-        now, seconds = monotonic(), connection.took if connection.took > self._patience.timeout / 2 else 0.0
-        if seconds >= held.slowness / 2 or now > held.slow_at + _MEMORY:
-            held.slowness, held.slow_at = seconds, now
+    def _note_speed(self, state: _State, connection: Connection) -> None:
+        """Record whether the connection's last answer, or its handshake, was slow."""
+        now = monotonic()
+        is_slow = connection.took > self._patience.timeout / 2
+        seconds = connection.took if is_slow else 0.0
+
+        # A busy server answers some requests fast. So a much faster answer counts only when the slow one is old.
+        is_about_as_slow = seconds >= state.slow_seconds / 2
+        if is_about_as_slow or now > state.slow_at + _MEMORY:
+            state.slow_seconds = seconds
+            state.slow_at = now
 
     # --- late answers
 
-    def _await_late(self, held: _Held, deadline: float) -> None:
+    def _await_late(self, state: _State, deadline: float) -> None:
         """Wait for one late answer, or until all their connections count as silent."""
         while True:
-            with held.lock:
-                if not held.late:
+            with state.lock:
+                if not state.late:
                     return
                 self._check_open()
-                held.lent.add(connection := held.late.pop(0))
-            has_worked, if_late = False, held.late
-            try:
-                has_worked, if_late = connection.drop_late_answer(deadline), held.silent
-                if has_worked:
-                    self._note_answer(held, connection)
-            finally:
-                self._take_back(held, connection, has_worked=has_worked, if_late=if_late)
-            if has_worked:
-                return
-            if not connection.is_late:
-                self._lose(held, connection)
+                connection = state.late.pop(0)
+                state.lent.add(connection)  # so that close() interrupts the wait
 
-    def _await_silent(self, held: _Held, deadline: float) -> None:
+            if self._read_late_answer(state, connection, deadline):
+                return
+            if not connection.is_late:  # it is not silent, but broken
+                self._drop_dead(state, connection)
+
+    def _read_late_answer(self, state: _State, connection: Connection, deadline: float) -> bool:
+        """Wait for the late answer of a lent connection, and take it back. Return whether it is idle now."""
+        has_worked = False
+        if_late = state.late  # if only this caller times out, the next one waits again
+        try:
+            has_worked = connection.drop_late_answer(deadline)
+            if_late = state.silent  # the answer has had all its time
+            if has_worked:
+                self._note_answer(state, connection)
+        finally:
+            self._take_back(state, connection, has_worked=has_worked, if_late=if_late)
+        return has_worked
+
+    def _await_silent(self, state: _State, deadline: float) -> None:
         """Wait until the server has answered, or it is time to try another connection."""
-        with held.lock:
-            self._look_at_silent(held)
-            while held.silent and not self._trusted(held) and (left := self._next_try_at(held) - monotonic()) > 0:
-                if (own := self._latest(deadline) - monotonic()) <= 0:
+        with state.lock:
+            self._check_silent(state)
+            while state.silent and not self._trusted_idle(state):
+                until_next_try = self._next_try_at(state) - monotonic()
+                if until_next_try <= 0:
+                    break
+                until_deadline = self._extend(deadline) - monotonic()
+                if until_deadline <= 0:
                     raise TimeoutError("timed out")
-                held.lock.wait(min(left, own, _LOOK))
-                self._look_at_silent(held)
+
+                state.lock.wait(min(until_next_try, until_deadline, _CHECK_INTERVAL))
+                self._check_silent(state)
             self._check_open()
 
-    def _next_try_at(self, held: _Held) -> float:
-        if not (last := held.silent[-1]).has_tls:
-            return -math.inf
-        tried_at = max([last.asked_at, *(other.heard_at for other in (*held.lent, *held.late))])
-        return held.next_try_at(self._patience, self._patience.silence, tried_at)
+    def _next_try_at(self, state: _State) -> float:
+        """Return when to open a new connection beside the silent ones."""
+        newest = state.silent[-1]
+        if not newest.has_tls:
+            return -math.inf  # at once: without a handshake, it costs the server little
 
-    def _look_at_silent(self, held: _Held) -> None:
+        heard_at = [connection.heard_at for connection in (*state.lent, *state.late)]
+        tried_at = max([newest.asked_at, *heard_at])
+        return state.next_handshake_at(self._patience, self._patience.silence, tried_at)
+
+    def _check_silent(self, state: _State) -> None:
         """Take the answers that have come, and close the connections that later requests have overtaken."""
-        with held.lock:
-            while len(held.silent) > _MOST_SILENT:
-                held.silent.pop(0).close()
+        with state.lock:
+            while len(state.silent) > _MOST_SILENT:
+                state.silent.pop(0).close()
                 self.losses += 1
-            for connection in [*held.silent]:
+
+            for connection in state.silent.copy():
                 if connection.drop_arrived_answer():
-                    held.silent.remove(connection)
-                    self._note_answer(held, connection)
-                    held.idle.append(connection)
-            overtaken_before = held.answered_at - max(self._patience.timeout, 2 * _SLOWER * held.slowness)
-            for connection in [*held.silent]:
-                if not connection.is_late or connection.asked_at <= overtaken_before:
-                    held.silent.remove(connection)
-                    self._lose(held, connection)
+                    state.silent.remove(connection)
+                    self._note_answer(state, connection)
+                    state.idle.append(connection)
 
-    def _lose(self, held: _Held, dead: Connection) -> None:
-        """Close a dead connection, and the idle ones that may have died with it."""
-        with held.lock:
+            # A busy server may answer out of order. So only the answer to a much later request shows a dead connection.
+            margin = max(self._patience.timeout, 2 * _SLOWER * state.slow_seconds)
+            overtaken_up_to = state.answered_up_to - margin
+            for connection in state.silent.copy():
+                is_broken = not connection.is_late
+                if is_broken or connection.asked_at <= overtaken_up_to:
+                    state.silent.remove(connection)
+                    self._drop_dead(state, connection)
+
+    def _drop_dead(self, state: _State, dead: Connection) -> None:
+        """Close a dead connection, and the idle ones that may have died with it: those not heard since its request."""
+        with state.lock:
             self.losses += 1
-            for connection in [dead, *(idle for idle in held.idle if idle.heard_at <= dead.asked_at)]:
-                connection.close()
-            held.idle = [idle for idle in held.idle if idle.heard_at > dead.asked_at]
+            dead.close()
+            for idle in state.idle:
+                if idle.heard_at <= dead.asked_at:
+                    idle.close()
+            state.idle = [idle for idle in state.idle if idle.heard_at > dead.asked_at]
 
-    def _latest(self, deadline: float) -> float:
+    def _extend(self, deadline: float) -> float:
+        """Return the deadline, or the later one that the caller has set with ``waiting_until``."""
         return max(deadline, self._patience.end)
 
     def _check_open(self) -> None:
@@ -296,10 +375,18 @@ class Pool:
             raise ConnectionAbortedError("this client is closed")
 
 
+def _close_all(connections: list[Connection]) -> None:
+    """Close the connections, and empty the list."""
+    while connections:
+        connections.pop().close()
+
+
 @contextmanager
-def _holding(lock: threading.Lock, deadline: float, error: Callable[[], TimeoutError]) -> Iterator[None]:
-    if not lock.acquire(timeout=min(max(deadline - monotonic(), 0.0), threading.TIMEOUT_MAX)):
-        raise error()
+def _holding(lock: threading.Lock, deadline: float, make_error: Callable[[], TimeoutError]) -> Iterator[None]:
+    """Hold a lock for a ``with`` block. Raise if it is not free by the deadline."""
+    seconds = max(deadline - monotonic(), 0.0)
+    if not lock.acquire(timeout=min(seconds, threading.TIMEOUT_MAX)):
+        raise make_error()
     try:
         yield
     finally:

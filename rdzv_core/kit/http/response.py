@@ -9,6 +9,7 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 _LARGEST_HEAD = 65536
+_LENGTH_HEADERS = {b"content-length", b"transfer-encoding"}
 
 
 class NotHttpError(ConnectionError):
@@ -36,51 +37,62 @@ class Response:
         self.headers: dict[bytes, bytes] = {}
         self._pieces: list[bytes] = []
         self._line = bytearray()
-        self.on_body = self._pieces.append
+        self.on_body = self._pieces.append  # the parser keeps this, so the list must never be replaced
         self._parser = HttpResponseParser(self)
         self.expect()
-        self.keeps_connection = True
+        self.keeps_connection = True  # a new connection can take its first request
 
     def expect(self) -> None:
         """Begin with the next response."""
         self.status = 0
         self._pieces.clear()
         self._line.clear()
-        self.is_complete = self.keeps_connection = False
+        self.is_complete = False
+        self.keeps_connection = False
         self._size = 0  # of what has arrived since the last complete line was taken
 
     def feed(self, piece: bytes) -> None:
         """Take the next piece; an empty one is the end of the connection. Raise ``ConnectionError`` if it is wrong."""
         if not piece:
-            if not self.status or self.headers.keys() & {b"content-length", b"transfer-encoding"}:
+            # The end of the connection ends a body only if no header says how long that is.
+            if not self.status or self.headers.keys() & _LENGTH_HEADERS:
                 raise ConnectionResetError("it closed the connection")
             self.is_complete = True
+
         try:
             self._parser.feed_data(piece)
         except (HttpParserError, HttpParserUpgrade) as error:
             raise NotHttpError(piece) from error
+
         self._size += len(piece)
-        if self._size > (limit := LARGEST_ANSWER if self.status else _LARGEST_HEAD):
+        limit = LARGEST_ANSWER if self.status else _LARGEST_HEAD
+        if self._size > limit:
             raise ConnectionError(f"its answer is too large (more than {limit} bytes)")
 
     def take_body(self) -> bytes:
         """Remove the body, and return it."""
-        body, self._pieces[:] = b"".join(self._pieces), []
+        body = b"".join(self._pieces)
+        self._pieces.clear()
         return body
 
     def take_lines(self, is_whole: Callable[[bytearray], bool] | None = None) -> list[bytearray]:
-        """Remove the complete lines from the body, and return them."""
+        """Remove the complete lines from the body, and return them.
+
+        Args:
+            is_whole: For servers that end a line with its chunk: says whether a text without a line end is complete.
+        """
         lines: list[bytearray] = []
         for piece in self._pieces:
             self._line += piece
             if b"\n" in piece:
                 lines += self._line.split(b"\n")
-                self._line = lines.pop()
+                self._line = lines.pop()  # the beginning of the next line
             if is_whole and is_whole(self._line):
                 lines.append(self._line)
                 self._line = bytearray()
         self._pieces.clear()
-        if lines:
+
+        if lines:  # a watch may be endless, so the size limit counts for each line
             self._size = len(self._line)
         return lines
 
@@ -96,10 +108,11 @@ class Response:
 
     def on_headers_complete(self) -> None:
         """Keep the status, unless it is preliminary."""
-        if (status := self._parser.get_status_code()) >= 200:
+        status = self._parser.get_status_code()
+        if status >= 200:
             self.status = status
 
     def on_message_complete(self) -> None:
-        """Note the end."""
+        """Mark the response as complete, unless only a preliminary one has ended."""
         self.is_complete = bool(self.status)
         self.keeps_connection = self.is_complete and self._parser.should_keep_alive()

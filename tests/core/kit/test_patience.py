@@ -90,7 +90,7 @@ def test_an_attempt_that_came_to_nothing_does_not_fail_the_next_caller(outcome):
     attempts = Attempts(LONG)
     attempts.give_up(begun=1)
     attempts.begun[0].put(outcome)
-    eventually("it has ended", lambda: all(one.done() for one in attempts.connector._left))
+    eventually("it has ended", lambda: all(one.done() for one in attempts.connector._unclaimed))
     attempts.give_up(begun=2)
     attempts.begun[1].put("second")
 
@@ -99,7 +99,7 @@ def test_an_attempt_that_came_to_nothing_does_not_fail_the_next_caller(outcome):
 def test_a_second_attempt_runs_beside_a_silent_one_and_the_loser_is_closed(winner):
     attempts = Attempts(LONG)
     attempts.give_up(begun=1)
-    attempts.connector._left = {one: began - LONG for one, began in attempts.connector._left.items()}
+    attempts.connector._unclaimed = {one: began - LONG for one, began in attempts.connector._unclaimed.items()}
 
     def connect(deadline):
         attempts.begun.append(Queue())
@@ -127,10 +127,12 @@ def test_no_second_attempt_runs_beside_one_that_the_server_answers(pauses, expec
         with server.accept()[0] as accepted:
             accepted.sendall(b"hello")
             connection.recv(1)
-            attempts.connector._left = {one: began - pauses * LONG for one, began in attempts.connector._left.items()}
+            attempts.connector._unclaimed = {
+                one: began - pauses * LONG for one, began in attempts.connector._unclaimed.items()
+            }
             with pytest.raises(TimeoutError):
                 attempts.connector.take(connect, monotonic() + 0.5, is_open=bool)
-            assert len(attempts.connector._left) == expected
+            assert len(attempts.connector._unclaimed) == expected
             eventually("all have connected", lambda: len(attempts.begun) == expected)
     for outcome in attempts.begun:
         outcome.put("")
