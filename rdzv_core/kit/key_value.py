@@ -2,6 +2,16 @@
 
 The register, the lease, the history, each node and each page is a value of its own. Each change is a compare-and-set of
 one value. Nodes compare no clocks: the store lets values expire, and a node measures the lease on its own clock.
+
+* *Level 2* is the contract of :class:`CoordinationBackend`.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set. Its *token* identifies one write of it.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *roster*
+  is the list of the live records.
+* A *tombstone* replaces the record of a node that withdraws.
+* ``seq`` grows with each announce and withdraw of a node. A call with a lower one has arrived late, and is ignored.
+* The node that has the *lease* is the leader.
+* A *page* is a part of the list of a round's members. The pages of one round are a *group*.
 """
 
 from __future__ import annotations
@@ -11,7 +21,7 @@ import secrets
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +48,11 @@ HISTORY = "history"
 NODES = "node."
 """The prefix of the keys of records and tombstones."""
 
+_REGISTER_AND_LEASE = "run."
+"""The prefix of these two keys."""
+_ALL_PAGES = "page."
+"""The prefix of the keys of the pages of all groups."""
+
 FIRST_KEEP = 900.0
 """Seconds that a new register lives until a leader's keep-alive says how long to keep it."""
 
@@ -49,7 +64,11 @@ class _Value(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ttl: float
     """Seconds that the value lives after this write."""
     first: int = 0
-    """The version of a node's first write. It is stored as 0 in that write itself, and in all other values."""
+    """The version of a node's first write, which gives the order of arrival.
+
+    It is stored as 0 in that write itself, and in all other values. A reader replaces 0 by the value's own version. So
+    two reads of the lease differ if it was renewed between them.
+    """
 
 
 class _Register(_Value, frozen=True, kw_only=True):
@@ -77,6 +96,20 @@ class _History(_Value, frozen=True, kw_only=True):
     entries: tuple[bytes, ...]
 
 
+class _LeaseSeen(NamedTuple):
+    lease: _Lease | None
+    """The lease as last read."""
+    changed_at: float
+    """When this client first read that write of it, by its own clock."""
+
+
+class _Renewal(NamedTuple):
+    pages_prefix: str
+    """The pages that this leader has last renewed, together with the register."""
+    next_at: float
+    """When it has to do so again."""
+
+
 _AnyValue = TypeVar("_AnyValue", bound=_Value)
 Stored = tuple[bytes | None, int]
 """A value, and its version: a number that grows with each write to the store. The value is None if there is none."""
@@ -98,13 +131,11 @@ class KeyValueBackend(CoordinationBackend):
 
     def __init__(self, run_id: str) -> None:
         self.run_id = run_id
-        self._lease_seen: tuple[_Lease | None, float] = None, 0.0
-        """The lease as last read, and when it had changed, by this machine's clock."""
+        self._lease_seen = _LeaseSeen(lease=None, changed_at=0.0)
         self._has_waited = False
         self._lease_reported: _Lease | None = None
         """The lease before the first wait, or when a wait last ended because it was given up."""
-        self._kept: tuple[str, float] = "", 0.0
-        """The pages that this leader last kept, and when it has to do so again."""
+        self._last_renewal = _Renewal(pages_prefix="", next_at=0.0)
 
     # --- what an author writes
 
@@ -143,28 +174,21 @@ class KeyValueBackend(CoordinationBackend):
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is still ``token``. It lives for as long as the leader last said."""
 
-        def write(held: _Register | None) -> _Register | None:
-            if token != _token(held):
+        def write(current: _Register | None) -> _Register | None:
+            if token != _token(current):
                 return None
-            ttl = FIRST_KEEP if held is None else held.ttl
+            ttl = FIRST_KEEP if current is None else current.ttl
             return _Register(state=bytes(state), token=secrets.token_hex(8), ttl=ttl)
 
-        held, written = self._change(REGISTER, _Register, write)
-        return None if held is None else (held.state, held.token, written)
+        register, was_written = self._change(REGISTER, _Register, write)
+        return None if register is None else (register.state, register.token, was_written)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs, the register is lost, or a lease is given up or expires."""
+        if not self._has_waited:  # a lease that was given up before the first wait is no news
+            self._lease_reported = self._read(LEASE, _Lease)
+            self._has_waited = True
         had_leader = False
-        if not self._has_waited:
-            self._lease_reported, self._has_waited = self._read(LEASE, _Lease), True
-
-        def is_news(stored: Mapping[str, Stored]) -> bool:
-            nonlocal had_leader
-            lease = lease_in(stored)
-            if lease is not None:
-                had_leader = lease.leader is not None
-            was_given_up = lease is not None and lease.leader is None and lease != self._lease_reported
-            return was_given_up or (had_leader and lease is None) or token != _token(register_in(stored))
 
         def lease_in(stored: Mapping[str, Stored]) -> _Lease | None:
             return self._decode(LEASE, _Lease, stored.get(LEASE, NOTHING))
@@ -172,10 +196,24 @@ class KeyValueBackend(CoordinationBackend):
         def register_in(stored: Mapping[str, Stored]) -> _Register | None:
             return self._decode(REGISTER, _Register, stored.get(REGISTER, NOTHING))
 
-        stored = self.watch_values("run.", is_news, timeout)
-        if _token(register := register_in(stored)) != token:
+        def is_news(stored: Mapping[str, Stored]) -> bool:
+            nonlocal had_leader
+
+            # A lease that has become free ends the wait, so that the caller can take it with a keep-alive at once.
+            lease = lease_in(stored)
+            if lease is None:
+                has_become_free = had_leader  # it has expired during this wait
+            else:
+                had_leader = lease.leader is not None
+                has_become_free = lease.leader is None and lease != self._lease_reported  # it was given up
+            return has_become_free or token != _token(register_in(stored))
+
+        stored = self.watch_values(_REGISTER_AND_LEASE, is_news, timeout)
+        register = register_in(stored)
+        if _token(register) != token:
             return _content(register)
-        self._lease_reported = lease_in(stored)
+
+        self._lease_reported = lease_in(stored)  # the same free lease must not end the next wait too
         return None
 
     # --- nodes and the lease
@@ -183,60 +221,79 @@ class KeyValueBackend(CoordinationBackend):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record, and take the lease if it is free."""
 
-        def write(held: _Node | None) -> _Node | None:
-            if held is not None and (held.seq, held.record is None) > (seq, False):
-                return None
-            arrival = 0 if held is None or held.record is None else held.first
-            return _Node(id=node_id, seq=seq, record=bytes(record), ttl=ttl, first=arrival)
+        def write(current: _Node | None) -> _Node | None:
+            if current is None:
+                first = 0
+            elif current.record is None:
+                if current.seq >= seq:
+                    return None  # the node has withdrawn since it sent this call
+                first = 0  # a node that comes back arrives anew
+            else:
+                if current.seq > seq:
+                    return None  # the node has sent a newer record
+                first = current.first  # a live node keeps its place in the order of arrival
+            return _Node(id=node_id, seq=seq, record=bytes(record), ttl=ttl, first=first)
 
-        _, known = self._change(_node(node_id), _Node, write)
-        return self._answer(node_id, ttl, known=known, lead=lead)
+        _, known = self._change(_node_key(node_id), _Node, write)
+        return self._answer_keep_alive(node_id, ttl, known=known, lead=lead)
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
         """Renew the record; for a leader also its lease, the register and the pages."""
 
-        def renew(held: _Node | None) -> _Node | None:
-            if held is None or held.seq != seq or held.record is None:
-                return None
-            return replace(held, ttl=ttl)
+        def renew(current: _Node | None) -> _Node | None:
+            if current is None or current.record is None:
+                return None  # a late keep-alive must not bring back a node that has expired or withdrawn
+            if current.seq != seq:
+                return None  # the store has another record than the node thinks, so the node must announce again
+            return replace(current, ttl=ttl)
 
-        _, known = self._change(_node(node_id), _Node, renew)
-        answer = self._answer(node_id, ttl, known=known, lead=lead)
+        _, known = self._change(_node_key(node_id), _Node, renew)
+        answer = self._answer_keep_alive(node_id, ttl, known=known, lead=lead)
         if answer.leads and keep > 0:
-            self._keep_if_due(keep, _pages(group))
+            self._keep_if_due(keep, _pages_prefix(group))
         return answer
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Replace the record by a tombstone, and give up the lease."""
 
-        def bury(held: _Node | None) -> _Node | None:
-            return None if held is not None and held.seq > seq else _Node(id=node_id, seq=seq, record=None, ttl=ttl)
+        def write_tombstone(current: _Node | None) -> _Node | None:
+            if current is not None and current.seq > seq:
+                return None  # this call has arrived late
+            return _Node(id=node_id, seq=seq, record=None, ttl=ttl)
 
-        _, buried = self._change(_node(node_id), _Node, bury)
-        if buried:
-            self._answer(node_id, ttl, known=True, lead=False)
-            if keep is not None:
-                self._keep_after_end(keep)
+        _, has_withdrawn = self._change(_node_key(node_id), _Node, write_tombstone)
+        if not has_withdrawn:
+            return
+
+        self._answer_keep_alive(node_id, ttl, known=True, lead=False)  # gives up the lease
+        if keep is not None:  # the job has ended
+            self._keep_after_end(keep)
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the nodes. Block while their version is ``seen``."""
-        last: tuple[Mapping[str, bytes | None], Roster] = {}, self._roster({})
+        roster = self._decode_roster({})
+        decoded_contents: Mapping[str, bytes | None] = {}
 
         def is_news(stored: Mapping[str, Stored]) -> bool:
-            nonlocal last
+            nonlocal roster, decoded_contents
+
+            # Most changes are keep-alives, which change only a version. They need no new decoding of all records.
             contents = {key: content for key, (content, _) in stored.items()}
-            if contents != last[0]:  # else a node was kept alive
-                last = contents, self._roster(stored)
-            return last[1].version != seen
+            if contents != decoded_contents:
+                roster = self._decode_roster(stored)
+                decoded_contents = contents
+            return roster.version != seen
 
         self.watch_values(NODES, is_news, timeout)
-        return None if last[1].version == seen else last[1]
+        return None if roster.version == seen else roster
 
-    def _roster(self, stored: Mapping[str, Stored]) -> Roster:
-        held = (self._decode(key, _Node, value) for key, value in stored.items())
-        nodes = sorted((node for node in held if node is not None), key=lambda node: node.first)
+    def _decode_roster(self, stored: Mapping[str, Stored]) -> Roster:
+        decoded = (self._decode(key, _Node, value) for key, value in stored.items())
+        nodes = [node for node in decoded if node is not None]
+        nodes.sort(key=lambda node: node.first)
+
         records = tuple(
             RosterEntry(node_id=node.id, arrival=node.first, record=node.record)
             for node in nodes
@@ -245,28 +302,50 @@ class KeyValueBackend(CoordinationBackend):
         withdrawn = frozenset(node.id for node in nodes if node.record is None)
         return Roster(version=(records, withdrawn), records=records, withdrawn=withdrawn)
 
-    def _answer(self, node_id: str, ttl: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
-        """Take, renew or give up the lease, if the node is known; then answer its keep-alive."""
+    def _answer_keep_alive(self, node_id: str, ttl: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
+        """Take, renew or give up the lease; then answer the node's keep-alive.
 
-        def claim(held: _Lease | None) -> _Lease | None:
-            leader = None if held is None else held.leader
-            if known and (leader == node_id or (lead and leader is None)):
+        Args:
+            node_id: The node.
+            ttl: Seconds for its lease.
+            known: Whether the store has accepted the node's call. If not, the lease is only read.
+            lead: Whether the node wants to be the leader.
+        """
+
+        def update(current: _Lease | None) -> _Lease | None:
+            if not known:
+                return None
+            leader = _leader(current)
+            if leader == node_id:
                 return _Lease(leader=node_id if lead else None, ttl=ttl)
+            if leader is None and lead:
+                return _Lease(leader=node_id, ttl=ttl)
             return None
 
-        lease, claimed = self._change(LEASE, _Lease, claim)
-        if claimed and lead and not self._is_alive(node_id):  # it was withdrawn meanwhile
-            return dataclasses.replace(self._answer(node_id, ttl, known=True, lead=False), known=False)
-        if lease != self._lease_seen[0]:
-            self._lease_seen = lease, time.monotonic()
-        leader, left = None, 0.0
-        if lease is not None and lease.leader is not None:
-            leader, left = lease.leader, max(0.0, self._lease_seen[1] + lease.ttl - time.monotonic())
+        lease, was_written = self._change(LEASE, _Lease, update)
+
+        # Record and lease are two writes. A node that was withdrawn between them must not lead: give the lease back.
+        has_lease = was_written and lead
+        if has_lease and not self._is_alive(node_id):
+            answer = self._answer_keep_alive(node_id, ttl, known=True, lead=False)
+            return dataclasses.replace(answer, known=False)
+
+        lease_remaining = self._measure_lease(lease)
         token = _token(self._read(REGISTER, _Register))
-        return KeepAliveAnswer(known=known, leads=known and leader == node_id, lease_remaining=left, token=token)
+        leads = known and _leader(lease) == node_id
+        return KeepAliveAnswer(known=known, leads=leads, lease_remaining=lease_remaining, token=token)
+
+    def _measure_lease(self, lease: _Lease | None) -> float:
+        """Return the seconds until a lease ends, counted from when this client first saw its latest write."""
+        if lease != self._lease_seen.lease:
+            self._lease_seen = _LeaseSeen(lease=lease, changed_at=time.monotonic())
+
+        if lease is None or lease.leader is None:
+            return 0.0
+        return max(0.0, self._lease_seen.changed_at + lease.ttl - time.monotonic())
 
     def _is_alive(self, node_id: str) -> bool:
-        node = self._read(_node(node_id), _Node)
+        node = self._read(_node_key(node_id), _Node)
         return node is not None and node.record is not None
 
     # --- pages and history
@@ -276,42 +355,51 @@ class KeyValueBackend(CoordinationBackend):
         for index, page in enumerate(pages):
             new = _Page(content=bytes(page), ttl=keep)
 
-            def keep_longer(held: _Page | None, new: _Page = new) -> _Page:
-                return new if held is None else replace(held, ttl=max(held.ttl, keep))
+            def write_or_keep_longer(current: _Page | None, new: _Page = new) -> _Page:
+                if current is None:
+                    return new
+                return replace(current, ttl=max(current.ttl, keep))
 
-            self._change(f"{_pages(group)}{index}", _Page, keep_longer)
+            self._change(_page_key(group, index), _Page, write_or_keep_longer)
 
     def page(self, group: str, index: int) -> bytes | None:
         """Return one page, or None."""
-        held = self._read(f"{_pages(group)}{index}", _Page)
-        return None if held is None else held.content
+        page = self._read(_page_key(group, index), _Page)
+        return None if page is None else page.content
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the run's history."""
-        self.replace_entry(b"", entry, keep)
+        self.replace_entry(b"", entry, keep)  # no entry is empty, so none is deleted
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
         """Add an entry to the history, and delete another."""
 
-        def add(held: _History | None) -> _History | None:
-            entries = [entry for entry in (held.entries if held else ()) if entry != old]
-            entries += [bytes(new)] if new else []
+        def update(current: _History | None) -> _History:
+            if current is None:
+                entries = []
+                ttl = keep
+            else:
+                entries = [entry for entry in current.entries if entry != old]
+                ttl = max(keep, current.ttl)
+
+            if new:  # an empty entry only keeps the history for longer
+                entries.append(bytes(new))
             while len(entries) > HISTORY_LENGTH or sum(map(len, entries)) > HISTORY_BYTES:
                 del entries[0]
-            return _History(entries=tuple(entries), ttl=keep if held is None else max(keep, held.ttl))
+            return _History(entries=tuple(entries), ttl=ttl)
 
-        self._change(HISTORY, _History, add)
+        self._change(HISTORY, _History, update)
 
     def history(self) -> tuple[bytes, ...]:
         """Return the entries, oldest first."""
-        held = self._read(HISTORY, _History)
-        return () if held is None else held.entries
+        history = self._read(HISTORY, _History)
+        return () if history is None else history.entries
 
     # --- the whole run
 
     def forget(self) -> None:
         """Delete the run, unless nodes are alive."""
-        roster = self._roster(self.watch_values(NODES, lambda _: True, 0.0))
+        roster = self._decode_roster(self._read_by_prefix(NODES))
         if roster.records:
             raise live_run_error([entry.node_id for entry in roster.records], run_id=self.run_id, backend=self.name)
         self.delete_values()
@@ -321,6 +409,10 @@ class KeyValueBackend(CoordinationBackend):
     def _read(self, key: str, kind: type[_AnyValue]) -> _AnyValue | None:
         return self._decode(key, kind, self.read_value(key))
 
+    def _read_by_prefix(self, prefix: str) -> Mapping[str, Stored]:
+        """Return the values whose keys begin with ``prefix``, without waiting."""
+        return self.watch_values(prefix, lambda _: True, 0.0)
+
     def _change(
         self, key: str, kind: type[_AnyValue], edit: Callable[[_AnyValue | None], _AnyValue | None]
     ) -> tuple[_AnyValue | None, bool]:
@@ -329,43 +421,65 @@ class KeyValueBackend(CoordinationBackend):
         If another client writes first, ``edit`` gets the value of that client.
         """
         while True:
-            stored = self.read_value(key)
-            held = self._decode(key, kind, stored)
-            new = edit(held)
+            content, version = self.read_value(key)
+            current = self._decode(key, kind, (content, version))
+            new = edit(current)
             if new is None:
-                return held, False
-            version = self._write(key, new, stored[1])
-            if version is not None:
-                return new if new.first else replace(new, first=version), True
+                return current, False
 
-    def _keep_if_due(self, seconds: float, pages: str) -> None:
-        """Keep register and pages once half of the time is over, or when a node that left has shortened it."""
+            new_version = self._write(key, new, version)
+            if new_version is not None:
+                return _fill_in_first(new, new_version), True
+
+    def _keep_if_due(self, seconds: float, pages_prefix: str) -> None:
+        """Renew register and pages for ``seconds``, but not at each keep-alive: a large run has hundreds of pages."""
         register = self._read(REGISTER, _Register)
-        kept, due = self._kept
-        if register is None or register.ttl != seconds or pages != kept or time.monotonic() >= due:
-            due = time.monotonic() + seconds / 2
-            self._change(REGISTER, _Register, lambda held: None if held is None else replace(held, ttl=seconds))
-            self._keep_pages(seconds, pages)
-            self._kept = pages, due  # after an error, the next keep-alive tries again
+        last = self._last_renewal
+        is_due = (
+            register is None
+            or register.ttl != seconds  # such as after a node that left has shortened it
+            or pages_prefix != last.pages_prefix  # a new round
+            or time.monotonic() >= last.next_at
+        )
+        if not is_due:
+            return
+
+        def renew(current: _Register | None) -> _Register | None:
+            return None if current is None else replace(current, ttl=seconds)
+
+        next_at = time.monotonic() + seconds / 2
+        self._change(REGISTER, _Register, renew)
+        self._keep_pages(seconds, pages_prefix)
+        # Set last: after an error, the next keep-alive tries again.
+        self._last_renewal = _Renewal(pages_prefix=pages_prefix, next_at=next_at)
 
     def _keep_after_end(self, seconds: float) -> None:
-        """All nodes of a job do this at once. One of them is enough to write the pages, and to renew the register."""
-        while (register := self._decode(REGISTER, _Register, stored := self.read_value(REGISTER))) is not None:
-            version = self._write(REGISTER, replace(register, ttl=seconds), stored[1])
-            if register.ttl == seconds:
-                return
-            if version is not None:
-                break
-        self._keep_pages(seconds, "page.")
+        """Let the register and all pages expire after ``seconds``.
 
-    def _keep_pages(self, seconds: float, pages: str) -> None:
-        for key, stored in self.watch_values(pages, lambda _: True, 0.0).items():
-            page = self._decode(key, _Page, stored)
+        All nodes of a job do this at once. One of them is enough to write the pages, and to renew the register.
+        """
+        while True:
+            content, version = self.read_value(REGISTER)
+            register = self._decode(REGISTER, _Register, (content, version))
+            if register is None:
+                break
+
+            new_version = self._write(REGISTER, replace(register, ttl=seconds), version)
+            if register.ttl == seconds:
+                return  # another node has set this time first, and that node writes the pages
+            if new_version is not None:
+                break
+        self._keep_pages(seconds, _ALL_PAGES)
+
+    def _keep_pages(self, seconds: float, prefix: str) -> None:
+        for key, (content, version) in self._read_by_prefix(prefix).items():
+            page = self._decode(key, _Page, (content, version))
             if page is not None:
-                self._write(key, replace(page, ttl=seconds), stored[1])  # it never changes, so a lost race is harmless
+                self._write(key, replace(page, ttl=seconds), version)  # it never changes, so a lost race is harmless
 
     def _write(self, key: str, value: _Value, version: int) -> int | None:
-        if not isinstance(value, _Node):  # a renewal then has the same bytes, which a store need not write again
+        # Only nodes store ``first``. Without it, a renewal has the same bytes, which a store need not write again.
+        if not isinstance(value, _Node):
             value = replace(value, first=0)
         return self.write_value(key, msgspec.msgpack.encode(value), value.ttl, version)
 
@@ -382,7 +496,16 @@ class KeyValueBackend(CoordinationBackend):
                 run_id=self.run_id,
                 backend=self.name,
             ) from error
-        return value if value.first else replace(value, first=version)
+        return _fill_in_first(value, version)
+
+
+def _fill_in_first(value: _AnyValue, version: int) -> _AnyValue:
+    """Set ``first`` if it is 0: a write cannot contain its own version."""
+    return value if value.first else replace(value, first=version)
+
+
+def _leader(lease: _Lease | None) -> str | None:
+    return None if lease is None else lease.leader
 
 
 def _token(register: _Register | None) -> Token | None:
@@ -393,13 +516,18 @@ def _content(register: _Register | None) -> tuple[bytes, Token] | None:
     return None if register is None else (register.state, register.token)
 
 
-def _node(node_id: str) -> str:
-    return f"{NODES}{_word(node_id)}"
+def _node_key(node_id: str) -> str:
+    return f"{NODES}{_escape(node_id)}"
 
 
-def _pages(group: str) -> str:
-    return f"page.{_word(group)}."
+def _page_key(group: str, index: int) -> str:
+    return f"{_pages_prefix(group)}{index}"
 
 
-def _word(text: str) -> str:
+def _pages_prefix(group: str) -> str:
+    return f"{_ALL_PAGES}{_escape(group)}."
+
+
+def _escape(text: str) -> str:
+    """Turn any text, also an empty one, into a word of letters and digits, which a key may contain."""
     return f"x{text.encode().hex()}"

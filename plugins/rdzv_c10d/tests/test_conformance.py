@@ -15,7 +15,7 @@ from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
 from rdzv_core import CoordinationBackend, RegisterCoordination
 from rdzv_core.endpoint import parse_endpoint
-from rdzv_core.kit.register_coordination.value import EMPTY, Kept, decode, encode
+from rdzv_core.kit.register_coordination.value import EMPTY, Register, decode, encode
 
 from .stores import StateBackDoor, open_client, open_server, put
 
@@ -156,7 +156,7 @@ class AdapterBackDoor(RegisterBackDoor):
     def write_register(self, run_id, state):
         stored = super().read_register(run_id)
         value = EMPTY if stored is None else decode(stored)
-        register = Kept(state=state, token="a-stranger")
+        register = Register(state=state, token="a-stranger")
         super().write_register(run_id, encode(msgspec.structs.replace(value, register=register)))
 
 

@@ -1,4 +1,15 @@
-"""The members of level 2: each reads or edits the one value in the register."""
+"""The calls of level 2: each reads or edits the one value of a level-1 backend.
+
+* *Level 1* is a backend that stores one value by compare-and-set. *Level 2* adds the parts below, all in that value.
+* The *register* of level 2 holds the leader's latest decision. Its *token* identifies one write of it.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* A *tombstone* replaces the record of a node that withdraws.
+* ``seq`` grows with each announce and withdraw of a node. A call with a lower one has arrived late, and is ignored.
+* The node that has the *lease* is the leader.
+* A *page* is a part of the list of a round's members. The pages of one round are a *group*.
+* The *roster* is the list of the live records.
+* A *stamp* is the nonce that an operation leaves in the value, to recognise its own write.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +34,14 @@ from rdzv_core.backend import (
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL, Backoff, Pace
 from rdzv_core.kit.register_coordination.value import EMPTY, LARGEST, Value, decode, encode
-from rdzv_core.kit.register_coordination.watch import Watch
+from rdzv_core.kit.register_coordination.watch import ExpiryTracker
 
 Edit = Callable[[Value, str], Value | None]
+"""Takes the current value and the stamp of the operation. Returns the next value, or None to write nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Sight:
+class _Snapshot:
     """What a read returned, without expired parts, and the token for the next write."""
 
     value: Value
@@ -73,8 +85,8 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         self._largest = largest
         self._poll_interval = poll_interval
         self._leases_given_up: int | None = None  # as far as wait_state has reported
-        self._lock = threading.Lock()
-        self._watch = Watch()
+        self._lock = threading.Lock()  # guards _expiry
+        self._expiry = ExpiryTracker()
         self._backoff = Backoff(self._chance)
 
     @property
@@ -84,37 +96,48 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""
-        return _content(self._look().value)
+        return _content(self._read().value)
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is still ``token``. It expires when the old one would have."""
-        stamp = self._word()
-        held = _content(self._change(lambda value, stamp: value.written(bytes(state), token, stamp), stamp))
-        return None if held is None else (*held, held[1] == stamp)
+
+        def edit(value: Value, stamp: str) -> Value | None:
+            return value.with_register(bytes(state), token, stamp)
+
+        own_stamp = self._new_stamp()
+        register = self._change(edit, own_stamp).register
+        if register is None:
+            return None
+        was_written = register.token == own_stamp
+        return register.state, register.token, was_written
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Poll until the token changes, the register is lost, or a leader gives up its lease."""
-        pace, end = Pace(self._chance, self._poll_interval), self._monotonic() + timeout
-        value = self._look().value
-        if self._leases_given_up is None:
+        pace = Pace(self._chance, self._poll_interval)
+        end = self._monotonic() + timeout
+        value = self._read().value
+        if self._leases_given_up is None:  # leases that were given up before the first wait are no news
             self._leases_given_up = value.leases_given_up
-        while True:
-            held = _content(value)
-            if (None if held is None else held[1]) != token:
-                return held
-            if value.leases_given_up != self._leases_given_up or not self._pause(pace, end):
+
+        while _token(value) == token:
+            # A lease that was given up ends the wait, so that the caller can take it with a keep-alive at once.
+            was_lease_given_up = value.leases_given_up != self._leases_given_up
+            if was_lease_given_up or not self._pause(pace, end):
                 self._leases_given_up = value.leases_given_up
                 return None
-            value = self._look().value
+            value = self._read().value
+        return _content(value)
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record, and take or give up the lease."""
 
         def edit(value: Value, stamp: str) -> Value | None:
-            announced = value.announced(node_id, seq, bytes(record), ttl, stamp)
-            return None if announced is None else announced.led(node_id, ttl, stamp, wanted=lead)
+            edited = value.with_record(node_id, seq, bytes(record), ttl, stamp)
+            if edited is None:
+                return None
+            return edited.with_lease(node_id, ttl, stamp) if lead else edited.without_lease(node_id)
 
-        return self._answer_for(node_id, seq, self._change(edit))
+        return self._answer_keep_alive(node_id, seq, self._change(edit))
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
@@ -122,35 +145,41 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         """Renew the record; for a leader also its lease, the register and the pages."""
 
         def edit(value: Value, stamp: str) -> Value | None:
-            kept = value.kept_alive(node_id, seq, ttl, stamp)
-            if kept is None:
+            edited = value.with_keep_alive(node_id, seq, ttl, stamp)
+            if edited is None:
                 return None
-            kept = kept.led(node_id, ttl, stamp, wanted=lead)
-            if kept.lease is not None and kept.lease.owner == node_id and keep > 0:
-                return self._prolonged(kept, keep, stamp, group=group, register=True)
-            return kept
 
-        return self._answer_for(node_id, seq, self._change(edit))
+            edited = edited.with_lease(node_id, ttl, stamp) if lead else edited.without_lease(node_id)
+            if edited.is_leader(node_id) and keep > 0:
+                return self._prolong(edited, keep, stamp, group=group, with_register=True)
+            return edited
+
+        return self._answer_keep_alive(node_id, seq, self._change(edit))
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Replace the record by a tombstone, and give up the lease."""
 
         def edit(value: Value, stamp: str) -> Value | None:
-            withdrawn = value.withdrawn(node_id, seq, ttl, stamp)
-            if withdrawn is None:
+            edited = value.with_tombstone(node_id, seq, ttl, stamp)
+            if edited is None:
                 return None
-            withdrawn = withdrawn.led(node_id, ttl, stamp, wanted=False)
-            if keep is not None:
-                return withdrawn.kept(keep, stamp, register=True, groups=[g.name for g in withdrawn.groups])
-            return withdrawn
+
+            edited = edited.without_lease(node_id)
+            if keep is None:
+                return edited
+
+            # The job has ended. The register and all pages expire after ``keep``, even if that is sooner than before.
+            all_groups = [group.name for group in edited.groups]
+            return edited.with_lifetime(keep, stamp, of_register=True, of_groups=all_groups)
 
         self._change(edit)
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records. Poll while their version is ``seen``."""
-        pace, end = Pace(self._chance, self._poll_interval), self._monotonic() + timeout
+        pace = Pace(self._chance, self._poll_interval)
+        end = self._monotonic() + timeout
         while True:
-            roster = _roster(self._look().value)
+            roster = _roster(self._read().value)
             if seen is None or roster.version != seen:
                 return roster
             if not self._pause(pace, end):
@@ -161,15 +190,17 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
         def edit(value: Value, stamp: str) -> Value | None:
             if value.group(group) is None:
-                return value.published(group, tuple(bytes(page) for page in pages), keep, stamp)
-            return self._prolonged(value, keep, stamp, group=group, register=False)
+                return value.with_group(group, tuple(bytes(page) for page in pages), keep, stamp)
+            return self._prolong(value, keep, stamp, group=group, with_register=False)
 
         self._change(edit)
 
     def page(self, group: str, index: int) -> bytes | None:
         """Return one page, or None."""
-        held = self._look().value.group(group)
-        return held.pages[index] if held is not None and 0 <= index < len(held.pages) else None
+        found = self._read().value.group(group)
+        if found is None or not 0 <= index < len(found.pages):
+            return None
+        return found.pages[index]
 
     def forget(self) -> None:
         """Write an empty value, unless nodes are alive. A level-1 register cannot be deleted.
@@ -187,70 +218,78 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
     def close(self) -> None:
         """Wake blocked calls, refuse new ones, and close the level-1 backend."""
         self._closed.set()
-        closing = getattr(self._register, "close", None)
-        if closing is not None:
-            closing()
+        close_backend = getattr(self._register, "close", None)
+        if close_backend is not None:
+            close_backend()
 
     # --- reads and writes
 
-    def _look(self) -> _Sight:
+    def _read(self) -> _Snapshot:
         if self._closed.is_set():
             raise RendezvousConnectionError(f"This client was closed ({self._about}).", **self._where)
         began = self._monotonic()
-        held = self._register.get_state()
-        return self._saw(held, began)
+        answer = self._register.get_state()
+        return self._make_snapshot(answer, began)
 
-    def _saw(self, held: tuple[bytes, Token] | None, began: float) -> _Sight:
-        stored, token = (None, None) if held is None else held
+    def _make_snapshot(self, answer: tuple[bytes, Token] | None, began: float) -> _Snapshot:
+        """Decode the answer to a level-1 call that started at ``began``, and drop the expired parts."""
+        stored, token = (None, None) if answer is None else answer
         value = EMPTY if stored is None else self._decode(stored)
         with self._lock:
-            return _Sight(value=self._watch.see(value, began, self._monotonic()), token=token)
+            value = self._expiry.drop_expired(value, began, self._monotonic())
+        return _Snapshot(value=value, token=token)
 
     def _change(self, edit: Edit, stamp: str | None = None) -> Value:
-        """Read, edit and write the value, until the write succeeds or there is nothing to change.
+        """Read, edit and write the value, until the write succeeds or there is nothing to change. Return the value."""
+        stamp = stamp or self._new_stamp()
+        began = self._monotonic()
+        earliest_write_at = began
+        unanswered_write: RendezvousConnectionError | None = None  # the error of a write that may have been applied
+        lost_races = 0
 
-        If the value has the stamp of this operation, it was written although the answer was lost.
-        """
-        stamp = stamp or self._word()
-        begun = began = self._monotonic()
-        unsure: RendezvousConnectionError | None = None
-        lost = 0
         while True:
-            sight = self._look_again(unsure)
-            if stamp in sight.value.writes:
-                return sight.value
-            edited = edit(sight.value, stamp)
-            if edited is None or edited == sight.value:
-                return sight.value
-            stored = self._encode(edited.stamped(stamp))
-            if unsure is None:
-                began = self._monotonic()
-            with self._lock:
-                self._watch.expect(stamp, began)
-            tried = self._monotonic()
-            try:
-                answer = self._register.set_state(stored, sight.token)
-            except RendezvousConnectionError as error:
-                if unsure is not None or not error.maybe_applied:
-                    error.maybe_applied = error.maybe_applied or unsure is not None
-                    raise
-                unsure = error
-                continue
-            self._backoff.took(self._monotonic() - tried)
-            if answer is not None and answer[2]:
-                self._backoff.won()
-                return self._saw(answer[:2], tried).value
-            lost += 1
-            if self._monotonic() - begun > self._deadline:
-                raise self._too_crowded(lost, maybe_applied=unsure is not None)
-            self._wait(self._backoff.lost())
+            snapshot = self._read_before_write(unanswered_write)
+            if stamp in snapshot.value.writes:  # an earlier try was applied, although its answer was lost
+                return snapshot.value
+            edited = edit(snapshot.value, stamp)
+            if edited is None or edited == snapshot.value:
+                return snapshot.value
+            stored = self._encode(edited.with_stamp(stamp))
 
-    def _look_again(self, unsure: RendezvousConnectionError | None) -> _Sight:
+            # What this node writes expires by its own clock, counted from the first try that may have been applied.
+            if unanswered_write is None:
+                earliest_write_at = self._monotonic()
+            with self._lock:
+                self._expiry.note_own_write(stamp, earliest_write_at)
+
+            sent_at = self._monotonic()
+            try:
+                answer = self._register.set_state(stored, snapshot.token)
+            except RendezvousConnectionError as error:
+                if unanswered_write is not None:  # the second failure: give up, but the first write may still arrive
+                    error.maybe_applied = True
+                    raise
+                if not error.maybe_applied:
+                    raise
+                unanswered_write = error
+                continue  # the next read looks for the stamp
+            self._backoff.note_round_trip(self._monotonic() - sent_at)
+
+            if answer is not None and answer[2]:  # the answer is (bytes, token, whether this call wrote them)
+                self._backoff.note_success()
+                return self._make_snapshot(answer[:2], sent_at).value
+
+            lost_races += 1
+            if self._monotonic() - began > self._deadline:
+                raise self._too_many_writers_error(lost_races, maybe_applied=unanswered_write is not None)
+            self._wait(self._backoff.next_pause())
+
+    def _read_before_write(self, unanswered_write: RendezvousConnectionError | None) -> _Snapshot:
         try:
-            return self._look()
+            return self._read()
         except RendezvousConnectionError as error:
-            if unsure is not None:
-                raise unsure from error
+            if unanswered_write is not None:  # its error tells the caller that the write may have been applied
+                raise unanswered_write from error
             raise
 
     def _pause(self, pace: Pace, end: float) -> bool:
@@ -263,32 +302,40 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
     # --- helpers
 
-    def _answer_for(self, node_id: str, seq: int, value: Value) -> KeepAliveAnswer:
-        node, lease, held = value.node(node_id), value.lease, value.register
+    def _answer_keep_alive(self, node_id: str, seq: int, value: Value) -> KeepAliveAnswer:
+        node = value.node(node_id)
         known = node is not None and node.seq == seq
-        with self._lock:
-            left = 0.0 if lease is None else self._watch.left("lease", "", lease.ttl, self._monotonic())
-        return KeepAliveAnswer(
-            known=known,
-            leads=known and lease is not None and lease.owner == node_id,
-            lease_remaining=left,
-            token=None if held is None else held.token,
-        )
 
-    def _prolonged(self, value: Value, keep: float, stamp: str, *, group: str, register: bool) -> Value:
-        """Return the value with register and group kept for at least ``keep`` seconds from now."""
+        lease_remaining = 0.0
+        with self._lock:
+            if value.lease is not None:
+                lease_remaining = self._expiry.time_left("lease", "", value.lease.ttl, self._monotonic())
+
+        leads = known and value.is_leader(node_id)
+        return KeepAliveAnswer(known=known, leads=leads, lease_remaining=lease_remaining, token=_token(value))
+
+    def _prolong(self, value: Value, keep: float, stamp: str, *, group: str, with_register: bool) -> Value:
+        """Keep the group, and with ``with_register`` the register, for at least ``keep`` seconds from now.
+
+        A part that has more time left stays as it is.
+        """
         now = self._monotonic()
-        held, pages = value.register, value.group(group)
-        with self._lock:
-            longer = (
-                register
-                and held is not None
-                and (held.keep is None or self._watch.left("register", "", held.keep, now) < keep)
-            )
-            further = pages is not None and self._watch.left("group", group, pages.keep, now) < keep
-        return value.kept(keep, stamp, register=longer, groups=[group] if further else [])
+        register = value.register
+        pages = value.group(group)
 
-    def _word(self) -> str:
+        with self._lock:
+            if not with_register or register is None:
+                renews_register = False
+            elif register.keep is None:  # a new register gets its first lifetime
+                renews_register = True
+            else:
+                renews_register = self._expiry.time_left("register", "", register.keep, now) < keep
+            renews_group = pages is not None and self._expiry.time_left("group", group, pages.keep, now) < keep
+
+        groups = [group] if renews_group else []
+        return value.with_lifetime(keep, stamp, of_register=renews_register, of_groups=groups)
+
+    def _new_stamp(self) -> str:
         return f"{self._chance.getrandbits(64):016x}"
 
     def _encode(self, value: Value) -> bytes:
@@ -313,9 +360,9 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
                 **self._where,
             ) from error
 
-    def _too_crowded(self, lost: int, *, maybe_applied: bool) -> RendezvousConnectionError:
+    def _too_many_writers_error(self, lost_races: int, *, maybe_applied: bool) -> RendezvousConnectionError:
         return RendezvousConnectionError(
-            f"Too many nodes write at once: other nodes changed the register first, {lost} times in "
+            f"Too many nodes write at once: other nodes changed the register first, {lost_races} times in "
             f"{self._deadline:g} s ({self._about}). This backend serves a few hundred nodes. Raise "
             "keep_alive_interval, or use a level-2 backend: those serve thousands.",
             maybe_applied=maybe_applied,
@@ -327,11 +374,17 @@ def _content(value: Value) -> tuple[bytes, str] | None:
     return None if value.register is None else (value.register.state, value.register.token)
 
 
+def _token(value: Value) -> str | None:
+    return None if value.register is None else value.register.token
+
+
 def _roster(value: Value) -> Roster:
-    nodes = sorted(value.nodes, key=lambda n: (n.arrival, n.id))
-    stamps = "\0".join(f"{n.born} {n.changed}" for n in nodes)
+    nodes = sorted(value.nodes, key=lambda node: (node.arrival, node.id))
+
+    # The version changes when a node comes, goes or announces a record, but not with a keep-alive.
+    stamps = "\0".join(f"{node.born} {node.changed}" for node in nodes)
     return Roster(
         version=hashlib.blake2b(stamps.encode(), digest_size=12).hexdigest(),
-        records=tuple(RosterEntry(node_id=n.id, arrival=n.arrival, record=n.record) for n in nodes),
-        withdrawn=frozenset(g.id for g in value.tombstones),
+        records=tuple(RosterEntry(node_id=node.id, arrival=node.arrival, record=node.record) for node in nodes),
+        withdrawn=frozenset(tombstone.id for tombstone in value.tombstones),
     )

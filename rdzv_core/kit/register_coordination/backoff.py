@@ -1,11 +1,14 @@
-"""Pauses after a lost race, and between two polls."""
+"""Pauses after a lost race, and between two polls.
+
+A writer loses a *race* if its compare-and-set fails because another node has written first.
+"""
 
 from __future__ import annotations
 
 import random
 
 FIRST_WINDOW = 8
-"""The first range, in round trips: two writers seldom collide again, and do not wait long."""
+"""The first window, in round trips: two writers seldom collide again, and do not wait long."""
 GROWTH = 3
 """Factor for each further loss. In a model, 128 nodes that start together need 5.1, 4.4, 4.1 and 4.3 writes each with
 factors of 2, 3, 4 and 5; larger ones cost time when there are few nodes."""
@@ -16,29 +19,33 @@ POLL_INTERVAL = 0.5
 
 
 class Backoff:
-    """Random pauses. Their range grows with each lost race, and shrinks after a successful write.
+    """Random pauses within a window. It grows with each lost race, and shrinks after a successful write.
 
-    The range is a multiple of the measured round trip. It is kept between operations, since a busy store stays busy.
+    The window is a multiple of the measured round trip. It is kept between operations, since a busy store stays busy.
     """
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
-        self._trip = 0.0
-        self._trips = 0.0
+        self._round_trip = 0.0  # a moving average, in seconds; 0 before the first
+        self._window = 0.0  # in round trips
 
-    def took(self, seconds: float) -> None:
+    def note_round_trip(self, seconds: float) -> None:
         """Record the time of a round trip, in seconds."""
-        self._trip = seconds if self._trip == 0.0 else 0.8 * self._trip + 0.2 * seconds
+        if self._round_trip == 0.0:
+            self._round_trip = seconds
+        else:
+            self._round_trip = 0.8 * self._round_trip + 0.2 * seconds
 
-    def won(self) -> None:
+    def note_success(self) -> None:
         """Record a successful write."""
-        self._trips = self._trips / GROWTH if self._trips > FIRST_WINDOW else 0.0
+        self._window = self._window / GROWTH if self._window > FIRST_WINDOW else 0.0
 
-    def lost(self) -> float:
+    def next_pause(self) -> float:
         """Record a lost race. Return the seconds to wait."""
-        longest = LONGEST_WINDOW / max(self._trip, 1e-6)
-        self._trips = min(max(self._trips * GROWTH, FIRST_WINDOW), longest)
-        return self._chance.uniform(0.0, self._trips * self._trip)
+        longest_window = LONGEST_WINDOW / max(self._round_trip, 1e-6)
+        grown_window = max(self._window * GROWTH, FIRST_WINDOW)
+        self._window = min(grown_window, longest_window)
+        return self._chance.uniform(0.0, self._window * self._round_trip)
 
 
 class Pace:

@@ -1,8 +1,16 @@
-"""The value in the level-1 register, and the edits that level-2 calls make.
+"""The value that a level-1 backend stores, and the edits that level-2 calls make.
 
 An edit takes a value without expired parts, and returns the next value; None, or the same, is not written. It marks
-what it changes with the stamp of its operation: other nodes see that a part is renewed, and an operation finds its
-write.
+what it changes with the *stamp* of its operation, a nonce: other nodes see that a part is renewed, and an operation
+finds its write.
+
+* *Level 1* is a backend that stores one value by compare-and-set. *Level 2* adds the parts below, all in that value.
+* The *register* of level 2 holds the leader's latest decision. Its *token* identifies one write of it.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* A *tombstone* replaces the record of a node that withdraws.
+* ``seq`` grows with each announce and withdraw of a node. A call with a lower one has arrived late, and is ignored.
+* The node that has the *lease* is the leader.
+* A *page* is a part of the list of a round's members. The pages of one round are a *group*.
 """
 
 from __future__ import annotations
@@ -23,7 +31,7 @@ WRITES_KEPT = 32
 """How many stamps a value keeps, for operations that lost an answer; about 500 bytes."""
 
 _Version = Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
-_Word = Annotated[str, msgspec.Meta(max_length=64)]
+_Stamp = Annotated[str, msgspec.Meta(max_length=64)]
 _Id = Annotated[str, msgspec.Meta(max_length=256)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
@@ -41,11 +49,11 @@ class Node(_Part, frozen=True):
     record: bytes
     ttl: _Seconds
     arrival: _Count
-    born: _Word
+    born: _Stamp
     """The stamp of the first announce."""
-    changed: _Word
+    changed: _Stamp
     """The stamp of the last announce."""
-    renewed: _Word
+    renewed: _Stamp
     """The stamp of the last keep-alive."""
 
 
@@ -55,7 +63,7 @@ class Tombstone(_Part, frozen=True):
     id: _Id
     seq: _Count
     ttl: _Seconds
-    renewed: _Word
+    renewed: _Stamp
 
 
 class Lease(_Part, frozen=True):
@@ -63,18 +71,18 @@ class Lease(_Part, frozen=True):
 
     owner: _Id
     ttl: _Seconds
-    renewed: _Word
+    renewed: _Stamp
 
 
-class Kept(_Part, frozen=True):
+class Register(_Part, frozen=True):
     """The register of level 2."""
 
     state: bytes
-    token: _Word
+    token: _Stamp
     """The stamp of the write."""
     keep: _Seconds | None = None
     """Seconds that it stays after ``renewed``; None for no limit yet."""
-    renewed: _Word = ""
+    renewed: _Stamp = ""
 
 
 class Group(_Part, frozen=True):
@@ -83,7 +91,7 @@ class Group(_Part, frozen=True):
     name: _Id
     pages: tuple[bytes, ...]
     keep: _Seconds
-    renewed: _Word
+    renewed: _Stamp
 
 
 class Value(_Part, frozen=True):
@@ -91,32 +99,38 @@ class Value(_Part, frozen=True):
 
     form: Literal["rdzv-core register"]
     v: _Version
-    writes: tuple[_Word, ...] = ()
+    writes: tuple[_Stamp, ...] = ()
     """The stamps of the last writes. They also make each value unique."""
-    register: Kept | None = None
+    register: Register | None = None
     arrivals: _Count = 0
+    """The highest ``arrival`` that a node has had."""
     nodes: tuple[Node, ...] = ()
     tombstones: tuple[Tombstone, ...] = ()
     lease: Lease | None = None
     leases_given_up: _Count = 0
+    """A count, so that a node that polls notices each time a leader gives up the lease."""
     groups: tuple[Group, ...] = ()
 
     def node(self, node_id: str) -> Node | None:
         """Return the record of a node."""
-        return next((n for n in self.nodes if n.id == node_id), None)
+        return next((node for node in self.nodes if node.id == node_id), None)
 
     def group(self, name: str) -> Group | None:
         """Return the pages of a group."""
-        return next((g for g in self.groups if g.name == name), None)
+        return next((group for group in self.groups if group.name == name), None)
 
-    def overtaken(self, node_id: str, seq: int) -> bool:
-        """Return whether the value has a higher ``seq`` of this node."""
-        stored: tuple[Node | Tombstone, ...] = (*self.nodes, *self.tombstones)
-        return any(s.id == node_id and s.seq > seq for s in stored)
+    def is_leader(self, node_id: str) -> bool:
+        """Return whether this node has the lease."""
+        return self.lease is not None and self.lease.owner == node_id
+
+    def has_higher_seq(self, node_id: str, seq: int) -> bool:
+        """Return whether the value has a record or a tombstone of this node with a higher ``seq``."""
+        parts: tuple[Node | Tombstone, ...] = (*self.nodes, *self.tombstones)
+        return any(part.id == node_id and part.seq > seq for part in parts)
 
     # --- edits
 
-    def stamped(self, stamp: str) -> Value:
+    def with_stamp(self, stamp: str) -> Value:
         """Add the stamp of the operation that writes this value."""
         return replace(self, writes=(*self.writes, stamp)[-WRITES_KEPT:])
 
@@ -124,87 +138,95 @@ class Value(_Part, frozen=True):
         """Remove everything but what running operations and waits need."""
         return replace(EMPTY, writes=self.writes, leases_given_up=self.leases_given_up)
 
-    def announced(self, node_id: str, seq: int, record: bytes, ttl: float, stamp: str) -> Value | None:
+    def with_record(self, node_id: str, seq: int, record: bytes, ttl: float, stamp: str) -> Value | None:
         """Store a record; None if it is outdated."""
-        if self.overtaken(node_id, seq) or any(g.id == node_id and g.seq == seq for g in self.tombstones):
+        if self.has_higher_seq(node_id, seq):
             return None
-        known = self.node(node_id)
+        if any(tombstone.id == node_id and tombstone.seq == seq for tombstone in self.tombstones):
+            return None  # a tombstone wins against a record with the same seq
+
+        previous = self.node(node_id)
+        if previous is None:
+            arrival = self.arrivals + 1
+            born = stamp
+        else:  # a live node keeps its place in the order of arrival
+            arrival = previous.arrival
+            born = previous.born
+
         node = Node(
-            id=node_id,
-            seq=seq,
-            record=record,
-            ttl=ttl,
-            arrival=self.arrivals + 1 if known is None else known.arrival,
-            born=stamp if known is None else known.born,
-            changed=stamp,
-            renewed=stamp,
+            id=node_id, seq=seq, record=record, ttl=ttl, arrival=arrival, born=born, changed=stamp, renewed=stamp
         )
         return replace(
             self,
-            arrivals=max(self.arrivals, node.arrival),
+            arrivals=max(self.arrivals, arrival),
             nodes=(*_without(self.nodes, node_id), node),
             tombstones=_without(self.tombstones, node_id),
         )
 
-    def kept_alive(self, node_id: str, seq: int, ttl: float, stamp: str) -> Value | None:
+    def with_keep_alive(self, node_id: str, seq: int, ttl: float, stamp: str) -> Value | None:
         """Renew a record; None if there is none with this ``seq``."""
-        known = self.node(node_id)
-        if known is None or known.seq != seq:
+        node = self.node(node_id)
+        if node is None or node.seq != seq:
             return None
-        alive = replace(known, ttl=ttl, renewed=stamp)
-        return replace(self, nodes=(*_without(self.nodes, node_id), alive))
+        renewed = replace(node, ttl=ttl, renewed=stamp)
+        return replace(self, nodes=(*_without(self.nodes, node_id), renewed))
 
-    def withdrawn(self, node_id: str, seq: int, ttl: float, stamp: str) -> Value | None:
+    def with_tombstone(self, node_id: str, seq: int, ttl: float, stamp: str) -> Value | None:
         """Replace a record by a tombstone; None if the call is outdated."""
-        if self.overtaken(node_id, seq):
+        if self.has_higher_seq(node_id, seq):
             return None
         tombstone = Tombstone(id=node_id, seq=seq, ttl=ttl, renewed=stamp)
         return replace(
             self, nodes=_without(self.nodes, node_id), tombstones=(*_without(self.tombstones, node_id), tombstone)
         )
 
-    def led(self, node_id: str, ttl: float, stamp: str, *, wanted: bool) -> Value:
-        """Take, keep or give up the lease."""
-        holds = self.lease is not None and self.lease.owner == node_id
-        if wanted and (self.lease is None or holds):
+    def with_lease(self, node_id: str, ttl: float, stamp: str) -> Value:
+        """Take or renew the lease, unless another node has it."""
+        if self.lease is None or self.is_leader(node_id):
             return replace(self, lease=Lease(owner=node_id, ttl=ttl, renewed=stamp))
-        if holds and not wanted:
+        return self
+
+    def without_lease(self, node_id: str) -> Value:
+        """Give up the lease, if this node has it."""
+        if self.is_leader(node_id):
             return replace(self, lease=None, leases_given_up=self.leases_given_up + 1)
         return self
 
-    def written(self, state: bytes, token: Token | None, stamp: str) -> Value | None:
+    def with_register(self, state: bytes, token: Token | None, stamp: str) -> Value | None:
         """Write the register; None if ``token`` is stale."""
-        held = self.register
-        if token != (None if held is None else held.token):
+        current = self.register
+        current_token = None if current is None else current.token
+        if token != current_token:
             return None
-        if held is None:
-            return replace(self, register=Kept(state=state, token=stamp))
-        return replace(self, register=replace(held, state=state, token=stamp))
 
-    def published(self, name: str, pages: tuple[bytes, ...], keep: float, stamp: str) -> Value:
+        if current is None:
+            return replace(self, register=Register(state=state, token=stamp))
+        return replace(self, register=replace(current, state=state, token=stamp))  # its lifetime stays
+
+    def with_group(self, name: str, pages: tuple[bytes, ...], keep: float, stamp: str) -> Value:
         """Add the pages of a new group."""
         group = Group(name=name, pages=pages, keep=keep, renewed=stamp)
         return replace(self, groups=(*self.groups, group))
 
-    def kept(self, keep: float, stamp: str, *, register: bool, groups: Iterable[str]) -> Value:
-        """Keep these groups, and with ``register`` the register, for ``keep`` seconds from now."""
-        names = frozenset(groups)
-        held = self.register
-        if register and held is not None:
-            held = replace(held, keep=keep, renewed=stamp)
-        return replace(
-            self,
-            register=held,
-            groups=tuple(replace(g, keep=keep, renewed=stamp) if g.name in names else g for g in self.groups),
+    def with_lifetime(self, keep: float, stamp: str, *, of_register: bool, of_groups: Iterable[str]) -> Value:
+        """Keep these groups, and with ``of_register`` the register, for ``keep`` seconds from now."""
+        register = self.register
+        if of_register and register is not None:
+            register = replace(register, keep=keep, renewed=stamp)
+
+        names = frozenset(of_groups)
+        groups = tuple(
+            replace(group, keep=keep, renewed=stamp) if group.name in names else group for group in self.groups
         )
+        return replace(self, register=register, groups=groups)
 
 
 EMPTY = Value(form="rdzv-core register", v=VERSION)
 
-_Named = TypeVar("_Named", Node, Tombstone)
+_NodePart = TypeVar("_NodePart", Node, Tombstone)
 
 
-def _without(parts: Iterable[_Named], node_id: str) -> tuple[_Named, ...]:
+def _without(parts: Iterable[_NodePart], node_id: str) -> tuple[_NodePart, ...]:
     return tuple(part for part in parts if part.id != node_id)
 
 
@@ -225,18 +247,21 @@ def decode(stored: bytes, largest: int = LARGEST) -> Value:
     """
     if len(stored) > largest:
         raise ValueError(f"it has {len(stored)} bytes; the limit is {largest}")
+
     try:
         try:
             value = _decoder.decode(stored)
-        except msgspec.ValidationError:
+        except msgspec.ValidationError:  # the first release had other names for some fields
             value = _decoder.decode(upgrade_register(bytes(stored)))
     except msgspec.DecodeError as error:  # no ValueError before msgspec 0.21
         raise ValueError(str(error)) from error
-    for what, names in (
-        ("node", [n.id for n in value.nodes]),
-        ("tombstone", [g.id for g in value.tombstones]),
-        ("group of pages", [g.name for g in value.groups]),
-    ):
-        if len(set(names)) != len(names):
-            raise ValueError(f"it lists a {what} twice")
+
+    _check_unique("node", [node.id for node in value.nodes])
+    _check_unique("tombstone", [tombstone.id for tombstone in value.tombstones])
+    _check_unique("group of pages", [group.name for group in value.groups])
     return value
+
+
+def _check_unique(what: str, names: list[str]) -> None:
+    if len(set(names)) != len(names):
+        raise ValueError(f"it lists a {what} twice")

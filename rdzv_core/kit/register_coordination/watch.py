@@ -1,73 +1,108 @@
 """Finds the expired parts of a value, with the clock of this reader only.
 
-Each part has a stamp, and expires some time after it. A reader notes when it first saw a stamp. If a read that begins a
-whole lifetime later shows the same stamp, the part has expired. This is never too early, and too late by at most the
-time between two reads. For its own stamps a node counts from before the write, so it is the first to see itself expire.
+The *value* is all that is stored for a run. Its *parts* are the nodes' records, the tombstones of nodes that have
+withdrawn, the leader's lease, the register (the leader's latest decision), and the groups of pages (the lists of
+members). Each part has a *stamp*, the nonce of the write that last renewed it, and expires some time after that write.
+
+A reader notes when it first saw a stamp. If a read that begins a whole lifetime later shows the same stamp, the part
+has expired. This is never too early, and too late by at most the time between two reads. For its own stamps a node
+counts from before the write, so it is the first to see itself expire.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import msgspec
 
-from rdzv_core.kit.register_coordination.value import Value
+from rdzv_core.kit.register_coordination.value import Lease, Node, Value
 
 _OWN_STAMPS = 64
 """How many of its own stamps a reader keeps until it reads them back."""
 
+_PartKey = tuple[str, str]
+"""The kind of a part, and its name. The lease and the register have an empty name."""
 
-class Watch:
+
+class _Seen(NamedTuple):
+    """The latest stamp of a part, and from when its lifetime counts."""
+
+    stamp: str
+    since: float
+
+
+class ExpiryTracker:
     """What one reader has seen of one run. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[str, str], tuple[str, float]] = {}
-        self._own: dict[str, float] = {}
-        self._dead: frozenset[str] = frozenset()
+        self._seen: dict[_PartKey, _Seen] = {}
+        self._own_writes: dict[str, float] = {}  # when each began, by its stamp; oldest first
+        self._expired_nodes: frozenset[str] = frozenset()  # their ``born`` stamps
 
-    def expect(self, stamp: str, at: float) -> None:
+    def note_own_write(self, stamp: str, at: float) -> None:
         """Note the time before a write with this stamp."""
-        self._own[stamp] = at
-        while len(self._own) > _OWN_STAMPS:
-            del self._own[next(iter(self._own))]
+        self._own_writes[stamp] = at
+        while len(self._own_writes) > _OWN_STAMPS:
+            oldest = next(iter(self._own_writes))
+            del self._own_writes[oldest]
 
-    def see(self, value: Value, began: float, ended: float) -> Value:
+    def drop_expired(self, value: Value, began: float, ended: float) -> Value:
         """Record a read that lasted from ``began`` to ``ended``. Return the value without its expired parts."""
-        self._since = {key: self._first_seen(key, stamp, ended) for key, stamp in _stamps(value)}
-        fresh = {n.born for n in value.nodes if not self._over("node", n.id, n.ttl, began)}
-        self._dead = frozenset(n.born for n in value.nodes if n.born in self._dead or n.born not in fresh)
-        nodes = tuple(n for n in value.nodes if n.born not in self._dead)
-        live = {n.id for n in nodes}
-        lease, register = value.lease, value.register
-        if lease is not None and (lease.owner not in live or self._over("lease", "", lease.ttl, began)):
-            lease = None
-        if register is not None and self._over("register", "", register.keep, began):
+        self._seen = {key: self._first_seen(key, stamp, ended) for key, stamp in _stamps(value)}
+
+        nodes = self._live_nodes(value.nodes, began)
+        lease = self._live_lease(value.lease, nodes, began)
+        register = value.register
+        if register is not None and self._has_expired("register", "", register.keep, began):
             register = None
+        tombstones = tuple(
+            tombstone
+            for tombstone in value.tombstones
+            if not self._has_expired("tombstone", tombstone.id, tombstone.ttl, began)
+        )
+        groups = tuple(group for group in value.groups if not self._has_expired("group", group.name, group.keep, began))
+
         return msgspec.structs.replace(
-            value,
-            register=register,
-            nodes=nodes,
-            tombstones=tuple(g for g in value.tombstones if not self._over("tombstone", g.id, g.ttl, began)),
-            lease=lease,
-            groups=tuple(g for g in value.groups if not self._over("group", g.name, g.keep, began)),
+            value, register=register, nodes=nodes, tombstones=tombstones, lease=lease, groups=groups
         )
 
-    def left(self, kind: str, name: str, lifetime: float, now: float) -> float:
+    def time_left(self, kind: str, name: str, lifetime: float, now: float) -> float:
         """Return the seconds until a part expires; its whole lifetime if it was not seen yet."""
-        _, since = self._since.get((kind, name), ("", now))
+        seen = self._seen.get((kind, name))
+        since = now if seen is None else seen.since
         return max(0.0, lifetime - (now - since))
 
-    def _first_seen(self, key: tuple[str, str], stamp: str, ended: float) -> tuple[str, float]:
-        known = self._since.get(key)
-        if known is not None and known[0] == stamp:
-            return known
-        return stamp, self._own.get(stamp, ended)
+    def _live_nodes(self, nodes: tuple[Node, ...], now: float) -> tuple[Node, ...]:
+        in_time = {node.born for node in nodes if not self._has_expired("node", node.id, node.ttl, now)}
 
-    def _over(self, kind: str, name: str, lifetime: float | None, began: float) -> bool:
-        return lifetime is not None and began - self._since[kind, name][1] >= lifetime
+        # A late keep-alive does not bring back a record that this reader has seen expire (rule 2).
+        alive = in_time - self._expired_nodes
+        self._expired_nodes = frozenset(node.born for node in nodes if node.born not in alive)
+        return tuple(node for node in nodes if node.born in alive)
+
+    def _live_lease(self, lease: Lease | None, live_nodes: tuple[Node, ...], now: float) -> Lease | None:
+        """Return the lease, unless it has expired or its owner has."""
+        if lease is None:
+            return None
+        if not any(node.id == lease.owner for node in live_nodes):
+            return None
+        if self._has_expired("lease", "", lease.ttl, now):
+            return None
+        return lease
+
+    def _first_seen(self, key: _PartKey, stamp: str, read_ended_at: float) -> _Seen:
+        seen = self._seen.get(key)
+        if seen is not None and seen.stamp == stamp:
+            return seen
+        return _Seen(stamp, self._own_writes.get(stamp, read_ended_at))
+
+    def _has_expired(self, kind: str, name: str, lifetime: float | None, now: float) -> bool:
+        return lifetime is not None and now - self._seen[kind, name].since >= lifetime
 
 
-def _stamps(value: Value) -> Iterator[tuple[tuple[str, str], str]]:
+def _stamps(value: Value) -> Iterator[tuple[_PartKey, str]]:
+    """Yield the key of each part, with the stamp of its last renewal."""
     for node in value.nodes:
         yield ("node", node.id), node.renewed
     for tombstone in value.tombstones:

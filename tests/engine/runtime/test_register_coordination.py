@@ -382,7 +382,7 @@ def test_a_crowd_ends_in_a_sentence_not_in_a_hang(store: MemoryStore):
             return super().set_state(state, token)
 
     machine = Machine(store, register=AlwaysOvertaken(store, RUN))
-    machine.backend._backoff.took(0.002)
+    machine.backend._backoff.note_round_trip(0.002)
     with pytest.raises(
         RendezvousConnectionError, match=r"changed the register .* \d+ times in 3 s \(run 'job-7'"
     ) as caught:

@@ -5,7 +5,7 @@ import pytest
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
 from rdzv_core.kit.register_coordination import RegisterCoordination
-from rdzv_core.kit.register_coordination.value import EMPTY, Kept, decode, encode
+from rdzv_core.kit.register_coordination.value import EMPTY, Register, decode, encode
 from tests.testing.conformance import test_memory
 
 
@@ -25,7 +25,7 @@ class AdapterBackDoor(test_memory.MemoryBackDoor):
         stored = self.store.peek(run_id)
         value = EMPTY if stored is None else decode(stored)
         self.strange_writes += 1
-        register = Kept(state=state, token=f"strange-{self.strange_writes}")
+        register = Register(state=state, token=f"strange-{self.strange_writes}")
         self.store.poke(run_id, encode(msgspec.structs.replace(value, register=register)))
 
 
