@@ -15,7 +15,13 @@ from rdzv_core.kit.dialling import ask_dns
 __all__ = ["address_of_other_version", "outer_address", "source_address"]
 
 _SIOCGIFADDR = 0x8915
-_SERVICES = "kube-ipvs0"
+"""Linux's ioctl that returns the IPv4 address of an interface, in a ``struct ifreq``."""
+_ADDRESS_IN_IFREQ = slice(20, 24)
+
+_GLOBAL_SCOPE = "00"
+"""In ``/proc/net/if_inet6``: the address is neither loopback nor link-local."""
+
+_SERVICE_INTERFACE = "kube-ipvs0"
 """The interface on which kube-proxy in IPVS mode gives each machine the addresses of all Services."""
 
 _DNS_SECONDS = 2.0
@@ -32,48 +38,60 @@ def outer_address() -> str | None:
     for address in ABROAD:
         with suppress(OSError):
             return source_address(address)
-    others = [found for found, name in (_ipv4_interfaces() or _ipv6_interfaces()).items() if name != _SERVICES]
-    return others[0] if len(others) == 1 else None
+
+    # There is no default route. IPv6 counts only on a machine without IPv4.
+    interfaces = _ipv4_interfaces() or _ipv6_interfaces()
+    addresses = [found for found, name in interfaces.items() if name != _SERVICE_INTERFACE]
+    return addresses[0] if len(addresses) == 1 else None
 
 
 def is_service_address(address: str) -> bool:
     """Whether this machine has a numeric address only on behalf of a Kubernetes Service."""
-    if ":" in address:
-        return _ipv6_interfaces().get(address) == _SERVICES
+    if _is_ipv6(address):
+        return _ipv6_interfaces().get(address) == _SERVICE_INTERFACE
+
+    # That interface has many addresses, and the ioctl returns only one. So the request names the one to look for.
     packed = socket.inet_aton(address)
-    asked = struct.pack("16sH2x4s232x", _SERVICES.encode(), socket.AF_INET, packed)  # it has many addresses
+    request = struct.pack("16sH2x4s232x", _SERVICE_INTERFACE.encode(), socket.AF_INET, packed)
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        return fcntl.ioctl(probe, _SIOCGIFADDR, asked)[20:24] == packed
+        answer = fcntl.ioctl(probe, _SIOCGIFADDR, request)
+        return answer[_ADDRESS_IN_IFREQ] == packed
     return False
 
 
 def address_of_other_version(address: str) -> str | None:
     """An IPv4 address of this machine for one of IPv6, and the reverse; of the same interface if possible."""
-    same, other = _ipv4_interfaces(), _ipv6_interfaces()
-    if ":" in address:
-        same, other = other, same
-    return min(other, key=lambda found: other[found] != same.get(address), default=None)
+    ipv4 = _ipv4_interfaces()
+    ipv6 = _ipv6_interfaces()
+    same_version, other_version = (ipv6, ipv4) if _is_ipv6(address) else (ipv4, ipv6)
+
+    interface = same_version.get(address)
+    for candidate, name in other_version.items():
+        if name == interface:
+            return candidate
+    return next(iter(other_version), None)
 
 
 def interface_addresses() -> list[str]:
     """The addresses of this machine's interfaces, without loopback and those of Services."""
     interfaces = _ipv4_interfaces() | _ipv6_interfaces()
-    return sorted(address for address, name in interfaces.items() if name != _SERVICES)
+    return sorted(address for address, name in interfaces.items() if name != _SERVICE_INTERFACE)
 
 
 def is_on_link(address: str) -> bool:
     """Whether packets to a numeric address need no gateway. Linux says so of any IPv6 address that has a route."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    family = socket.AF_INET6 if _is_ipv6(address) else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_DONTROUTE, 1)
-        probe.connect((address, 9))
+        probe.connect((address, 9))  # sends nothing, so any port will do
         return True
     return False
 
 
 def interface_of(address: str) -> str | None:
     """The name of the interface that has this numeric address; None for loopback, or if that is unknown."""
-    return (_ipv6_interfaces() if ":" in address else _ipv4_interfaces()).get(address)
+    interfaces = _ipv6_interfaces() if _is_ipv6(address) else _ipv4_interfaces()
+    return interfaces.get(address)
 
 
 def describe_useless_host_name() -> str:
@@ -85,16 +103,20 @@ def describe_useless_host_name() -> str:
     try:
         found = ask_dns(lambda: socket.getaddrinfo(name, None, type=socket.SOCK_STREAM), _DNS_SECONDS)
     except TimeoutError:
-        return ""
+        return ""  # nothing is known about the name
     except (OSError, UnicodeError):
         found = []
 
     for family, kind, _, _, target in found:
         with suppress(OSError), socket.socket(family, kind) as probe:
-            probe.bind(target)
+            probe.bind(target)  # fails if this machine does not have the address
             address = str(target[0])
             return f"This host's name '{name}' leads to {address}" if is_loopback(address) else ""
     return f"This host's name '{name}' leads to none of its addresses"
+
+
+def _is_ipv6(address: str) -> bool:
+    return ":" in address
 
 
 def _ipv4_interfaces() -> dict[str, str]:
@@ -102,9 +124,9 @@ def _ipv4_interfaces() -> dict[str, str]:
     found = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
-            with suppress(OSError):
+            with suppress(OSError):  # it has no IPv4 address
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                found[socket.inet_ntoa(answer[20:24])] = name
+                found[socket.inet_ntoa(answer[_ADDRESS_IN_IFREQ])] = name
     return {address: name for address, name in found.items() if not is_loopback(address)}
 
 
@@ -114,7 +136,12 @@ def _ipv6_interfaces() -> dict[str, str]:
         rows = [line.split() for line in Path("/proc/net/if_inet6").read_text().splitlines()]
     except OSError:
         return {}
-    return {str(IPv6Address(int(digits, 16))): name for digits, _, _, scope, _, name in rows if scope == "00"}
+
+    found = {}
+    for hex_digits, _, _, scope, _, name in rows:
+        if scope == _GLOBAL_SCOPE:
+            found[str(IPv6Address(int(hex_digits, 16)))] = name
+    return found
 
 
 def source_address(address: Address) -> str:
@@ -123,14 +150,15 @@ def source_address(address: Address) -> str:
     Raises:
         OSError: Its name is not known, or there is no route.
     """
-    last: OSError | None = None
-    for family, kind, protocol, _, target in socket.getaddrinfo(
-        address.host, address.port or 1, type=socket.SOCK_DGRAM
-    ):
+    port = address.port or 1  # any port has the same route
+    candidates = socket.getaddrinfo(address.host, port, type=socket.SOCK_DGRAM)
+
+    failure = OSError(f"'{address.host}' has no address")
+    for family, kind, protocol, _, target in candidates:
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.connect(target)  # a datagram socket: this chooses a route and sends nothing
                 return str(probe.getsockname()[0])
         except OSError as error:
-            last = error
-    raise last or OSError(f"'{address.host}' has no address")
+            failure = error
+    raise failure

@@ -28,4 +28,6 @@ def load(namespace: dict[str, Any], name: str, homes: Mapping[str, str]) -> Any:
     package = namespace["__name__"]
     if name not in homes:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
-    return namespace.setdefault(name, getattr(import_module(f"{package}.{homes[name]}"), name))
+
+    module = import_module(f"{package}.{homes[name]}")
+    return namespace.setdefault(name, getattr(module, name))  # so the next use does not come here

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 __all__ = [
     "MORE_FILES",
@@ -26,6 +27,21 @@ _NO_LIMIT = 1 << 62
 
 _OWN_FILES = 64
 """What a launcher needs for itself: pipes, logs, listening sockets, and its connections to the store."""
+
+
+class _CgroupNames(NamedTuple):
+    """How one version of cgroups names its files and counters for memory."""
+
+    limit_file: str
+    usage_file: str
+    counter_prefix: str
+
+
+_CGROUP_V2 = _CgroupNames("memory.max", "memory.current", counter_prefix="")
+_CGROUP_V1 = _CgroupNames("memory.limit_in_bytes", "memory.usage_in_bytes", counter_prefix="total_")
+
+_CACHE_COUNTERS = ("active_file", "inactive_file", "slab_reclaimable")
+"""Memory that counts as used, but that the kernel frees when a process needs it."""
 
 
 def raise_file_limit() -> int:
@@ -55,8 +71,9 @@ def files_of_rank_0(nodes: int, workers: int = 1) -> int:
 
 def read_sysctl(name: str) -> tuple[int, ...]:
     """The numbers of a kernel setting such as ``net.core.somaxconn``; none if this system does not show it."""
+    path = Path("/proc/sys", *name.split("."))
     try:
-        return tuple(map(int, Path("/proc/sys", *name.split(".")).read_text().split()))
+        return tuple(int(word) for word in path.read_text().split())
     except (OSError, ValueError):
         return ()
 
@@ -70,24 +87,36 @@ def available_memory(root: str = "/") -> int:
     Raises:
         OSError: ``/proc/meminfo`` cannot be read.
     """
-    available = 1024 * _read_counters(Path(root, "proc/meminfo"))["MemAvailable:"]
+    kibibytes = _read_counters(Path(root, "proc/meminfo"))["MemAvailable:"]
+    available = 1024 * kibibytes
     in_cgroup = available_in_cgroup(root)
     return available if in_cgroup is None else min(available, in_cgroup)
 
 
 def available_in_cgroup(root: str = "/") -> int | None:
     """Bytes that are left under the limits of this process's cgroup and of those above it; None if there is none."""
-    rooms = []
-    for group in _memory_cgroups(root):
-        for limit, use, prefix in (("max", "current", ""), ("limit_in_bytes", "usage_in_bytes", "total_")):  # v2, v1
-            with suppress(OSError, ValueError):  # no limit here
-                most, used = (int((group / f"memory.{name}").read_text()) for name in (limit, use))
-                if most >= _NO_LIMIT:
-                    continue
-                stat = _read_counters(group / "memory.stat")
-                caches = sum(stat.get(prefix + key, 0) for key in ("active_file", "inactive_file", "slab_reclaimable"))
-                rooms.append(max(0, most - used + caches))
-    return min(rooms, default=None)
+    amounts = []
+    for folder in _memory_cgroups(root):
+        for names in (_CGROUP_V2, _CGROUP_V1):
+            available = _available_under_limit(folder, names)
+            if available is not None:
+                amounts.append(available)
+    return min(amounts, default=None)
+
+
+def _available_under_limit(folder: Path, names: _CgroupNames) -> int | None:
+    """Bytes that are left under the limit of one cgroup; None if it has none."""
+    try:
+        limit = int((folder / names.limit_file).read_text())
+        used = int((folder / names.usage_file).read_text())
+        if limit >= _NO_LIMIT:
+            return None
+        counters = _read_counters(folder / "memory.stat")
+    except (OSError, ValueError):  # the files are those of the other version, or v2 says "max" for no limit
+        return None
+
+    caches = sum(counters.get(names.counter_prefix + name, 0) for name in _CACHE_COUNTERS)
+    return max(0, limit - used + caches)
 
 
 def _memory_cgroups(root: str) -> Iterator[Path]:
@@ -95,10 +124,14 @@ def _memory_cgroups(root: str) -> Iterator[Path]:
     with suppress(OSError):
         for line in os.fsdecode(Path(root, "proc/self/cgroup").read_bytes()).splitlines():
             _, controllers, path = line.split(":", 2)
-            if not controllers or "memory" in controllers.split(","):
+            is_v2 = not controllers  # v2 has one tree for all controllers, and v1 has several
+            if is_v2 or "memory" in controllers.split(","):
                 own = Path(path.lstrip("/"))
-                yield from (Path(root, "sys/fs/cgroup", controllers, group) for group in (own, *own.parents))
+                for group in (own, *own.parents):
+                    yield Path(root, "sys/fs/cgroup", controllers, group)
 
 
 def _read_counters(path: Path) -> dict[str, int]:
-    return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
+    """Read a file in which each line begins with a name and a number."""
+    rows = [line.split() for line in path.read_text().splitlines()]
+    return {name: int(value) for name, value, *_ in rows}

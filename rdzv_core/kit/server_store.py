@@ -2,6 +2,8 @@
 
 torch's C++ side has three pitfalls. It calls some methods by two names. It does not keep the Python half of a store
 alive. It passes values as bytes, and wants bytes back.
+
+A *run* is what a backend stores under one ``--rdzv-id``. A *job* is one training in it; the next job can reuse the id.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ Value: TypeAlias = "bytes | bytearray | memoryview | str"
 
 QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistStoreError)  # torch 2.6 has none
 
-_LARGEST = 2**63 - 1
+_SMALLEST_INT64 = -(2**63)
+_LARGEST_INT64 = 2**63 - 1
+_MOST_KEYS_SHOWN = 8
 _T = TypeVar("_T")
 
 _ALIVE: list[ServerStore] = []
@@ -49,7 +53,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
     _network_errors: ClassVar[tuple[type[Exception], ...]] = (RendezvousConnectionError,)
     _logger: ClassVar[logging.Logger] = logging.getLogger(__name__)
     _has_worked = False
-    """A call was answered, so a refusal is an outage, as it is for a node of a run."""
+    """Whether the server has answered a call of this store."""
 
     def __init__(self, timeout: timedelta | float) -> None:
         super().__init__()
@@ -69,19 +73,35 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         """
         if not 0 <= rank < world_size:
             raise ValueError(f"Rank {rank} is not in a world of size {world_size}.")
-        own = f"fresh/{secrets.token_hex(8)}"
-        if rank:
-            self.queue_push("fresh", f"?{own}")
-            prefix = self.get(own).decode()
-            self.queue_push("fresh", prefix)
-            self.get(prefix)
-            return dist.PrefixStore(prefix, self)
-        for _ in range(world_size - 1):  # a question may be of a dead rank, so only confirmations count
-            while (said := self.queue_pop("fresh").decode()) != own:
-                if said.startswith("?"):
-                    self.set(said[1:], own)
-        self.set(own, "complete")
-        return dist.PrefixStore(own, self)
+
+        own_key = f"fresh/{secrets.token_hex(8)}"
+        if rank == 0:
+            self._hand_out_prefix(own_key, other_ranks=world_size - 1)
+            prefix = own_key
+        else:
+            prefix = self._ask_for_prefix(reply_key=own_key)
+        return dist.PrefixStore(prefix, self)
+
+    def _ask_for_prefix(self, reply_key: str) -> str:
+        """Ask rank 0 for the prefix, confirm it, and wait until all ranks have done so.
+
+        The queue ``fresh`` carries both messages: a question is ``?`` and a key for the reply, and a confirmation is
+        the prefix.
+        """
+        self.queue_push("fresh", f"?{reply_key}")
+        prefix = self.get(reply_key).decode()
+        self.queue_push("fresh", prefix)
+        self.get(prefix)  # waits until rank 0 has all confirmations
+        return prefix
+
+    def _hand_out_prefix(self, prefix: str, other_ranks: int) -> None:
+        """As rank 0, answer the questions of :meth:`_ask_for_prefix` until all other ranks have confirmed."""
+        # The queue may still have messages of dead ranks. So only confirmations of this new prefix count.
+        for _ in range(other_ranks):
+            while (message := self.queue_pop("fresh").decode()) != prefix:
+                if message.startswith("?"):
+                    self.set(message.removeprefix("?"), prefix)
+        self.set(prefix, "complete")
 
     def clone(self) -> Any:
         """Return another store with the same keys and connections."""
@@ -132,8 +152,11 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     def _seconds(self, timeout: timedelta | float | None) -> float:
         """Return a timeout in seconds; for None, that of the store."""
-        given = self.timeout if timeout is None else timeout
-        return (given if isinstance(given, timedelta) else timedelta(seconds=given)).total_seconds()
+        if timeout is None:
+            timeout = self.timeout
+        if not isinstance(timeout, timedelta):
+            timeout = timedelta(seconds=timeout)
+        return timeout.total_seconds()
 
     def _asked(self, call: Callable[[], _T]) -> _T:
         """Make a call of the server, and raise its errors as torch's."""
@@ -148,21 +171,36 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     def _retry(self, call: Callable[[], _T], seconds: float | None = None, *, is_repeatable: bool = False) -> _T:
         """Wait for a call, and repeat it, until the timeout. Stop if it cannot succeed, or might take effect twice."""
-        end, pauses, level = time.monotonic() + self._seconds(seconds), Backoff(0.02, 1.0), logging.WARNING
+        end = time.monotonic() + self._seconds(seconds)
+        pauses = Backoff(0.02, 1.0)
+        level = logging.WARNING
         while True:
             try:
                 with waiting_until(end):
                     return self._asked(call)
             except dist.DistNetworkError as raised:
-                error, left = raised.__cause__, end - time.monotonic()
-                is_unsafe = getattr(error, "maybe_applied", False) and not is_repeatable
-                may_pass = self._has_worked and not getattr(error, "is_final", False)
-                is_final = getattr(error, "permanent", True) and not may_pass
-                if is_final or is_unsafe or left <= 0 or not self._pause(0):
+                error = raised.__cause__
+                left = end - time.monotonic()
+                if not self._may_retry_after(error, is_repeatable=is_repeatable) or left <= 0:
+                    raise
+                if not self._pause(0):  # the store is closed
                     raise
                 self._logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
-            level = logging.DEBUG
+
+            level = logging.DEBUG  # one warning for each call is enough
             self._pause(min(pauses.next(), left))
+
+    def _may_retry_after(self, error: BaseException | None, *, is_repeatable: bool) -> bool:
+        """Return whether a retry is safe, and can succeed. The error may be of any class in ``_network_errors``."""
+        if getattr(error, "maybe_applied", False) and not is_repeatable:
+            return False  # the call might take effect twice
+        if not getattr(error, "permanent", True):
+            return True
+        if getattr(error, "is_final", False):
+            return False  # the server refuses this very request, such as a value that is too large
+
+        # A refusal, such as of the password, is final only at the start. Later it is an outage, which may pass.
+        return self._has_worked
 
     def _pause(self, seconds: float) -> bool:
         """Sleep before a retry. Return False, and do so early, if the store is closed."""
@@ -170,7 +208,10 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         return True
 
     def _timed_out(self, missing: Sequence[str], of: int, seconds: float) -> Exception:
-        shown = ", ".join(repr(key) for key in missing[:8]) + (", ..." if len(missing) > 8 else "")
+        """Return the error for a wait for ``of`` keys, of which some are still ``missing``."""
+        shown = ", ".join(repr(key) for key in missing[:_MOST_KEYS_SHOWN])
+        if len(missing) > _MOST_KEYS_SHOWN:
+            shown += ", ..."
         return dist.DistStoreError(  # type: ignore[no-any-return]
             f"Timed out after {seconds:.3g} s waiting for keys that nobody has set: {len(missing)} of {of} ({shown}) "
             f"in {self!r}. Did the rank that sets them start, and with the same run id? If it is slow, raise the "
@@ -194,7 +235,7 @@ def addend(amount: SupportsIndex) -> int:
         TypeError: It is not a whole number, or needs more than 64 bits.
     """
     number = int(operator.index(amount))
-    if not -_LARGEST - 1 <= number <= _LARGEST:
+    if not _SMALLEST_INT64 <= number <= _LARGEST_INT64:
         raise TypeError(f"Cannot add {number}: it needs more than 64 bits.")
     return number
 

@@ -158,36 +158,44 @@ class ProgramServer(DevServer):
     @property
     def pid(self) -> int | None:
         """The process id, or None if it does not run."""
-        return self._process.pid if self._process and self._process.poll() is None else None
+        if self._process is None or self._process.poll() is not None:
+            return None
+        return self._process.pid
 
     @property
     def log(self) -> str:
         """Its output since the last start."""
-        path = self.folder / "log" if self.folder else None
-        return path.read_text(errors="replace") if path and path.exists() else ""
+        if not self.folder:
+            return ""
+        path = self.folder / "log"
+        return path.read_text(errors="replace") if path.exists() else ""
 
     def start(self) -> None:
         """Start the server and wait until it answers. Does nothing if it runs."""
         if self.pid is not None:
             return
-        is_restart = self.folder is not None
+
+        is_restart = self.folder is not None  # kill() leaves the folder, and stop() deletes it
         for tries_left in reversed(range(self._PORT_TRIES)):
             try:
                 self.launch()
                 self.wait_until_ready()
                 return
             except _PortTakenError:
-                if is_restart and tries_left:
+                if tries_left and is_restart:
+                    # Keep the port, which its clients know. What is taken may be another port of the program.
                     time.sleep(self._PORT_PAUSE)
-                    continue  # with the same port, which its clients know; the program has others that may be taken
-                if self._asked_port or not tries_left:
-                    if not is_restart:  # else its data stay for the next start
-                        self.stop()
-                    raise ValueError(
-                        f"Port {self.port} of {self.host} is taken. Stop the program that uses it, or choose a "
-                        "free port with port=0."
-                    ) from None
-                self.port = 0
+                    continue
+                if tries_left and not self._asked_port:
+                    self.port = 0  # another program took the free port first, so choose a new one
+                    continue
+
+                if not is_restart:  # else its data stay for the next start
+                    self.stop()
+                raise ValueError(
+                    f"Port {self.port} of {self.host} is taken. Stop the program that uses it, or choose a "
+                    "free port with port=0."
+                ) from None
             except BaseException:
                 self.stop()
                 raise
@@ -198,9 +206,10 @@ class ProgramServer(DevServer):
             self.folder = Path(tempfile.mkdtemp(prefix=f"rdzv-{self.kind}-"))
         if not self.port:
             self.port = free_port(self.host)
+
         with (self.folder / "log").open("wb") as output:
             command: list[str | PathLike[str]] = [self.binary, *self._arguments_for(self.folder)]
-            self._release_port()
+            self._release_port()  # kill() may have reserved it
             self._process = spawn(command, directory=self.folder, output=output, environment=self._environment())
 
     def wait_until_ready(self) -> None:
@@ -214,7 +223,7 @@ class ProgramServer(DevServer):
         while not self._is_ready(self.log):
             if self._process.poll() is not None:
                 self._process = None
-                if "in use" in self.log:
+                if "in use" in self.log:  # the system's text: "Address already in use"
                     raise _PortTakenError
                 raise self._failed("ended at once")
             if time.monotonic() > deadline:
@@ -222,23 +231,19 @@ class ProgramServer(DevServer):
             time.sleep(self._POLL)
 
     def _failed(self, what: str) -> RendezvousConnectionError:
-        lines = [line.strip() for line in self.log.splitlines() if line.strip()][-self._LAST_LINES :]
-        last = "; ".join(lines) or "nothing"
+        """Return an error that says ``what`` the server did, with its last output and without its secrets."""
+        lines = [line.strip() for line in self.log.splitlines() if line.strip()]
+        output = "; ".join(lines[-self._LAST_LINES :]) or "nothing"
         for secret in self._secrets:
-            last = last.replace(secret, "***")
-        return RendezvousConnectionError(f"The server '{self.binary}' {what}. It said: {last}", backend=self.kind)
+            output = output.replace(secret, "***")
+        return RendezvousConnectionError(f"The server '{self.binary}' {what}. It said: {output}", backend=self.kind)
 
     def stop(self) -> None:
         """Stop the server and delete its files. Does nothing if it does not run."""
         process, self._process = self._process, None
         if process is not None and process.poll() is None:
-            process.send_signal(signal.SIGCONT)
-            process.terminate()
-            try:
-                process.wait(self.stop_timeout)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+            _terminate(process, self.stop_timeout)
+
         self._release_port()
         folder, self.folder = self.folder, None
         if folder is not None:
@@ -269,8 +274,11 @@ class ProgramServer(DevServer):
 
     def _is_paused(self) -> bool:
         if self._process is None or not hasattr(os, "waitid"):
-            return True
-        return os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT | os.WNOHANG) is not None
+            return True  # there is nothing to wait for, or no way to ask
+
+        # WNOWAIT leaves the exit status for Popen to collect.
+        flags = os.WSTOPPED | os.WEXITED | os.WNOWAIT | os.WNOHANG
+        return os.waitid(os.P_PID, self._process.pid, flags) is not None
 
     def resume(self) -> None:
         """Resume a paused server."""
@@ -305,16 +313,19 @@ def serve(
     parser.add_argument("--port", type=int, default=0, help="the port (default: a free one)")
     given = parser.parse_args(arguments)
 
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # SIGTERM now raises KeyboardInterrupt, as Ctrl-C does, so both stop the server and delete its files.
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         server = make(host=given.host, port=given.port)
         with server:
-            if "@" not in server.endpoint and not is_loopback(given.host):
+            has_password = "@" in server.endpoint
+            if not has_password and not is_loopback(given.host):
                 sys.stderr.write(
                     "There is no password: anyone who can reach this address can read and change everything.\n"
                 )
             sys.stdout.write(f"ready at {server.endpoint}\n")
             sys.stdout.flush()
+
             while server.pid is not None:
                 time.sleep(0.2)
             raise server._failed("has ended")
@@ -324,11 +335,22 @@ def serve(
         sys.stderr.write(f"{error}\n")
         return 1
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
 class _PortTakenError(Exception):
     """The port is in use."""
+
+
+def _terminate(process: subprocess.Popen[bytes], timeout: float) -> None:
+    """End a process with SIGTERM, or with SIGKILL after ``timeout`` seconds."""
+    process.send_signal(signal.SIGCONT)  # a paused process would not handle SIGTERM
+    process.terminate()
+    try:
+        process.wait(timeout)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
 
 
 def _socket_for(host: str) -> socket.socket:
@@ -344,17 +366,18 @@ def free_port(host: str = "127.0.0.1") -> int:
     """
     if not host:
         raise ValueError("The host to listen on is empty; is a variable unset?")
+
     for _ in range(_TRIES):
         port = SystemRandom().choice(_PORTS)
         with _socket_for(host) as probe:  # with SO_REUSEADDR, it could bind a reserved port
             try:
                 probe.bind((host, port))
             except OSError as error:
-                if error.errno not in (errno.EADDRINUSE, errno.EACCES):
-                    raise ValueError(
-                        f"Cannot listen on '{host}': {error.strerror}. Use an address of this machine."
-                    ) from error
-                continue
+                if error.errno in (errno.EADDRINUSE, errno.EACCES):  # only this port is not available
+                    continue
+                raise ValueError(
+                    f"Cannot listen on '{host}': {error.strerror}. Use an address of this machine."
+                ) from error
             return port
     raise OSError(f"found no free port on {host} between {_PORTS.start} and {_PORTS.stop - 1}")
 

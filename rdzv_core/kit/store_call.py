@@ -60,7 +60,7 @@ def call_store(
                 stop.set()
                 wait([answer], grace)
                 break
-    except BaseException:
+    except BaseException:  # such as from a signal handler: the process may end next, so let the thread end first
         stop.set()
         wait([answer], END_SECONDS)
         raise
@@ -76,7 +76,7 @@ def await_count(store: Any, key: str, enough: int, go_on: Callable[[], bool], ti
 
     def count(stop: threading.Event) -> None:
         if store.add(key, 1) < enough:
-            poll(lambda: store.add(key, 0) >= enough, stop.wait)
+            poll(lambda: store.add(key, 0) >= enough, stop.wait)  # adding 0 reads the count
 
     deadline = monotonic() + timeout
     with suppress(dist.DistError):

@@ -1,4 +1,8 @@
-"""TLS for torch's ``TCPStore``, with keys that are derived from the run key. torch has it since 2.16."""
+"""TLS for torch's ``TCPStore``, with keys that are derived from the run key. torch has it since 2.16.
+
+The *run key* is a secret that the user gives to all nodes of a job. Each round has a new store, with a pre-shared key
+(PSK) of its own. If the user sets torch's variables ``TORCH_TCPSTORE_TLS_*``, those apply instead.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +23,21 @@ __all__ = ["StoreTLS", "check_store", "describe_refusal", "greet_store", "run_ke
 
 logger = logging.getLogger(__name__)
 
-_VARIABLE = "TORCH_TCPSTORE_TLS_"
-_PSK = f"{_VARIABLE}PSK"
-_OURS = "rdzv-derived-"
+_VARIABLE_PREFIX = "TORCH_TCPSTORE_TLS_"
+_PSK_VARIABLE = f"{_VARIABLE_PREFIX}PSK"
+_DERIVED_PREFIX = "rdzv-derived-"
 """Begins each derived key. It tells our value of the variable from a user's, also in a child process."""
 
 _COUNT_KEYS = struct.pack("=BIB", 0, 0x3C85F7CE, 7)
 """A client's greeting and ``num_keys()``, which every TCPStore without TLS answers with eight bytes."""
+_COUNT_SIZE = 8
+"""The size of that answer."""
 _REFUSAL = b"RSL\x7f"
-"""What one with TLS answers."""
-_REQUIRES_TLS, _HAS_NO_TLS = "Server requires TLS", "TLS alert protocol version"
-"""As in torch's errors."""
+"""What a TCPStore with TLS answers."""
+
+# As in torch's errors, so that describe_refusal() explains those and ours alike.
+_REQUIRES_TLS = "Server requires TLS"
+_HAS_NO_TLS = "TLS alert protocol version"
 
 
 class StoreTLS:
@@ -42,24 +50,28 @@ class StoreTLS:
 
     def __init__(self, key: str | None = None, mode: str = "auto") -> None:
         self._key = key if mode != "off" else None
-        self.is_required = mode == "required" or (bool(self._key) and os.getenv(f"{_VARIABLE}REQUIRE") == "1")
+        is_required_by_torch = bool(self._key) and os.getenv(f"{_VARIABLE_PREFIX}REQUIRE") == "1"
+        self.is_required = mode == "required" or is_required_by_torch
         self._has_warned = False
         self._exported = ""
 
     @property
     def is_offered(self) -> bool:
         """Whether this node can use derived keys. It does not if the user has set up torch's TLS."""
-        return bool(self._key) and torch_has_tls() and not _variables_of_user()
+        return bool(self._key) and torch_has_tls() and not _variables_set_by_user()
 
     def secured(self, *purpose: str) -> dict[str, str]:
         """The arguments of a ``TCPStore`` with TLS. Each ``purpose`` has a different key."""
         assert self._key
+        # With the length before each part, no two purposes have the same label.
         label = "".join(f"{len(part)}:{part}" for part in ("rdzv-core TCPStore", *purpose))
-        return {"tls_psk": _OURS + hkdf(self._key.encode(), label.encode()).hex()}
+        return {"tls_psk": _DERIVED_PREFIX + hkdf(self._key.encode(), label.encode()).hex()}
 
     def unsecured(self) -> dict[str, str]:
         """The arguments of a ``TCPStore`` without a derived key: it must not take that of an earlier round."""
-        return {"tls_psk": ""} if torch_has_tls() and not _variables_of_user() else {}
+        if torch_has_tls() and not _variables_set_by_user():
+            return {"tls_psk": ""}  # without the argument, torch takes the key in the environment
+        return {}
 
     def do_without(self, store: str, cause: str = "") -> None:
         """Warn once that ``store`` has no TLS in spite of a run key. ``cause`` says why, if it is not this node.
@@ -67,14 +79,16 @@ class StoreTLS:
         Raises:
             RendezvousConnectionError: TLS is required.
         """
-        if not (self._key or self.is_required):
-            return
+        if not self._key and not self.is_required:
+            return  # nobody has asked for TLS
+
         if not torch_has_tls():
             cause = f"this node has torch {_torch_version()}, and TLS needs 2.16 on Linux"
-        elif _variables_of_user():
-            return
+        elif _variables_set_by_user():
+            return  # the store has TLS, with the user's settings
         elif not self._key:
             cause = "this node has no run key (RDZV_RUN_KEY_FILE)"
+
         if self.is_required:
             raise RendezvousConnectionError(f"TLS is required, but {store} has none: {cause}.", permanent=True)
         if not self._has_warned:
@@ -83,11 +97,12 @@ class StoreTLS:
 
     def export(self, arguments: Mapping[str, str]) -> None:
         """Put the key of ``arguments`` into the environment, where torch finds it in workers. Remove the last one."""
-        if self._exported and os.getenv(_PSK) == self._exported:
-            os.environ.pop(_PSK, None)
+        if self._exported and os.getenv(_PSK_VARIABLE) == self._exported:  # else the value is not ours
+            os.environ.pop(_PSK_VARIABLE, None)
+
         self._exported = arguments.get("tls_psk", "")
         if self._exported:
-            os.environ[_PSK] = self._exported
+            os.environ[_PSK_VARIABLE] = self._exported
 
 
 def run_key(values: Mapping[str, Any]) -> str | None:
@@ -98,12 +113,15 @@ def run_key(values: Mapping[str, Any]) -> str | None:
     """
     key: str | None = values["run_key"]
     path = values["run_key_file"]
-    return key if key or not path else read_secret_file("run_key_file", path)
+    if path and not key:
+        return read_secret_file("run_key_file", path)
+    return key
 
 
 def hkdf(secret: bytes, label: bytes) -> bytes:
     """Derive 32 bytes with HKDF-SHA256 (RFC 5869), without salt."""
-    return hmac.digest(hmac.digest(bytes(32), secret, "sha256"), label + b"\x01", "sha256")
+    extracted = hmac.digest(bytes(32), secret, "sha256")
+    return hmac.digest(extracted, label + b"\x01", "sha256")  # the first block of the step "expand"
 
 
 def greet_store(connection: socket.socket) -> bytes:
@@ -125,16 +143,17 @@ def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None
         RuntimeError: A client with these arguments would be refused; see :func:`describe_refusal`. Or the answer is
             that of another program.
     """
-    uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_of_user())
+    uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_set_by_user())
     try:
         answer = greet_store(connection)
     except OSError:
         return
+
     if answer == _REFUSAL and not uses_tls:
         raise RuntimeError(_REQUIRES_TLS)
-    if len(answer) > 8:
+    if len(answer) > _COUNT_SIZE:
         raise RuntimeError("ping failed: the program there is not a TCPStore")
-    if len(answer) == 8 and uses_tls:
+    if len(answer) == _COUNT_SIZE and uses_tls:  # only a store without TLS answers the request
         raise RuntimeError(_HAS_NO_TLS)
 
 
@@ -150,7 +169,8 @@ def describe_refusal(error: Exception) -> str | None:
         return f"the store uses TLS, but the node has {lack}"
     if "TLS" not in str(error):
         return None
-    source = ", ".join(_variables_of_user()) or "its run key"
+
+    source = ", ".join(_variables_set_by_user()) or "its run key"
     if "protocol version" in str(error):
         return f"the node uses TLS ({source}), but the store does not"
     if re.search("alert|certificate verify", str(error)):
@@ -160,10 +180,13 @@ def describe_refusal(error: Exception) -> str | None:
 
 def torch_has_tls() -> bool:
     """Whether the installed torch has a ``TCPStore`` with TLS. Does not import it."""
-    if (store := getattr(sys.modules.get("torch.distributed"), "TCPStore", None)) is not None:
-        has_arguments = "tls_psk" in (store.__doc__ or "")  # a nightly build's version does not tell
+    store_class = getattr(sys.modules.get("torch.distributed"), "TCPStore", None)
+    if store_class is not None:
+        # torch is imported, so ask the class itself: a nightly build's version does not tell.
+        has_arguments = "tls_psk" in (store_class.__doc__ or "")
     else:
-        has_arguments = [int(number) for number in re.findall(r"\d+", _torch_version())[:2]] >= [2, 16]
+        numbers = re.findall(r"\d+", _torch_version())
+        has_arguments = tuple(map(int, numbers[:2])) >= (2, 16)
     return has_arguments and sys.platform == "linux"
 
 
@@ -176,6 +199,12 @@ def _torch_version() -> str:
         return "(not installed)"
 
 
-def _variables_of_user() -> list[str]:
-    names = (f"{_VARIABLE}{name}" for name in ("PSK", "PSK_FILE", "CERT", "KEY", "CA"))
-    return [name for name in names if (value := os.getenv(name)) and not value.startswith(_OURS)]
+def _variables_set_by_user() -> list[str]:
+    """Return the names of torch's variables for TLS that are set, except to a key that we have exported."""
+    names = []
+    for suffix in ("PSK", "PSK_FILE", "CERT", "KEY", "CA"):
+        name = f"{_VARIABLE_PREFIX}{suffix}"
+        value = os.getenv(name)
+        if value and not value.startswith(_DERIVED_PREFIX):
+            names.append(name)
+    return names

@@ -49,8 +49,9 @@ PORT_TAKEN = (errno.EADDRINUSE, errno.EACCES)
 BACKLOG = 65535
 """Connections that may wait to be accepted: all nodes connect at the same moment. The kernel may allow fewer."""
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.5
-"""Polling pause in seconds: a quarter of the time waited, within these limits."""
+FIRST_PAUSE = 0.002
+LONGEST_PAUSE = 0.5
+"""Polling pause in seconds: a quarter of the time waited, within these two limits."""
 
 
 def await_keys(store: Any, keys: Sequence[str], stopped: Callable[[float], bool]) -> bool:
@@ -73,7 +74,9 @@ def poll(condition: Callable[[], bool], stopped: Callable[[float], bool]) -> boo
     """
     began = monotonic()
     while not condition():
-        if stopped(min(max(FIRST_PAUSE, (monotonic() - began) / 4), LONGEST_PAUSE)):
+        waited = monotonic() - began
+        pause = min(max(FIRST_PAUSE, waited / 4), LONGEST_PAUSE)
+        if stopped(pause):
             return False
     return True
 
@@ -146,18 +149,24 @@ def listen(address: str, port: int) -> socket.socket:
     """
     if "%" in address:  # create_server() drops the scope
         return listen_everywhere(port)
-    found = {ip_address(target[0]) for *_, target in socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)}
-    own, *others = found
-    if others or (own.is_loopback and not _is_ip_address(address)):
+
+    targets = socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)
+    own, *others = {ip_address(target[0]) for *_, target in targets}
+    if others:
         return listen_everywhere(port)
+    if own.is_loopback and not _is_ip_address(address):
+        return listen_everywhere(port)
+
     family = socket.AF_INET6 if own.version == 6 else socket.AF_INET
     return socket.create_server((str(own), port), family=family, backlog=BACKLOG)
 
 
 def _is_ip_address(host: str) -> bool:
-    with suppress(ValueError):
-        return bool(ip_address(host))
-    return False
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def serve_tcp_store(
@@ -177,33 +186,43 @@ def serve_tcp_store(
         use_libuv: As in torch; None for torch's default. If torch cannot use libuv here, it does without.
         tls: The ``tls_*`` arguments of the store.
     """
-    if use_libuv is None and (_libuv_refused.is_set() or not _libuv_takes_sockets()):
+    if use_libuv is None and not _can_use_libuv():
         use_libuv = False
     options: dict[str, Any] = {"is_master": True, "wait_for_workers": False, "timeout": timeout, **(tls or {})}
     if use_libuv is not None:
         options["use_libuv"] = use_libuv
-    tcp_store, port = torch_distributed().TCPStore, listener.getsockname()[1]
-    with listener.dup() as spare:
+
+    make_store = torch_distributed().TCPStore
+    port = listener.getsockname()[1]
+
+    # A store that fails may close its socket. The duplicate keeps the port for a second try.
+    with listener.dup() as duplicate:
         descriptor = listener.detach()
         os.set_blocking(descriptor, True)  # as torch's own sockets are, whatever the default timeout
         try:
-            store = tcp_store(host, port, master_listen_fd=descriptor, **options)
+            store = make_store(host, port, master_listen_fd=descriptor, **options)
         except RuntimeError as error:
-            _close_unless_closed(descriptor, spare)
-            if "libuv" not in str(error) or use_libuv is False:
+            _close_unless_closed(descriptor, duplicate)
+            is_libuv_to_blame = "libuv" in str(error) and use_libuv is not False
+            if not is_libuv_to_blame:
                 raise
+
             _libuv_refused.set()
             # As text: a log record that holds the error would hold this frame, and so the store and its port.
             logger.warning("torch cannot use libuv for the store, so it runs without: %s", str(error))
             options["use_libuv"] = False
-            store = tcp_store(host, port, master_listen_fd=spare.detach(), **options)
+            store = make_store(host, port, master_listen_fd=duplicate.detach(), **options)
     return keep_in_forks(store)
 
 
-def _libuv_takes_sockets() -> bool:
-    """Before 2.8, torch prints an error when libuv gets a socket that already listens."""
-    torch_distributed()
-    return tuple(map(int, re.findall(r"\d+", sys.modules["torch"].__version__)[:2])) >= (2, 8)
+def _can_use_libuv() -> bool:
+    if _libuv_refused.is_set():
+        return False
+
+    # Before 2.8, torch prints an error when libuv gets a socket that already listens.
+    torch_distributed()  # imports torch, or says that it is missing
+    numbers = re.findall(r"\d+", sys.modules["torch"].__version__)
+    return tuple(map(int, numbers[:2])) >= (2, 8)
 
 
 def keep_in_forks(store: Any) -> Any:
@@ -225,7 +244,12 @@ _forking = threading.local()
 
 
 def _before_fork() -> None:
-    _forking.stores = [ref() for ref in _served.copy()]  # the child drops what other threads hold before it calls us
+    # Hold the stores during the fork: the child drops what other threads hold before it calls our hook.
+    _forking.stores = [ref() for ref in _served.copy()]
+
+
+def _after_fork_in_parent() -> None:
+    _forking.stores.clear()
 
 
 def _after_fork_in_child() -> None:
@@ -233,15 +257,13 @@ def _after_fork_in_child() -> None:
         never_destroy(store)
 
 
-os.register_at_fork(
-    before=_before_fork, after_in_parent=lambda: _forking.stores.clear(), after_in_child=_after_fork_in_child
-)
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
 
 
-def _close_unless_closed(descriptor: int, same: socket.socket) -> None:
+def _close_unless_closed(descriptor: int, duplicate: socket.socket) -> None:
     """Close the descriptor unless torch already did: its number may be in use again."""
     with suppress(OSError):
-        if os.path.sameopenfile(descriptor, same.fileno()):
+        if os.path.sameopenfile(descriptor, duplicate.fileno()):
             os.close(descriptor)
 
 

@@ -18,8 +18,9 @@ from rdzv_core.text import read_file, show
 __all__ = ["client_context"]
 
 _LONGEST_FILE = 8 * 2**20  # a bundle of all public authorities has 0.2 MiB
-_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
+_PEM_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _DER_CERTIFICATE = re.compile(rb"\x30\x82..\x30[\x81\x82]", re.DOTALL)  # a sequence that starts with a long sequence
+_KEY_MISMATCHES = {"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}  # OpenSSL's reasons
 
 
 class _TlsSocket(ssl.SSLSocket):
@@ -57,17 +58,25 @@ def client_context(
     context.sslsocket_class = _TlsSocket
     context.check_hostname = check_hostname
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the given authority may be an intermediate one
+
     if ca is None:
         context.load_default_certs()
     else:
-        _trust(context, _read(ca_option, ca))
-    if cert is not None:
-        cert_file = _read(cert_option, cert)
-        if key is None and cert_file.certificates and not cert_file.key:
+        _load_authorities(context, _read(ca_option, ca))
+
+    if cert is None:
+        if key is not None:
+            raise ValueError(f"The option '{key_option}' needs '{cert_option}' with it; only the key is given.")
+        return context
+
+    cert_file = _read(cert_option, cert)
+    if key is None:
+        if cert_file.certificates and not cert_file.key:  # a file without certificates gets another error below
             raise ValueError(f"{cert_file} has no private key. Set '{key_option}' too.")
-        _identify(context, cert_file, cert_file if key is None else _read(key_option, key))
-    elif key is not None:
-        raise ValueError(f"The option '{key_option}' needs '{cert_option}' with it; only the key is given.")
+        key_file = cert_file
+    else:
+        key_file = _read(key_option, key)
+    _load_client_certificate(context, cert_file, key_file)
     return context
 
 
@@ -86,39 +95,47 @@ class _File:
 
 
 def _read(option: str, source: str | Path | bytes) -> _File:
+    """Read the file that an option names, or the content that it has in ``bytes``."""
     if isinstance(source, bytes):
-        name, data = "its value", source
+        name = "its value"
+        data = source
     else:
-        if "-----BEGIN" in str(source):
+        if "-----BEGIN" in str(source):  # an error about a missing file would print it, and it may be a private key
             raise ValueError(f"Option '{option}' takes the path of a file, not its content.")
-        name, data = show(str(source)), read_file(option, source, _LONGEST_FILE)
+        name = show(str(source))
+        data = read_file(option, source, _LONGEST_FILE)
     if not data.strip():
         raise ValueError(f"Option '{option}': {name} is empty.")
-    blocks = _BLOCK.findall(_decode(data))
-    keys = [(label, body) for label, body in blocks if label.endswith("PRIVATE KEY")][:1]
-    return _File(
-        option=option,
-        name=name,
-        certificates="".join(_pem("CERTIFICATE", body) for label, body in blocks if label.endswith("CERTIFICATE")),
-        key="".join(_pem(label, body) for label, body in keys),
-        is_encrypted=any("ENCRYPTED" in label or ",ENCRYPTED" in body for label, body in keys),
-    )
+
+    certificates = ""
+    key = ""
+    is_encrypted = False
+    for label, body in _PEM_BLOCK.findall(_decode(data)):
+        if label.endswith("CERTIFICATE"):
+            certificates += _format_pem("CERTIFICATE", body)
+        elif label.endswith("PRIVATE KEY") and not key:  # only the first key counts
+            key = _format_pem(label, body)
+            # PKCS #8 says so in the label, and the older format in a header of the body.
+            is_encrypted = "ENCRYPTED" in label or ",ENCRYPTED" in body
+    return _File(option=option, name=name, certificates=certificates, key=key, is_encrypted=is_encrypted)
 
 
 def _decode(data: bytes) -> str:
+    """Return the content of a file as PEM text."""
     if _DER_CERTIFICATE.match(data):
         return ssl.DER_cert_to_PEM_cert(data)
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return data.decode("utf-16" if is_utf16 else "utf-8", errors="replace")
 
 
-def _pem(label: str, body: str) -> str:
+def _format_pem(label: str, body: str) -> str:
     """Write a block anew, without indentation and without the escaped line ends of a text copied from JSON."""
-    lines = textwrap.fill(re.sub(r"\\[rn]|[^A-Za-z0-9+/=]", "", body), 64)
+    base64 = re.sub(r"\\[rn]|[^A-Za-z0-9+/=]", "", body)
+    lines = textwrap.fill(base64, 64)
     return f"-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n"
 
 
-def _trust(context: ssl.SSLContext, file: _File) -> None:
+def _load_authorities(context: ssl.SSLContext, file: _File) -> None:
     if not file.certificates:
         found = "a private key, but no certificate" if file.key else "no certificate"
         raise ValueError(f"{file} has {found}. Expected a PEM file with BEGIN CERTIFICATE and END CERTIFICATE.")
@@ -128,10 +145,14 @@ def _trust(context: ssl.SSLContext, file: _File) -> None:
         raise ValueError(f"{file} has a damaged certificate. Copy the file again.") from error
 
 
-def _identify(context: ssl.SSLContext, cert: _File, key: _File) -> None:
+def _load_client_certificate(context: ssl.SSLContext, cert: _File, key: _File) -> None:
+    """Give the context the client's certificate and key. Check them first: OpenSSL does not say which file is wrong."""
     if cert.key and key.certificates and not cert.certificates:
         raise ValueError(f"{cert} is a private key, and '{key.option}' ({key.name}) a certificate. Exchange them.")
-    _trust(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert)  # later, OpenSSL does not say which file is damaged
+
+    # Load the certificate into a context that nobody uses, only to find out whether it is damaged.
+    _load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert)
+
     if not key.key:
         raise ValueError(f"{key} has no private key. Expected a PEM file with BEGIN PRIVATE KEY and END PRIVATE KEY.")
     if key.is_encrypted:
@@ -139,12 +160,13 @@ def _identify(context: ssl.SSLContext, cert: _File, key: _File) -> None:
             f"{key} is encrypted, and a node cannot ask for a pass phrase. "
             "Decrypt it: openssl pkey -in FILE -out NEW_FILE."
         )
+
     try:
         with _as_file(cert.certificates + key.key) as path:
-            context.load_cert_chain(path, password="")
+            context.load_cert_chain(path, password="")  # without a password, OpenSSL may ask on the terminal
     except ssl.SSLError as error:
         certificate = f"the certificate of '{cert.option}' ({cert.name})"
-        if error.reason in {"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}:
+        if error.reason in _KEY_MISMATCHES:
             raise ValueError(f"{key} has a key that does not match {certificate}.") from error
         reason = (error.reason or "the key is damaged").replace("_", " ").lower()
         raise ValueError(f"{key} cannot be used with {certificate}: {reason}.") from error

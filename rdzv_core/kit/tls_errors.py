@@ -12,9 +12,9 @@ from rdzv_core.kit.dialling import dial
 __all__ = ["TlsFailure", "diagnose", "speaks_tls"]
 
 _NOT_TLS = re.compile("wrong version number|record layer failure|packet length too long|unknown protocol")
-_ABOUT_OURS = re.compile("alert.*(certificate|unknown ca|decrypt error)")
+_CLIENT_CERTIFICATE_REFUSED = re.compile("alert.*(certificate|unknown ca|decrypt error)")
 _CLOSED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
-_RECORDS = (b"\x16\x03", b"\x15\x03")  # how a handshake and an alert begin
+_TLS_BEGINNINGS = (b"\x16\x03", b"\x15\x03")  # how a handshake and an alert begin
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,38 +47,55 @@ def diagnose(
     cause = _ssl_error_in(error)
     if cause is None:
         return None
-    said = re.sub(r"\s*\(_ssl\.c:\d+\)", "", str(getattr(cause, "reason", None) or cause)).replace("_", " ").lower()
+    detail = _plain_reason(cause)
+
+    # A setting is wrong, so a retry cannot help.
     if isinstance(cause, ssl.SSLCertVerificationError):
-        reason = f"its certificate is not accepted: {getattr(cause, 'verify_message', said).rstrip('.')} (check {ca})"
-    elif _NOT_TLS.search(said):
-        reason = f"it does not speak TLS; check the port, or write {plain}"
-    elif _ABOUT_OURS.search(said):
-        reason = f"it requires a client certificate that is valid and that it trusts ({said}). Check {cert}"
-    elif "alert handshake failure" in said:
-        reason = f"it refuses the TLS handshake ({said}). If it requires a client certificate, check {cert}"
-    elif isinstance(cause, _CLOSED) or "eof" in said:
+        problem = getattr(cause, "verify_message", detail).rstrip(".")
+        return TlsFailure(reason=f"its certificate is not accepted: {problem} (check {ca})", permanent=True)
+    if _NOT_TLS.search(detail):
+        return TlsFailure(reason=f"it does not speak TLS; check the port, or write {plain}", permanent=True)
+    if _CLIENT_CERTIFICATE_REFUSED.search(detail):
+        reason = f"it requires a client certificate that is valid and that it trusts ({detail}). Check {cert}"
+        return TlsFailure(reason=reason, permanent=True)
+    if "alert handshake failure" in detail:
+        reason = f"it refuses the TLS handshake ({detail}). If it requires a client certificate, check {cert}"
+        return TlsFailure(reason=reason, permanent=True)
+
+    # These can also come from the network, or from a server that restarts.
+    if isinstance(cause, _CLOSED) or "eof" in detail:
         return TlsFailure(reason=f"it closed the connection; if it does not speak TLS, write {plain}", permanent=False)
-    else:
-        return TlsFailure(reason=f"TLS failed: {said}", permanent=False)
-    return TlsFailure(reason=reason, permanent=True)
+    return TlsFailure(reason=f"TLS failed: {detail}", permanent=False)
+
+
+def _plain_reason(error: ssl.SSLError) -> str:
+    """Return OpenSSL's reason in plain words: ``WRONG_VERSION_NUMBER`` becomes ``wrong version number``."""
+    text = str(getattr(error, "reason", None) or error)
+    text = re.sub(r"\s*\(_ssl\.c:\d+\)", "", text)
+    return text.replace("_", " ").lower()
 
 
 def speaks_tls(host: str, port: int, seconds: float) -> bool:
     """Return whether a server answers a TLS handshake within ``seconds``. Ask when it drops plain connections."""
-    first = ssl.MemoryBIO()
-    session = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), first, server_hostname=host)
+    # Begin a handshake in memory, only to get its first message.
+    client_hello = ssl.MemoryBIO()
+    session = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), client_hello, server_hostname=host)
     with suppress(ssl.SSLWantReadError):
         session.do_handshake()
+
+    # Half of the time is for connecting, and half for the answer.
     with suppress(OSError), dial(host, port, seconds / 2) as probe:
-        probe.sendall(first.read())
-        return probe.recv(2) in _RECORDS
+        probe.sendall(client_hello.read())
+        return probe.recv(2) in _TLS_BEGINNINGS
     return False
 
 
 def _ssl_error_in(error: BaseException | None) -> ssl.SSLError | None:
-    seen = set()
+    """Return the first failure of TLS in the chain of an error's causes."""
+    seen = set()  # the chain may be a circle
     while error is not None and id(error) not in seen:
-        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError):
+        is_only_waiting = isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError)
+        if isinstance(error, ssl.SSLError) and not is_only_waiting:
             return error
         seen.add(id(error))
         error = error.__cause__ or error.__context__
