@@ -1,4 +1,4 @@
-"""The events of a history, as a backend stores them."""
+"""The events of a history, as a backend stores them. A run's history is a list of its last entries, each in JSON."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ def encode_event(event: Event) -> bytes:
 
 def decode_event(entry: bytes) -> Event | None:
     """Return the event in an entry; None if it holds something else."""
+    # A history also has other entries, such as totals, and those of a later release.
     with suppress(msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError):
         values = msgspec.json.decode(entry)
         name = str(values["event"]).title().replace("_", "")  # round_decided is a RoundDecided

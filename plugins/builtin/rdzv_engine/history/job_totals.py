@@ -2,6 +2,14 @@
 
 Several nodes write the history, so events come late, twice, or not at all. The last rounds are therefore kept as notes,
 to which an event adds the same however often it comes. Older rounds are only in the sums.
+
+* A *sign of life* is a ``JobStopped`` that a member writes in advance. The last one tells when a killed job has ended.
+* A *gap* is a time in which the job had no nodes. After Ctrl-C, it is a *pause*.
+* A *notice* is the warning that a node is about to leave, as at a preemption.
+* A *streak* is a series of restarts without a training step between them. Its *outage* is the time from the last step
+  before it to the first step after it.
+
+The structs of this module are stored in the history, so the names of their fields cannot change.
 """
 
 from __future__ import annotations
@@ -31,8 +39,11 @@ from rdzv_engine.machine.round_ids import facts_of
 Cause: TypeAlias = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
 """Why time was lost. ``waiting`` ends no round: it is the part of a restart in which too few nodes were there."""
 
-Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**53)]
-Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=2**53)]
+LARGEST_NUMBER = 2**53
+"""JSON holds whole numbers exactly up to here."""
+
+Count: TypeAlias = Annotated[int, Meta(ge=0, le=LARGEST_NUMBER)]
+Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=LARGEST_NUMBER)]
 
 OPEN_ROUNDS = 4
 """An event counts if it is about one of the last so many rounds."""
@@ -49,32 +60,48 @@ MOST_HOSTS = 64
 class Notes(Struct, kw_only=True, omit_defaults=True):
     """What is known of one round: the restart that led to it, and the faults that ended it."""
 
+    # From the leader's decision to form the round.
     is_decided: bool = False
     idle: Seconds = 0.0
+    """The time since the end of the round before."""
     short: Seconds = 0.0
-    """These two are those of :class:`RoundDecided`."""
+    """The part of ``idle`` in which there were too few nodes."""
+
+    # From the first training step of the round.
     outage: Seconds | None = None
+    """The time since the last step before the restart; None if no node has seen both steps."""
     last_round: Count = 0
+    """The round of that last step; 0 if the node did not say."""
     repeated: Count | None = None
+    """How many steps are done twice."""
     repeated_seconds: Seconds = 0.0
-    """These four are those of :class:`ProgressResumed`."""
+
+    # Times of day, in seconds since 1970.
     replaced_at: Seconds = 0.0
-    """When the round was decided, if all its members are new. Times are seconds since 1970."""
+    """When the round was decided, if all its members are new."""
     joined_at: Seconds = 0.0
     """When its rank 0 began to wait for it."""
+
+    # The faults that ended the round.
     lost: dict[str, str] = {}
+    """The host of each lost member, by node id."""
     leavers: dict[str, str] = {}
-    """These two have hosts by node id. Older releases name no leaver; that is an empty id."""
+    """The host of each member that gave notice, by node id. Older releases name none; that is an empty id."""
     most_lost: Annotated[int, Meta(ge=0, le=MOST_NODES)] = 0
     """The highest number of lost members that a leader has counted. It may not have known their ids."""
     failed: str | None = None
+    """The host whose workers failed; empty if no host is to blame."""
     hung: str | None = None
-    """These two have the host; it is empty if none is to blame."""
+    """The host whose workers hung; empty if no host is to blame."""
     standstill: Seconds = 0.0
+    """For how long they had hung."""
+
+    # From the last sign of life.
     alive_at: Seconds = 0.0
     waited: Seconds = 0.0
+    """For how long its writer had been waiting for the next round."""
     lost_before: Count = 0
-    """These three are of the last sign of life: its time, its ``waited``, and how many of ``lost`` came before it."""
+    """How many of ``lost`` came before it."""
     interrupted: set[str] = set()
     """The ids of members that have left at Ctrl-C. If the job has stopped in this round, its user has stopped it."""
 
@@ -83,33 +110,110 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         """Return the notes on the events of one round."""
         notes = cls()
         for event in events:
-            _note(notes, event)
+            notes.add(event)
         return notes
+
+    def add(self, event: Event) -> None:
+        """Take in an event of this round."""
+        at = _clamp_seconds(read_time(event.at) or 0.0)
+        match event:
+            case RoundDecided():
+                self._add_decision(event, at)
+            case RoundCompleted():
+                self.is_decided = True  # the leader's own entry may be missing
+                self.joined_at = _clamp_seconds(round(at - event.waited, 3))
+            case JobStopped():
+                self._add_sign_of_life(event, at)
+            case ProgressResumed():
+                self._add_first_step(event)
+            case MembersLost():
+                self._add_losses(event)
+            case NoticeGiven() if not event.by_hand:  # a drain by hand is no fault
+                leavers = dict(zip(event.node_ids, event.hosts, strict=False))
+                self.leavers |= leavers or {"": ""}
+            case NodeFailed():
+                self.failed = self.failed or event.host  # the first host that is blamed stays
+            case RoundStalled():
+                self.hung = self.hung or event.host
+                self.standstill = _clamp_seconds(event.seconds)
+
+    def _add_decision(self, event: RoundDecided, at: float) -> None:
+        self.is_decided = True
+        self.idle = _clamp_seconds(event.idle)
+        self.short = _clamp_seconds(event.short)
+
+        are_all_new = len(event.joined) == event.world
+        self.replaced_at = at if are_all_new else 0.0
+
+    def _add_sign_of_life(self, event: JobStopped, at: float) -> None:
+        if event.interrupted:
+            self.interrupted.add(event.node_id)
+
+        if at > self.alive_at:  # several members write signs, and the latest one counts
+            self.alive_at = at
+            self.waited = _clamp_seconds(event.waited)
+            self.lost_before = len(self.lost)
+
+    def _add_first_step(self, event: ProgressResumed) -> None:
+        # Several nodes report it. One that has missed some rounds would report too long an outage.
+        is_better = self.outage is None or event.last_round > self.last_round
+        if not is_better:
+            return
+
+        self.outage = _clamp_seconds(event.outage)
+        self.last_round = _clamp_count(event.last_round)
+        self.repeated = None if event.repeated is None else _clamp_count(event.repeated)
+        self.repeated_seconds = _clamp_seconds(event.repeated_seconds)
+
+    def _add_losses(self, event: MembersLost) -> None:
+        # A new leader may report a node again, with its id in place of a host that it does not know.
+        known_hosts = {node_id: host for node_id, host in self.lost.items() if host != node_id}
+        reported_hosts = dict(zip(event.node_ids, event.hosts, strict=False))
+        self.lost |= reported_hosts | known_hosts
+        self.most_lost = max(self.most_lost, min(event.lost, MOST_NODES))
 
     def has_gap_before(self, following: Notes) -> bool:
         """Whether the job had no nodes between the two rounds: no member has stayed, and no spare took over."""
-        came = min(following.replaced_at, following.joined_at or following.replaced_at)
-        return 0 < self.alive_at < came and following.outage is None
+        if following.outage is not None:
+            return False  # a node has seen steps of both rounds
 
-    def excuse_hosts(self) -> None:
+        # A spare has waited since before the last sign of life. ``replaced_at`` is 0 if a member has stayed.
+        arrived_at = min(following.replaced_at, following.joined_at or following.replaced_at)
+        return 0 < self.alive_at < arrived_at
+
+    def drop_faults_of_stop(self) -> None:
         """All nodes have gone. That is no fault of their hosts, except for those that others have waited for."""
-        awaited = [*self.lost.items()][: self.lost_before]
-        self.lost, self.most_lost = {name: host for name, host in awaited if name not in self.interrupted}, 0
+        self.most_lost = 0
         if self.waited < TOGETHER:
-            self.lost, self.leavers = {}, {}
+            self.lost = {}
+            self.leavers = {}
+            return
+
+        awaited = list(self.lost.items())[: self.lost_before]
+        self.lost = {node_id: host for node_id, host in awaited if node_id not in self.interrupted}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
-        """Each fault with its host, the cause of the restart first."""
+        """Each fault with its host, which is empty if unknown. The first one counts as the cause of the restart."""
+        # Beside named leavers, the empty entry of an older leader would count one of them twice.
+        leavers = [host for node_id, host in self.leavers.items() if node_id]
+        if not leavers:
+            leavers = list(self.leavers.values())
+
+        # A node that gave notice is reported as lost too, once it has gone.
         lost = [host for node_id, host in self.lost.items() if node_id not in self.leavers]
         lost += [""] * (self.most_lost - len(self.lost))
-        leavers = [host for node_id, host in self.leavers.items() if node_id] or self.leavers.values()
-        hosts: dict[Cause, Iterable[str | None]]
-        hosts = {"notice": leavers, "hang": [self.hung], "loss": lost, "failure": [self.failed]}
-        return [(cause, host) for cause in hosts for host in hosts[cause] if host is not None]
+
+        faults: list[tuple[Cause, str]] = [("notice", host) for host in leavers]
+        if self.hung is not None:
+            faults.append(("hang", self.hung))
+        faults += [("loss", host) for host in lost]
+        if self.failed is not None:
+            faults.append(("failure", self.failed))
+        return faults
 
 
-class Spell(Struct, kw_only=True, omit_defaults=True):
+class Streak(Struct, kw_only=True, omit_defaults=True):
     """The restarts since the last progress that a node has seen."""
 
     last_round: Count = 0
@@ -133,7 +237,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     repeats_known: Count = 0
     """The restarts for which it is known how many steps were done twice."""
     hosts: dict[str, dict[Cause, Count]] = {}
-    spell: Spell = field(default_factory=Spell)
+    streak: Streak = field(default_factory=Streak, name="spell")
     gaps: Count = 0
     gap_seconds: Seconds = 0.0
     """The restarts after a time without nodes. They are no ``Cause``, because older releases refuse a new one."""
@@ -143,53 +247,100 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
 
     def add_round(self, number: int, notes: Notes, following: Notes | None) -> None:
         """Add the faults of a round. If there is a ``following`` one, also add the restart between them."""
-        if has_gap := following is not None and notes.has_gap_before(following):
-            notes.excuse_hosts()
-        self.last_round, faults = number, notes.faults
+        has_gap = following is not None and notes.has_gap_before(following)
+        if has_gap:
+            notes.drop_faults_of_stop()
+
+        self.last_round = number
+        faults = notes.faults
+        self._add_faults(faults)
+
+        if following is None:
+            return
+        if has_gap:
+            self._add_gap(notes, following)
+            return
+
+        cause: Cause
+        if faults:
+            cause, _host = faults[0]
+        elif notes.is_decided:
+            cause = "other"  # a request, or a new node
+        else:
+            cause = "unknown"  # the events of this round are missing
+        self._add_restart(number, cause, notes.standstill, following)
+
+    def _add_faults(self, faults: list[tuple[Cause, str]]) -> None:
         for cause, host in faults:
             _add(self.faults, cause, 1)
             if host:
                 _add(self.hosts.setdefault(host, {}), cause, 1)
-        self.hosts = dict(sorted(self.hosts.items(), key=lambda item: -sum(item[1].values()))[:MOST_HOSTS])
-        if following is not None and has_gap:
-            self.end_spell()
-            seconds = following.replaced_at - notes.alive_at
-            if notes.interrupted:
-                self.pauses, self.pause_seconds = self.pauses + 1, round(self.pause_seconds + seconds, 3)
-            else:
-                self.gaps, self.gap_seconds = self.gaps + 1, round(self.gap_seconds + seconds, 3)
-                _add(self.seconds, "waiting", notes.waited)
-        elif following is not None:
-            cause = faults[0][0] if faults else "other" if notes.is_decided else "unknown"
-            self._add_restart(number, cause, notes.standstill, following)
+
+        worst_first = sorted(self.hosts.items(), key=lambda item: -sum(item[1].values()))
+        self.hosts = dict(worst_first[:MOST_HOSTS])
+
+    def _add_gap(self, notes: Notes, following: Notes) -> None:
+        self.end_streak()  # no node lives to report its outage
+
+        seconds = following.replaced_at - notes.alive_at
+        if notes.interrupted:
+            self.pauses += 1
+            self.pause_seconds = round(self.pause_seconds + seconds, 3)
+        else:
+            self.gaps += 1
+            self.gap_seconds = round(self.gap_seconds + seconds, 3)
+            _add(self.seconds, "waiting", notes.waited)
 
     def _add_restart(self, number: int, cause: Cause, standstill: float, following: Notes) -> None:
+        """Add the restart that ends the round ``number``, after a hang of ``standstill`` seconds."""
         _add(self.restarts, cause, 1)
-        if following.last_round == number or not self.spell.restarts:
-            self.end_spell()
-            self.spell.last_round = number
-        short = min(following.short, following.idle)
-        _add(self.spell.restarts, cause, 1)
-        _add(self.spell.seconds, cause, standstill + following.idle - short)
-        _add(self.spell.seconds, "waiting", short)
+
+        # A streak begins after a round that has made steps.
+        has_made_steps = following.last_round == number
+        if has_made_steps or not self.streak.restarts:
+            self.end_streak()
+            self.streak.last_round = number
+
+        waiting = min(following.short, following.idle)
+        _add(self.streak.restarts, cause, 1)
+        _add(self.streak.seconds, cause, standstill + following.idle - waiting)
+        _add(self.streak.seconds, "waiting", waiting)
+
         if following.outage is None:
+            return  # the following round has made no step, so the streak goes on
+
+        # A node that has missed some progress reports more than this streak.
+        is_about_streak = following.last_round in (0, self.streak.last_round)
+        if not is_about_streak:
+            self.end_streak()
             return
-        is_whole = following.last_round in (0, self.spell.last_round)  # else that node has missed some progress
-        if is_whole and following.repeated is not None:
+
+        if following.repeated is not None:
             self.repeated += following.repeated
             self.repeated_seconds = round(self.repeated_seconds + following.repeated_seconds, 3)
-            self.repeats_known += sum(self.spell.restarts.values())
-        self.end_spell(following.outage if is_whole else None)
+            self.repeats_known += sum(self.streak.restarts.values())
+        self.end_streak(following.outage)
 
-    def end_spell(self, outage: float | None = None) -> None:
-        """Add the time of the spell. Its restarts share equally what the ``outage`` adds to the leaders' times."""
-        spell, self.spell = self.spell, Spell()
-        known, restarts = sum(spell.seconds.values()), sum(spell.restarts.values())
-        factor = outage / known if outage is not None and outage < known else 1.0  # workers may run on for a while
-        share = max(0.0, (outage or 0.0) - known) / max(1, restarts)
-        for cause in {**spell.restarts, **spell.seconds}:
-            _add(self.seconds, cause, spell.seconds.get(cause, 0.0) * factor + spell.restarts.get(cause, 0) * share)
-        self.measured += restarts if outage is not None else 0
+    def end_streak(self, outage: float | None = None) -> None:
+        """Add the time of the streak. Without an ``outage``, that is only what the leaders have measured."""
+        streak = self.streak
+        self.streak = Streak()
+        leaders_seconds = sum(streak.seconds.values())
+        restarts = sum(streak.restarts.values())
+
+        factor = 1.0
+        extra_per_restart = 0.0
+        if outage is not None:
+            self.measured += restarts
+            if outage < leaders_seconds:
+                factor = outage / leaders_seconds  # workers may make steps for a while after their round has ended
+            else:
+                extra_per_restart = (outage - leaders_seconds) / max(1, restarts)  # the starts of the workers
+
+        for cause in {**streak.restarts, **streak.seconds}:
+            measured = streak.seconds.get(cause, 0.0) * factor
+            extra = streak.restarts.get(cause, 0) * extra_per_restart
+            _add(self.seconds, cause, measured + extra)
 
 
 class JobTotals(Struct, kw_only=True, omit_defaults=True):
@@ -208,30 +359,49 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     sums: Sums = field(default_factory=Sums)
 
     def after(self, event: Event) -> JobTotals:
-        """Take in an event. Return these books, or new ones if another job begins under the run id."""
+        """Take in an event. Return these totals, or new ones if another job begins under the run id."""
         if isinstance(event, RoundDecided | RoundCompleted) and event.round == 1 and event.round_id != self.first_id:
-            if (
-                self.outcome
-                or not self.first_id
-                or facts_of(self.first_id).first_command != facts_of(event.round_id).first_command
-            ):
+            if self._is_other_job(event.round_id):
                 return JobTotals(first_id=event.round_id, began=event.at).after(event)
-            self.first_id, self.earlier_rounds = event.round_id, self.rounds
+
+            # The same job goes on after a long pause, and counts from 1 again.
+            self.first_id = event.round_id
+            self.earlier_rounds = self.rounds
+
+        self._add(event)
+        return self
+
+    def _is_other_job(self, first_id: str) -> bool:
+        """Whether a new round 1 with this id begins another job."""
+        if self.outcome:
+            return True  # this one has ended
+        if not self.first_id:
+            return True  # its command is unknown
+        return facts_of(self.first_id).first_command != facts_of(first_id).first_command
+
+    def _add(self, event: Event) -> None:
+        if isinstance(event, RunClosed):
+            self.ended = event.at
+            self.outcome = event.outcome
+            return
         if isinstance(event, RoundDecided):
-            self.nodes = _count(event.world)
+            self.nodes = _clamp_count(event.world)
+
+        # Here, rounds count from the job's very first one.
+        number = self.earlier_rounds + getattr(event, "round", 0)
         if isinstance(event, ProgressResumed) and event.last_round:
             event = replace(event, last_round=self.earlier_rounds + event.last_round)
-        number = self.earlier_rounds + getattr(event, "round", 0)
-        if isinstance(event, JobStopped) and number != self.rounds:  # its writer has missed a round
-            return self
-        if isinstance(event, RunClosed):
-            self.ended, self.outcome = event.at, event.outcome
-        elif self.sums.last_round < number <= 2**53:
-            _note(self.notes.setdefault(number, Notes()), event)
-            if number > self.rounds:
-                self.rounds, self.ended, self.outcome = number, "", ""
-                self._sum_up(number - OPEN_ROUNDS)
-        return self
+
+        if isinstance(event, JobStopped) and number != self.rounds:
+            return  # its writer has missed a round
+        if not self.sums.last_round < number <= LARGEST_NUMBER:
+            return  # that round is in the sums already, or the entry is damaged
+        self.notes.setdefault(number, Notes()).add(event)
+
+        if number > self.rounds:
+            self.rounds = number
+            self.ended = self.outcome = ""  # a job that has a new round has not ended
+            self._sum_up(number - OPEN_ROUNDS)
 
     @property
     def alive_at(self) -> float:
@@ -244,6 +414,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         if not notes.waited:
             return 0.0
         if until is None:
+            # The last node of a job that is cancelled waits for a moment too.
             return notes.waited if notes.waited >= TOGETHER else 0.0
         return round(notes.waited + max(0.0, until - notes.alive_at), 3)
 
@@ -254,61 +425,42 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
     def total(self, *, has_stopped: bool) -> Sums:
         """Return the sums of all rounds. A job ``has_stopped`` if all its nodes have gone before its end."""
-        books = deepcopy(self)
+        totals = deepcopy(self)  # more events may come for the rounds that are summed up here
         if has_stopped:
-            books.notes[self.rounds].excuse_hosts()
-        books._sum_up(self.rounds)
-        books.sums.end_spell()
-        _add(
-            books.sums.restarts,
-            "unknown",
-            max(0, self.rounds - 1 - books.sums.gaps - books.sums.pauses - sum(books.sums.restarts.values())),
-        )
-        return books.sums
+            totals.notes[self.rounds].drop_faults_of_stop()
+        totals._sum_up(self.rounds)
+
+        sums = totals.sums
+        sums.end_streak()
+
+        # The events of some rounds may have been dropped before anybody added them up.
+        counted = sums.gaps + sums.pauses + sum(sums.restarts.values())
+        _add(sums.restarts, "unknown", max(0, self.rounds - 1 - counted))
+        return sums
 
     def _sum_up(self, last: int) -> None:
-        for number in sorted(number for number in self.notes if number <= last):
-            following = self.notes.get(number + 1, Notes() if number < self.rounds else None)
+        """Move the rounds up to ``last`` from the notes into the sums."""
+        for number in sorted(self.notes):
+            if number > last:
+                break
+
+            following = self.notes.get(number + 1)
+            if following is None and number < self.rounds:
+                following = Notes()  # there was such a round, but its events are missing
             self.sums.add_round(number, self.notes.pop(number), following)
 
 
-def _note(notes: Notes, event: Event) -> None:
-    at = _seconds(read_time(event.at) or 0.0)
-    if isinstance(event, JobStopped) and event.interrupted:
-        notes.interrupted.add(event.node_id)
-    match event:
-        case RoundDecided():
-            notes.is_decided, notes.idle, notes.short = True, _seconds(event.idle), _seconds(event.short)
-            notes.replaced_at = at if len(event.joined) == event.world else 0.0
-        case RoundCompleted():
-            notes.is_decided, notes.joined_at = True, _seconds(round(at - event.waited, 3))
-        case JobStopped() if at > notes.alive_at:
-            notes.alive_at, notes.waited, notes.lost_before = at, _seconds(event.waited), len(notes.lost)
-        case ProgressResumed() if notes.outage is None or event.last_round > notes.last_round:
-            notes.outage, notes.last_round = _seconds(event.outage), _count(event.last_round)
-            notes.repeated = None if event.repeated is None else _count(event.repeated)
-            notes.repeated_seconds = _seconds(event.repeated_seconds)
-        case MembersLost():
-            known = {node_id: host for node_id, host in notes.lost.items() if host != node_id}
-            notes.lost |= dict(zip(event.node_ids, event.hosts, strict=False)) | known
-            notes.most_lost = max(notes.most_lost, min(event.lost, MOST_NODES))
-        case NoticeGiven() if not event.by_hand:
-            notes.leavers |= dict(zip(event.node_ids, event.hosts, strict=False)) or {"": ""}
-        case NodeFailed():
-            notes.failed = notes.failed or event.host
-        case RoundStalled():
-            notes.hung, notes.standstill = notes.hung or event.host, _seconds(event.seconds)
-
-
 def _add(sums: dict[Cause, int] | dict[Cause, float], cause: Cause, amount: float) -> None:
-    if amount := round(amount, 3):
-        sums[cause] = min(round(sums.get(cause, 0) + amount, 3), 2**53)  # type: ignore[assignment]
+    """Add to the sum of a cause. Milliseconds are enough, and keep the stored entry short."""
+    amount = round(amount, 3)
+    if amount:
+        sums[cause] = min(round(sums.get(cause, 0) + amount, 3), LARGEST_NUMBER)  # type: ignore[assignment]
 
 
-def _seconds(seconds: float) -> float:
-    """The store may hold any number."""
+def _clamp_seconds(seconds: float) -> float:
+    """The store may hold any number, but the totals must be readable again."""
     return min(seconds, 1e10) if seconds > 0 else 0.0
 
 
-def _count(count: int) -> int:
+def _clamp_count(count: int) -> int:
     return min(max(0, count), 2**40)

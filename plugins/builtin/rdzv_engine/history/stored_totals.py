@@ -11,35 +11,37 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from rdzv_core.events import Event
 from rdzv_engine.history.entries import JobStopped, decode_event
 from rdzv_engine.history.job_totals import Count, JobTotals
 
-DUE_ENTRIES, DUE_BYTES = 40, 40_000
-"""New totals are due after so many entries or bytes: a fifth of what any backend keeps."""
+# New totals are due after so many entries or bytes: a fifth of what any backend keeps.
+DUE_ENTRIES = 40
+DUE_BYTES = 40_000
 
 
 class _Totals(Struct, kw_only=True, tag_field="event", tag="totals"):
     """The entry. Older releases know no such event, and skip it."""
 
     last: int
-    """The checksum of the last event that the books include. Others may have come between that one and this entry."""
+    """The checksum of the last event that the totals include. Others may have come between that one and this entry."""
     entries: Count
     """How many events the history had had until then."""
-    books: JobTotals
+    totals: JobTotals = field(name="books")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
     """What a history adds up to."""
 
-    books: JobTotals
+    totals: JobTotals
     """Those of the last job with this run id."""
     kept: int
+    """How many events the backend still has."""
     dropped: int
-    """How many events the backend still has, and how many it is known to have dropped."""
+    """How many it is known to have dropped."""
     new_totals: bytes | None
     """The entry to add, if one is due."""
 
@@ -48,21 +50,40 @@ def add_up(entries: Sequence[bytes]) -> Reading:
     """Read the entries of a history, oldest first."""
     entries = list(dict.fromkeys(entries))  # a write whose answer was lost is repeated
     events = [(entry, event) for entry in entries if (event := decode_event(entry))]
-    found = [totals for entry in entries if (totals := _decode_totals(entry))]
-    totals = max(found, key=lambda totals: totals.entries, default=_Totals(last=-1, entries=0, books=JobTotals()))
-    checksums = [zlib.crc32(entry) for entry, _ in events]
-    since = events[checksums.index(totals.last) + 1 :] if totals.last in checksums else events
-    books = totals.books
-    for _, event in since:
-        books = books.after(event)
-    kept, new = len(_lasting(events)), _lasting(since)
-    count, is_due = totals.entries + len(new), len(new) >= DUE_ENTRIES or sum(map(len, new)) >= DUE_BYTES
-    entry = msgspec.json.encode(_Totals(last=zlib.crc32(new[-1]), entries=count, books=books)) if is_due else None
-    return Reading(books=books, kept=kept, dropped=max(0, count - kept), new_totals=entry)
+
+    stored = _newest_totals(entries)
+    later_events = _events_after(stored.last, events)
+    totals = stored.totals
+    for _, event in later_events:
+        totals = totals.after(event)
+
+    new_entries = _lasting(later_events)
+    count = stored.entries + len(new_entries)
+    kept = len(_lasting(events))
+
+    new_totals = None
+    if len(new_entries) >= DUE_ENTRIES or sum(map(len, new_entries)) >= DUE_BYTES:
+        new_totals = msgspec.json.encode(_Totals(last=zlib.crc32(new_entries[-1]), entries=count, totals=totals))
+    return Reading(totals=totals, kept=kept, dropped=max(0, count - kept), new_totals=new_totals)
+
+
+def _newest_totals(entries: Sequence[bytes]) -> _Totals:
+    """Return the totals that include the most events. Two leaders may have written theirs in any order."""
+    found = [stored for entry in entries if (stored := _decode_totals(entry))]
+    if not found:
+        return _Totals(last=-1, entries=0, totals=JobTotals())  # no event has that checksum
+    return max(found, key=lambda stored: stored.entries)
+
+
+def _events_after(checksum: int, events: list[tuple[bytes, Event]]) -> list[tuple[bytes, Event]]:
+    for index, (entry, _) in enumerate(events):
+        if zlib.crc32(entry) == checksum:
+            return events[index + 1 :]
+    return events  # the backend has dropped that event, so all that it keeps are later
 
 
 def _lasting(events: Sequence[tuple[bytes, Event]]) -> list[bytes]:
-    """Signs of life are replaced, so they are not counted."""
+    """Leave out each ``JobStopped``. A member keeps replacing that entry, so it must not be counted."""
     return [entry for entry, event in events if not isinstance(event, JobStopped)]
 
 

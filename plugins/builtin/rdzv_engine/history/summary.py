@@ -12,18 +12,28 @@ VERBS = {
 }
 """How the sentence begins, by the outcome of the job."""
 
+SHORTEST_SHOWN = 0.05
+"""Seconds. A shorter time would be shown as zero."""
+
 
 def describe_job(verb: str, rounds: int, seconds: float | None, loss: str) -> str:
     """Return ``Succeeded after 3 rounds in 2 h 10 min; 95 s were lost to 2 restarts.``, or the like."""
     length = "" if seconds is None else f" in {show_duration(seconds)}"
-    return f"{verb} {counted(rounds, 'round')}{length}{loss and f'; {loss}'}."
+    ending = f"; {loss}" if loss else ""
+    return f"{verb} {counted(rounds, 'round')}{length}{ending}."
 
 
 def describe_loss(seconds: float, restarts: int, steps: int, step_seconds: float, *, is_complete: bool) -> str:
     """Say what the restarts and the repeated ``steps`` have cost. That is a lower bound unless it is complete."""
-    if not restarts or (seconds < 0.05 and not is_complete):
+    if not restarts:
         return ""
-    loss = f"{'' if is_complete else 'at least '}{show_duration(seconds)} were lost to {counted(restarts, 'restart')}"
+    if seconds < SHORTEST_SHOWN and not is_complete:
+        return ""  # "at least 0 s" says nothing
+
+    bound = "" if is_complete else "at least "
+    loss = f"{bound}{show_duration(seconds)} were lost to {counted(restarts, 'restart')}"
     if steps:
         loss += f", plus {counted(steps, 'repeated step')}"
-    return f"{loss} (about {show_duration(step_seconds)})" if step_seconds >= 0.05 else loss
+    if step_seconds >= SHORTEST_SHOWN:
+        loss += f" (about {show_duration(step_seconds)})"
+    return loss

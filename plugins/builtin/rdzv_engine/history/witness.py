@@ -1,4 +1,8 @@
-"""Which member writes the signs of life of a job, and when."""
+"""Which member writes the signs of life of a job, and when.
+
+A killed job cannot say when it ended. So one member, the *witness*, keeps writing a ``JobStopped`` into the history in
+advance. That entry is a *sign of life*, and the last one tells when the job has stopped.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +11,9 @@ import math
 from rdzv_core.events import Event, LeaveKind, MembersLost, NodeJoining, NoticeGiven, RoundCompleted, RunClosed
 from rdzv_engine.history.entries import JobStopped
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 60.0
-"""Seconds between two signs. The pause grows by a tenth of the round's age."""
+# Seconds between two signs. The pause grows by a tenth of the round's age, so a long job writes little.
+SHORTEST_PAUSE = 1.0
+LONGEST_PAUSE = 60.0
 
 FIRST_RANKS = 8
 """So many members say that they were interrupted, although they are no witnesses."""
@@ -19,30 +24,56 @@ class Witness:
 
     def __init__(self) -> None:
         self._round: RoundCompleted | None = None
-        self._began, self._waits_since = 0.0, math.inf
+        """The round of which this node is a member."""
+        self._began = 0.0
+        """The pauses grow from this time on."""
+        self._waits_since = math.inf
+        """Since when this node waits for the next round."""
         self.due = math.inf
-        """The monotonic time of the next sign."""
+        """The monotonic time of the next sign; infinite if this node is no witness."""
 
     def hear(self, event: Event, now: float) -> None:
         """Take an event of this node."""
         if isinstance(event, RoundCompleted):
-            self._round, self._began, self._waits_since = event, now, math.inf
+            self._round = event
+            self._began = now
+            self._waits_since = math.inf
             self.due = now + SHORTEST_PAUSE if event.rank == 0 else math.inf
         elif self._round is None or getattr(event, "round", 0) > self._round.round:
-            self._round, self.due = None, math.inf
-        elif isinstance(event, RunClosed):
+            # The job goes on without this node.
+            self._round = None
             self.due = math.inf
+        elif isinstance(event, RunClosed):
+            self.due = math.inf  # that event tells when the job has ended
         elif isinstance(event, MembersLost | NoticeGiven):
-            self._began, self.due = now, now + SHORTEST_PAUSE
+            # Only a leader has these. Rank 0 may be among those that go, and the whole job may follow soon.
+            self._began = now
+            self.due = now + SHORTEST_PAUSE
         elif isinstance(event, NodeJoining):
             self._waits_since = min(self._waits_since, now)
 
     def testify(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
         """Return a sign of life with the time of day ``at``, and plan the next. None if this node is no witness."""
-        own, interrupted = self._round, leaves == "interrupted"
-        if own is None or (self.due == math.inf and not (interrupted and own.rank < FIRST_RANKS)):
+        own_round = self._round
+        if own_round is None:
             return None
-        self.due = math.inf if leaves else now + min(SHORTEST_PAUSE + (now - self._began) / 10, LONGEST_PAUSE)
-        author = {"run_id": own.run_id, "node_id": own.node_id, "backend": own.backend, "at": at}
-        waited = round(max(0.0, now - self._waits_since), 3)
-        return JobStopped(**author, round=own.round, reason=reason, waited=waited, interrupted=interrupted)
+
+        # Ctrl-C may reach another member before the witness. The history must show that it was no fault.
+        is_interrupted = leaves == "interrupted"
+        reports_interrupt = is_interrupted and own_round.rank < FIRST_RANKS
+        if self.due == math.inf and not reports_interrupt:
+            return None
+
+        pause = min(SHORTEST_PAUSE + (now - self._began) / 10, LONGEST_PAUSE)
+        self.due = math.inf if leaves else now + pause
+
+        return JobStopped(
+            run_id=own_round.run_id,
+            node_id=own_round.node_id,
+            backend=own_round.backend,
+            at=at,
+            round=own_round.round,
+            reason=reason,
+            waited=round(max(0.0, now - self._waits_since), 3),
+            interrupted=is_interrupted,
+        )

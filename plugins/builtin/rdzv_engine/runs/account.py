@@ -1,4 +1,8 @@
-"""The summary of a job: how long it ran, and what its faults have cost."""
+"""The summary of a job: how long it ran, and what its faults have cost.
+
+It is made from the run's history. A job has *stopped* if all its nodes have gone before its end. Its last *sign of
+life* is the last entry that a member wrote in advance for that case. A *pause* is a stop by Ctrl-C.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from rdzv_core.errors import visible
 from rdzv_core.text import counted, read_time, show_duration
 from rdzv_engine.history.job_totals import Cause, JobTotals, Sums
 from rdzv_engine.history.stored_totals import add_up
-from rdzv_engine.history.summary import VERBS, describe_job, describe_loss
+from rdzv_engine.history.summary import SHORTEST_SHOWN, VERBS, describe_job, describe_loss
 from rdzv_engine.machine.overview import GAVE_UP
 from rdzv_engine.runs.past import past_of, read_events
 
@@ -86,18 +90,28 @@ class Account(GainsFields):
 
     @property
     def _is_complete(self) -> bool:
-        are_steps_timed = self.are_steps_complete and bool(self.repeated_seconds or not self.repeated_steps)
-        return self.is_time_complete and are_steps_timed
+        """Whether all the lost time is known, including that of the repeated steps."""
+        if self.repeated_steps and not self.repeated_seconds:
+            return False
+        return self.is_time_complete and self.are_steps_complete
 
     @property
     def sentence(self) -> str:
         """The summary in one line."""
-        repeated = self.repeated_steps or 0, self.repeated_seconds or 0.0
-        of_restarts = (self.lost_seconds or 0.0) - self.last_wait
-        losses = [describe_loss(of_restarts, self._restarts, *repeated, is_complete=self._is_complete)]
+        losses = []
+        loss_to_restarts = describe_loss(
+            (self.lost_seconds or 0.0) - self.last_wait,
+            self._restarts,
+            self.repeated_steps or 0,
+            self.repeated_seconds or 0.0,
+            is_complete=self._is_complete,
+        )
+        if loss_to_restarts:
+            losses.append(loss_to_restarts)
         if wait := _show_time(self.last_wait):
             losses.append(f"{wait} were lost waiting for the next round")
-        return describe_job(self._verb, self.rounds, self.seconds, "; ".join(filter(None, losses)))
+
+        return describe_job(self._verb, self.rounds, self.seconds, "; ".join(losses))
 
     @property
     def _verb(self) -> str:
@@ -111,7 +125,9 @@ class Account(GainsFields):
     def row(self) -> tuple[str, str, str]:
         """For a list of runs: the length, the restarts, and the time lost including repeated steps, as text."""
         lost = _show_time((self.lost_seconds or 0.0) + (self.repeated_seconds or 0.0))
-        return _show_time(self.seconds), str(self._restarts), lost if self._is_complete or not lost else f">= {lost}"
+        if lost and not self._is_complete:
+            lost = f">= {lost}"
+        return _show_time(self.seconds), str(self._restarts), lost
 
     @property
     def table(self) -> list[tuple[str, str, str, str]]:
@@ -126,14 +142,18 @@ class Account(GainsFields):
         """The sentences that follow the table."""
         remarks = []
         if self.hosts:
-            named = [f"{host} ({_show_faults(faults)})" for host, faults in [*self.hosts.items()][:NAMED_HOSTS]]
+            worst_hosts = list(self.hosts.items())[:NAMED_HOSTS]
+            named = [f"{host} ({_show_faults(faults)})" for host, faults in worst_hosts]
             remarks.append(f"Hosts with most faults: {'; '.join(named)}.")
         if self.pauses:
             remarks.append(f"Not counted: {counted(self.pauses, 'pause')} after Ctrl-C.")
+
+        # Say why the times are only lower bounds.
         if "outage" in self.causes:
             remarks.append("Not measured after a time without nodes: the start of the workers, and repeated steps.")
         elif not self.is_time_complete:
             remarks.append("Not all the lost time is known: only reported steps show when workers are back at work.")
+
         if self.dropped is None:
             remarks.append("The backend no longer has the oldest entries, and nobody had added them up.")
         elif self.dropped:
@@ -153,39 +173,43 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         now: Seconds since 1970, if the job still has nodes. Without it, a job lasts until its last sign of life.
     """
     reading = add_up(entries)
-    books = reading.books
-    if not books.rounds:
+    totals = reading.totals
+    if not totals.rounds:
         return None
-    if books.was_interrupted:
-        books.outcome, books.ended, now = "", "", None
-    stopped = books.alive_at if now is None and not books.outcome else 0.0
-    sums = books.total(has_stopped=bool(stopped))
-    last_wait = books.last_wait(until=read_time(books.ended) if books.ended else now)
+
+    # Ctrl-C closes the run as failed, so that no node goes on. But for its user, the job has only stopped.
+    if totals.was_interrupted:
+        totals.outcome = totals.ended = ""
+        now = None
+
+    has_lost_all_nodes = now is None and not totals.outcome
+    stopped_at = totals.alive_at if has_lost_all_nodes else 0.0  # 0 also without a sign of life
+    sums = totals.total(has_stopped=bool(stopped_at))
+
+    last_wait = totals.last_wait(until=_end_of(totals, now))
     if last_wait:
         sums.seconds["waiting"] = round(sums.seconds.get("waiting", 0.0) + last_wait, 3)
 
-    restarts = books.rounds - 1 - sums.pauses
-    causes = {cause: _cost(sums, cause) for cause in get_args(Cause)}
-    causes["outage"] = Cost(faults=sums.gaps, restarts=sums.gaps, seconds=sums.gap_seconds or None)
-    lost = sum(cost.seconds or 0 for cost in causes.values())
+    restarts = totals.rounds - 1 - sums.pauses
+    causes = _costs_by_cause(sums)
     return Account(
-        rounds=books.rounds,
-        outcome=visible(books.outcome),
-        began=visible(books.began) or None,
-        seconds=_length(books, stopped or now, sums.pause_seconds),
-        causes={cause: cost for cause, cost in causes.items() if cost != Cost()},
-        lost_seconds=round(lost, 3) if lost or not restarts else None,
+        rounds=totals.rounds,
+        outcome=visible(totals.outcome),
+        began=visible(totals.began) or None,
+        seconds=_length(totals, stopped_at or now, sums.pause_seconds),
+        causes=causes,
+        lost_seconds=_lost_seconds(causes, restarts),
         is_time_complete=sums.measured == restarts,
         repeated_steps=sums.repeated if sums.repeats_known else None,
         are_steps_complete=sums.repeats_known == restarts,
-        hosts={visible(host): {str(cause): n for cause, n in faults.items()} for host, faults in sums.hosts.items()},
-        dropped=reading.dropped if books.first_id else None,
+        hosts=_faults_by_host(sums),
+        dropped=reading.dropped if totals.first_id else None,  # without round 1, an unknown number is missing
         repeated_seconds=sums.repeated_seconds or None,
-        stopped=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(stopped, 1e10))) if stopped else None,
-        nodes=books.nodes or None,
+        stopped=_show_time_of_day(stopped_at) if stopped_at else None,
+        nodes=totals.nodes or None,
         pauses=sums.pauses,
         last_wait=last_wait,
-        gave_up=bool(stopped) and _has_given_up(entries),
+        gave_up=bool(stopped_at) and _has_given_up(entries),
     )
 
 
@@ -194,17 +218,51 @@ def _has_given_up(entries: Sequence[bytes]) -> bool:
     return end is not None and end.outcome == GAVE_UP
 
 
-def _cost(sums: Sums, cause: Cause) -> Cost:
-    return Cost(faults=sums.faults.get(cause, 0), restarts=sums.restarts.get(cause, 0), seconds=sums.seconds.get(cause))
+def _costs_by_cause(sums: Sums) -> dict[str, Cost]:
+    """Return the cost of each cause that has occurred."""
+    costs = {}
+    for cause in get_args(Cause):
+        faults = sums.faults.get(cause, 0)
+        restarts = sums.restarts.get(cause, 0)
+        costs[cause] = Cost(faults=faults, restarts=restarts, seconds=sums.seconds.get(cause))
+    costs["outage"] = Cost(faults=sums.gaps, restarts=sums.gaps, seconds=sums.gap_seconds or None)
+    return {cause: cost for cause, cost in costs.items() if cost != Cost()}
 
 
-def _length(books: JobTotals, now: float | None, paused: float) -> float | None:
-    began, ended = read_time(books.began), read_time(books.ended) if books.ended else now
-    return None if began is None or ended is None else round(max(0.0, ended - began - paused), 3)
+def _lost_seconds(causes: Mapping[str, Cost], restarts: int) -> float | None:
+    lost = sum(cost.seconds or 0 for cost in causes.values())
+    if restarts and not lost:
+        return None  # a restart is never free, so nobody has measured it
+    return round(lost, 3)
+
+
+def _faults_by_host(sums: Sums) -> dict[str, dict[str, int]]:
+    hosts = {}
+    for host, faults in sums.hosts.items():
+        hosts[visible(host)] = {str(cause): count for cause, count in faults.items()}
+    return hosts
+
+
+def _end_of(totals: JobTotals, now: float | None) -> float | None:
+    return read_time(totals.ended) if totals.ended else now
+
+
+def _length(totals: JobTotals, now: float | None, paused: float) -> float | None:
+    began = read_time(totals.began)
+    ended = _end_of(totals, now)
+    if began is None or ended is None:
+        return None
+    return round(max(0.0, ended - began - paused), 3)  # the two times may come from different clocks
+
+
+def _show_time_of_day(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(seconds, 1e10)))
 
 
 def _show_time(seconds: float | None) -> str:
-    return "" if seconds is None or seconds < 0.05 else show_duration(seconds)
+    if seconds is None or seconds < SHORTEST_SHOWN:
+        return ""
+    return show_duration(seconds)
 
 
 def _show_faults(faults: Mapping[str, int]) -> str:

@@ -1,4 +1,8 @@
-"""What a person can ask of a running job: a restart, and that a host stays out."""
+"""What a person can ask of a running job: a restart, and that a host stays out.
+
+Both are changes of the *register*, the one value of a run that all nodes share. A *notice* is the time that workers get
+to save before a restart. A *hard* one ends on time, and a *soft* one lasts longer while they are still saving.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,8 @@ def restart(backend: CoordinationBackend, reason: str, notice: float = 0.0) -> N
     def change(register: Register) -> dict[str, Any] | None:
         if register.must_restart or register.closed:
             return None
-        return _restarting(register, read_view(backend), reason, notice) or None
+        changes = _restarting(register, read_view(backend), reason, notice)
+        return changes or None
 
     return _running_notice(rewrite(backend, change))
 
@@ -47,55 +52,68 @@ def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice
         ValueError: The list of such names is full, or a node is too old for a notice.
     """
 
-    def change(register: Register) -> dict[str, Any]:
-        view = read_view(backend)  # a spare may have become a member
+    def change(register: Register) -> dict[str, Any] | None:
+        if register.closed:
+            return None
+
+        view = read_view(backend)  # at each try, because a spare may have become a member
         others = room_to_drain(replace(register, drained=_drained_except(register, name)), view)
         if others is None:
             raise ValueError(f"Run '{run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
         changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason)}}
-        member = next((node for node in nodes_named(name, overview(view).nodes) if node.state == "running"), None)
-        if member is None:
-            return changes
-        return changes | _restarting(register, view, f"{member.host} leaves: {reason}", notice)
 
-    return _running_notice(rewrite(backend, lambda now: None if now.closed else change(now)))
+        # A spare leaves without a restart.
+        members = [node for node in nodes_named(name, overview(view).nodes) if node.state == "running"]
+        if members:
+            changes |= _restarting(register, view, f"{members[0].host} leaves: {reason}", notice)
+        return changes
+
+    return _running_notice(rewrite(backend, change))
 
 
 def undo_drain(backend: CoordinationBackend, *names: str) -> None:
     """Let these hosts or nodes join again."""
-    rewrite(backend, lambda now: {"drained": _drained_except(now, *names)})
+    rewrite(backend, lambda register: {"drained": _drained_except(register, *names)})
 
 
 def nodes_named(name: str, nodes: Iterable[NodeOverview]) -> list[NodeOverview]:
     """Return the nodes on a host, or the one with this id."""
-    return [node for node in nodes if name and name in (node.host, node.node_id)]
+    if not name:
+        return []  # it would match each node whose host or id is unknown
+    return [node for node in nodes if name in (node.host, node.node_id)]
 
 
 def _running_notice(register: Register | None) -> Notice | None:
-    return None if register is None or register.must_restart else register.notice
+    if register is None or register.must_restart:
+        return None
+    return register.notice
 
 
 def _restarting(register: Register, view: View, reason: str, seconds: float | None) -> dict[str, Any]:
     """Return the changes that begin a restart. ``seconds`` is the time of a hard notice; None asks for a soft one."""
-    if seconds == 0 or register.must_restart:
+    if seconds == 0 or register.must_restart:  # in the second case, the workers are being stopped already
         return _restarting_at_once(register, view, reason)
 
     if seconds is None:
         if register.notice is not None:
             return {}  # the workers are saving already
         notice = planned_notice(view, reason)
-        return {"notice": notice, "reason": reason} if notice else _restarting_at_once(register, view, reason)
+        if not notice:  # no worker asks for notices, so none would save
+            return _restarting_at_once(register, view, reason)
+        return {"notice": notice, "reason": reason}
 
     if not is_replaced_by_hard_notice(register.notice, seconds):
-        return {}
+        return {}  # a hard notice runs, and this one must not prolong it
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         raise ValueError("The run has nodes of an older version, which cannot pass a notice on. Omit --notice.")
     return {"notice": Notice(seconds=seconds, reason=reason), "reason": reason}
 
 
 def _restarting_at_once(register: Register, view: View, reason: str) -> dict[str, Any]:
-    all_at_work = all(node.state == "running" for node in overview(view).nodes if node.rank is not None)
-    planned = register.planned or (all_at_work and not register.must_restart)
+    # In a planned restart, the members stop together. That needs all of them at work.
+    members = [node for node in overview(view).nodes if node.rank is not None]
+    are_all_at_work = not register.must_restart and all(node.state == "running" for node in members)
+    planned = register.planned or are_all_at_work
 
     # A running notice stays in the register, because it makes the restart free. But it is no longer the cause.
     notice = replace(register.notice, admits=False) if register.notice else None

@@ -9,7 +9,7 @@ import msgspec
 
 from rdzv_core.backend import CoordinationBackend
 
-MOST = 8
+MOST_NOTES = 8
 """Only this many notes are kept, so that they do not push the events out."""
 
 
@@ -28,10 +28,12 @@ def read_namesakes(entries: Iterable[bytes]) -> list[str]:
 
 def note_namesake(backend: CoordinationBackend, run: str, keep: float) -> None:
     """Note for ``keep`` seconds that the job in ``run`` wanted the id of the backend's run."""
-    known, entry = read_namesakes(backend.history()), msgspec.json.encode(_Note(run))
+    known = read_namesakes(backend.history())
+    entry = msgspec.json.encode(_Note(run))
     if run in known:
-        backend.remember(b"", keep)
-    elif len(known) < MOST:
+        backend.remember(b"", keep)  # an empty entry only renews the history
+    elif len(known) < MOST_NOTES:
         backend.remember(entry, keep)
     else:
-        backend.replace_entry(msgspec.json.encode(_Note(known[0])), entry, keep)
+        oldest = msgspec.json.encode(_Note(known[0]))
+        backend.replace_entry(oldest, entry, keep)

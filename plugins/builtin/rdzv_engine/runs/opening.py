@@ -18,6 +18,7 @@ PATH = re.compile(r"[/~]|\.\.?(/|$)")
 FILE = "file"
 """The backend that declares this scheme also gets the endpoints that are paths."""
 EXTRA_FOR_PATHS = "folder"
+"""What we advise to install if no backend does."""
 
 
 @contextmanager
@@ -33,12 +34,15 @@ def open_run(
     """
     endpoint = clean(endpoint or "")
     backend = name_in_registry(clean(backend or "") or _backend_of(endpoint))
+
     config: dict[str, Any] = {} if hosts else {"is_host": False}  # torch's option, which every backend accepts
     params = RendezvousParameters(backend, endpoint, run, 1, nodes, **config)
     params.joins = False
+
     handler = registry.create_handler(params)
-    if not isinstance(handler, DynamicRendezvousHandler):
+    if not isinstance(handler, DynamicRendezvousHandler):  # a plugin may have a protocol of its own
         raise PluginError(f"The backend '{backend}' does not show its runs.")
+
     try:
         yield handler
     finally:
@@ -56,23 +60,33 @@ def find_backend(endpoint: str) -> str:
     Raises:
         ValueError: Several backends declare its scheme, or the plugin for paths is missing.
     """
-    scheme, is_url, _ = endpoint.partition("://")
-    if is_url and scheme.lower() != FILE:
+    scheme, separator, _ = endpoint.partition("://")
+    if not separator:
+        return _backend_for_paths() if PATH.match(endpoint) else ""
+
+    if scheme.lower() != FILE:
         return name_in_registry(registry.backend_of(scheme.lower()))
-    if is_url and FILE in registry.names():  # a backend of that name keeps its URLs
-        return FILE
-    if not is_url and not PATH.match(endpoint):
-        return ""
-    if (backend := registry.backend_of(FILE)) in registry.names():
+    if FILE in registry.names():
+        return FILE  # a backend of that name keeps its URLs
+
+    # If there is none, the name gets the registry's usual error for an unknown backend.
+    return _backend_for_paths() or registry.backend_of(FILE)
+
+
+def _backend_for_paths() -> str:
+    """Return the installed backend that takes paths; empty if there is none, and we know of none to install."""
+    backend = registry.backend_of(FILE)
+    if backend in registry.names():
         return backend
     if hint := Installation.read().hint(EXTRA_FOR_PATHS):
         raise PluginError(f"The endpoint is a path, and the plugin for folders is not installed. {hint}")
-    return backend if is_url else ""
+    return ""
 
 
 def _backend_of(endpoint: str) -> str:
     if backend := find_backend(endpoint):
         return backend
+
     installed = f"Installed backends: {', '.join(registry.names()) or 'none'}."
     if not endpoint:
         raise ValueError(f"No endpoint is set. Use --endpoint BACKEND://HOST:PORT, or RDZV_ENDPOINT. {installed}")
