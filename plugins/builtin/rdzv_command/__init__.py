@@ -6,6 +6,7 @@ import io
 import logging
 import os
 import sys
+from argparse import Namespace
 from collections.abc import Sequence
 
 from rdzv_command.parser import Action, add_store_arguments, command_first, make_parser
@@ -22,25 +23,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     words = command_first(sys.argv[1:] if arguments is None else arguments)
     _mend_streams()
+
     log = logging.getLogger("rdzv_core")
     level = log.level
     try:
         if "_ARGCOMPLETE" in os.environ:  # the shell asks how the line may go on
-            import argcomplete
+            _complete_for_shell()
+        args = _parse(words)
 
-            argcomplete.autocomplete(make_parser("".join(os.environ.get("COMP_LINE", "").split()[1:2])))
-        parser = make_parser(words[0] if words else "")
-        if not words:
-            parser.print_help()
-            parser.exit(2)
-        given = parser.parse_args(words)
-        log.setLevel(logging.CRITICAL)  # what is wrong is in the error
-        return int(given.do(given) or 0)
+        log.setLevel(logging.CRITICAL)  # the error that we print has what the engine would log
+        status = args.do(args)
+        return int(status or 0)
     except KeyboardInterrupt:
         if sys.stdout.isatty():
             sys.stdout.write("\n")  # after the ^C of the terminal
-        return 130
+        return 130  # as shells report SIGINT
     except BrokenPipeError:  # the reader of our output, such as `head`, has seen enough
+        # Python flushes stdout again at its exit, which must not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except (RendezvousError, ValueError, OSError) as error:
@@ -48,6 +47,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     finally:
         log.setLevel(level)
+
+
+def _complete_for_shell() -> None:
+    import argcomplete
+
+    typed_words = os.environ.get("COMP_LINE", "").split()
+    command = typed_words[1] if len(typed_words) > 1 else ""
+    argcomplete.autocomplete(make_parser(command))
+
+
+def _parse(words: list[str]) -> Namespace:
+    """Parse the command line. An empty one prints the help, and is a usage error."""
+    parser = make_parser(words[0] if words else "")
+    if not words:
+        parser.print_help()
+        parser.exit(2)
+    return parser.parse_args(words)
 
 
 def _mend_streams() -> None:

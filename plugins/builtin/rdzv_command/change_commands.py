@@ -1,4 +1,8 @@
-"""The commands that change a run. Each asks first."""
+"""The commands that change a run. Each asks first.
+
+A *notice* is the warning that workers get before a restart, so that they can save. A *soft* one lasts longer while
+they are still saving. To *drain* a host is to take it out of the run, and to keep it from joining again.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,9 @@ NOTICE = Option(
     sentence="the time for all workers to save first, such as 60s; 0 for none",
 )
 
+LONGEST_REASON = 200
+"""Characters of ``--reason`` that are stored. All nodes read them with each decision of the leader."""
+
 
 def restart_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv restart``."""
@@ -32,15 +39,19 @@ def restart_command(parser: ArgumentParser) -> Action:
     return _restart
 
 
-def _restart(given: Namespace) -> None:
-    with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = _look_before_change(given, handler.backend)
-        if seen.state != "running":
-            raise ValueError(f"Nothing was restarted, because no round is running. {seen.sentence}")
-        _confirm(given, f"Restart the workers of run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
-        notice = restart(handler.backend, f"{_who()} ran `rdzv restart`", given.notice)
-    first = f"get up to {show_duration(notice.seconds)} to save, and then " if notice else ""
-    _say(f"The workers of run '{given.run}' {first}restart in a new round.")
+def _restart(args: Namespace) -> None:
+    with open_run(args.endpoint, args.run, args.backend) as handler:
+        overview = _look_before_change(args, handler.backend)
+        if overview.state != "running":
+            raise ValueError(f"Nothing was restarted, because no round is running. {overview.sentence}")
+
+        _confirm(
+            args, f"Restart the workers of run '{args.run}' on {count_nodes(len(overview.nodes))}? {overview.sentence}"
+        )
+        notice = restart(handler.backend, f"{_who()} ran `rdzv restart`", args.notice)
+
+    save_first = f"get up to {show_duration(notice.seconds)} to save, and then " if notice else ""
+    _say(f"The workers of run '{args.run}' {save_first}restart in a new round.")
 
 
 def drain_command(parser: ArgumentParser) -> Action:
@@ -48,6 +59,7 @@ def drain_command(parser: ArgumentParser) -> Action:
     _add_arguments(parser)
     parser.add_argument("node", metavar="NODE", type=clean, help="a host or a node id, as in `rdzv show`; or a pod")
     parser.add_argument("--reason", type=visible, help="the reason, shown in the logs of all nodes")
+
     either = parser.add_mutually_exclusive_group()
     default = "the job's leave_notice, and up to 5 minutes for workers that are still saving"
     either.add_argument("--notice", metavar="TIME", type=_notice, help=f"{NOTICE.sentence} (default: {default})")
@@ -62,30 +74,55 @@ def _notice(text: str) -> float:
         raise ArgumentTypeError(error) from None
 
 
-def _drain(given: Namespace) -> None:
-    with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = _look_before_change(given, handler.backend)
-        if seen.state not in ("running", "restarting", "lost") and not (seen.state == "stopped" and seen.nodes):
-            raise ValueError(f"Nothing was changed, because the run has no round. {seen.sentence}")
-        given.node = _completed(given.node, seen.kept_out if given.undo else seen.nodes)
-        if given.undo:
-            drained = [
-                node.node_id or node.host for node in nodes_named(given.node, seen.kept_out) if node.state == "drained"
-            ]
-            if not drained:
-                raise ValueError(f"Run '{given.run}' has not drained '{given.node}'.")
-            undo_drain(handler.backend, *drained)
-            _say(f"'{given.node}' may join run '{given.run}' again. Start its launcher if it has exited.")
+def _drain(args: Namespace) -> None:
+    with open_run(args.endpoint, args.run, args.backend) as handler:
+        overview = _look_before_change(args, handler.backend)
+        if not _has_round(overview):
+            raise ValueError(f"Nothing was changed, because the run has no round. {overview.sentence}")
+
+        if args.undo:
+            _let_back_in(args, handler.backend, overview)
             return
-        theirs = nodes_named(given.node, seen.nodes)
-        if not theirs:
-            hosts = ", ".join(sorted({node.host for node in seen.nodes if node.host})) or "none"
-            raise ValueError(f"Run '{given.run}' has no node '{given.node}'. Its hosts are: {hosts}.")
-        what = f"Take '{given.node}' out of run '{given.run}', with {len(theirs)} of its {len(seen.nodes)} nodes?"
-        _confirm(given, f"{what} {seen.sentence}")
-        reason = f"{_who()} ran `rdzv drain`" + (f" ({given.reason[:200]})" if given.reason else "")
-        notice = drain(handler.backend, given.run, given.node, reason, given.notice)
-    if all(node.state != "running" for node in theirs):
+        message = _take_out(args, handler.backend, overview)
+    _say(message)
+
+
+def _has_round(overview: Overview) -> bool:
+    """The list of drained hosts is stored with a round, so a run without one cannot have it."""
+    if overview.state == "stopped":
+        return bool(overview.nodes)
+    return overview.state in ("running", "restarting", "lost")
+
+
+def _let_back_in(args: Namespace, backend: CoordinationBackend, overview: Overview) -> None:
+    name = _complete_pod_name(args.node, overview.kept_out)
+
+    # A node that has failed its health checks is kept out too, but not by a drain.
+    drained = [node for node in nodes_named(name, overview.kept_out) if node.state == "drained"]
+    if not drained:
+        raise ValueError(f"Run '{args.run}' has not drained '{name}'.")
+
+    undo_drain(backend, *(node.node_id or node.host for node in drained))
+    _say(f"'{name}' may join run '{args.run}' again. Start its launcher if it has exited.")
+
+
+def _take_out(args: Namespace, backend: CoordinationBackend, overview: Overview) -> str:
+    """Drain the host or node that the user has named. Return the message that says what happens now."""
+    name = _complete_pod_name(args.node, overview.nodes)
+    nodes = nodes_named(name, overview.nodes)
+    if not nodes:
+        hosts = sorted({node.host for node in overview.nodes if node.host})
+        raise ValueError(f"Run '{args.run}' has no node '{name}'. Its hosts are: {', '.join(hosts) or 'none'}.")
+
+    question = f"Take '{name}' out of run '{args.run}', with {len(nodes)} of its {len(overview.nodes)} nodes?"
+    _confirm(args, f"{question} {overview.sentence}")
+
+    reason = f"{_who()} ran `rdzv drain`"
+    if args.reason:
+        reason += f" ({args.reason[:LONGEST_REASON]})"
+    notice = drain(backend, args.run, name, reason, args.notice)
+
+    if all(node.state != "running" for node in nodes):
         effect = "It runs no workers, so none restart."
     elif notice is None:
         effect = "The workers restart without it."
@@ -93,13 +130,18 @@ def _drain(given: Namespace) -> None:
         effect = f"All workers get {show_duration(notice.seconds)} to save, or up to 5 min while they write or pause."
     else:
         effect = f"All workers get up to {show_duration(notice.seconds)} to save, and then restart without it."
-    _say(f"'{given.node}' leaves run '{given.run}', and is kept out until `rdzv drain --undo`. {effect}")
+    return f"'{name}' leaves run '{args.run}', and is kept out until `rdzv drain --undo`. {effect}"
 
 
-def _completed(name: str, nodes: tuple[NodeOverview, ...]) -> str:
+def _complete_pod_name(name: str, nodes: tuple[NodeOverview, ...]) -> str:
     """Turn the name of a pod into the id of its one node, ``NAME-SUFFIX``. Other names stay as they are."""
-    ids = [node.node_id for node in nodes if node.state != "lost" and node.node_id.rpartition("-")[0] == name]
-    return ids[0] if name and len(ids) == 1 and not nodes_named(name, nodes) else name
+    if not name or nodes_named(name, nodes):
+        return name
+
+    # A pod whose container has restarted also has a lost node, which the user does not mean.
+    live_ids = [node.node_id for node in nodes if node.state != "lost"]
+    ids_of_pod = [node_id for node_id in live_ids if node_id.rpartition("-")[0] == name]
+    return ids_of_pod[0] if len(ids_of_pod) == 1 else name
 
 
 def close_command(parser: ArgumentParser) -> Action:
@@ -108,21 +150,27 @@ def close_command(parser: ArgumentParser) -> Action:
     return _close
 
 
-def _close(given: Namespace) -> None:
-    with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen = _look_before_change(given, handler.backend)
-        if seen.state in ("unknown", "ended", "unfit") or (
-            seen.state == "closed" and all(n.state != "waiting" for n in seen.nodes)
-        ):
-            raise ValueError(seen.sentence)
-        _confirm(given, f"End run '{given.run}' on {count_nodes(len(seen.nodes))}? {seen.sentence}")
+def _close(args: Namespace) -> None:
+    with open_run(args.endpoint, args.run, args.backend) as handler:
+        overview = _look_before_change(args, handler.backend)
+        if not _can_be_closed(overview):
+            raise ValueError(overview.sentence)
+
+        _confirm(args, f"End run '{args.run}' on {count_nodes(len(overview.nodes))}? {overview.sentence}")
         handler.set_closed(f"closed by {_who()} with `rdzv close`")
         handler.leave("`rdzv close` has finished")
-    if seen.alive:
+
+    if overview.alive:
         effect = "Its workers get exit_timeout (20 s by default) to end by themselves, and are then stopped."
     else:
-        effect = f"It had no live node. {seen.sentence}"
-    _say(f"Run '{given.run}' is closed. {effect}")
+        effect = f"It had no live node. {overview.sentence}"
+    _say(f"Run '{args.run}' is closed. {effect}")
+
+
+def _can_be_closed(overview: Overview) -> bool:
+    if overview.state == "closed":
+        return any(node.state == "waiting" for node in overview.nodes)  # these belong to the next job with this id
+    return overview.state not in ("unknown", "ended", "unfit")
 
 
 def free_command(parser: ArgumentParser) -> Action:
@@ -131,27 +179,27 @@ def free_command(parser: ArgumentParser) -> Action:
     return _free
 
 
-def _free(given: Namespace) -> None:
-    with open_run(given.endpoint, given.run, given.backend) as handler:
-        seen, _ = look_with_namesakes(handler.backend)
-        _confirm(given, f"Delete the stored data of run '{given.run}'? {seen.sentence}")
+def _free(args: Namespace) -> None:
+    with open_run(args.endpoint, args.run, args.backend) as handler:
+        overview, _ = look_with_namesakes(handler.backend)
+        _confirm(args, f"Delete the stored data of run '{args.run}'? {overview.sentence}")
         handler.backend.forget()
-    _say(f"Run '{given.run}' and its history are deleted.")
+    _say(f"Run '{args.run}' and its history are deleted.")
 
 
-def _look_before_change(given: Namespace, backend: CoordinationBackend) -> Overview:
+def _look_before_change(args: Namespace, backend: CoordinationBackend) -> Overview:
     """Look at the run, and refuse a lost one whose id a live job has asked for.
 
     The user may mean that job. But it may be a stranger's, beside a suspended one, so the command must not act on it.
     """
-    seen, namesakes = look_with_namesakes(backend)
-    if successors := find_successors(given, seen, namesakes):
+    overview, namesakes = look_with_namesakes(backend)
+    if successors := find_successors(args, overview, namesakes):
         names = " and ".join(f"'{visible(run)}'" for run in successors)
         raise ValueError(
-            f"Nothing was changed: run '{given.run}' is lost, but a job with this id runs as {names}. "
+            f"Nothing was changed: run '{args.run}' is lost, but a job with this id runs as {names}. "
             "To change that job, give its full id."
         )
-    return seen
+    return overview
 
 
 def _say(text: str) -> None:
@@ -171,12 +219,13 @@ def _who() -> str:
     return f"{user}@{socket.gethostname()}"
 
 
-def _confirm(given: Namespace, question: str) -> None:
+def _confirm(args: Namespace, question: str) -> None:
     """Ask the user, and end the command unless the answer is yes."""
-    if given.yes:
+    if args.yes:
         return
     if not sys.stdin.isatty():
         raise ValueError("This command needs confirmation, but there is no terminal: add --yes.")
+
     try:
         agreed = input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
     except EOFError:  # Ctrl-D

@@ -1,4 +1,8 @@
-"""With ``RDZV_OVERRIDE``, a job whose id is taken runs as ``ID@...``. A user who types ``ID`` may mean that job."""
+"""With ``RDZV_OVERRIDE``, a job whose id is taken runs as ``ID@...``. A user who types ``ID`` may mean that job.
+
+Such a run is a *namesake* of the run ``ID``, and notes itself in that run's history. A run is *lost* if all its nodes
+have gone silent.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,11 @@ from rdzv_core.runs import Overview, look, open_run, read_namesakes
 def look_with_namesakes(backend: CoordinationBackend) -> tuple[Overview, list[str]]:
     """Look at a run, and also return the ids of its namesakes. Its sentence names them."""
     history = cache(backend.history)
-    seen = look(backend, history=history)
+    overview = look(backend, history=history)
     namesakes = read_namesakes(if_readable(history))
     if namesakes:
-        seen = replace(seen, sentence=f"{seen.sentence} {name_namesakes(namesakes)}")
-    return seen, namesakes
+        overview = replace(overview, sentence=f"{overview.sentence} {name_namesakes(namesakes)}")
+    return overview, namesakes
 
 
 def name_namesakes(namesakes: Iterable[str]) -> str:
@@ -28,16 +32,17 @@ def name_namesakes(namesakes: Iterable[str]) -> str:
     return f"Other jobs with this id are these runs: {visible(', '.join(sorted(namesakes)))}."
 
 
-def find_successors(given: Namespace, seen: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
+def find_successors(args: Namespace, overview: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
     """If the run is lost, return its namesakes that have live nodes, by their full id.
 
     A killed job looks suspended, so it keeps its id. Its next submission then becomes such a namesake.
     """
-    if seen.state != "lost":
+    if overview.state != "lost":
         return {}
+
     successors = {}
     for run in namesakes:
-        with open_run(given.endpoint, run, given.backend) as handler:
+        with open_run(args.endpoint, run, args.backend) as handler:
             namesake = look(handler.backend)
         if namesake.alive:
             successors[run] = namesake

@@ -33,23 +33,34 @@ OWN = {
 }
 """The core's commands, each with the module that has its function ``NAME_command``, and its help."""
 
+# These options may also stand before the command.
+_FLAGS = ("--json", "--yes")
+_OPTIONS_WITH_VALUE = ("--endpoint", "--backend")
+
 
 class _Parser(ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        if found := re.search(r"invalid choice: '(.*)' \(choose from (.*)\)", message):
-            choices = re.findall(r"[\w-]+", found[2])
-            message += "".join(f". Did you mean '{near}'?" for near in get_close_matches(found[1], choices, n=1))
-        elif found := re.search(r"unrecognized arguments:.* --rdzv[-_](endpoint|backend)", message):
-            message += f". Did you mean --{found[1]}?"
-        super().error(mask_secrets(message))
+        super().error(mask_secrets(message + _suggest(message)))
+
+
+def _suggest(message: str) -> str:
+    """Return what the user may have meant, to follow an error message of argparse. Empty if we have no idea."""
+    if found := re.search(r"invalid choice: '(.*)' \(choose from (.*)\)", message):
+        choices = re.findall(r"[\w-]+", found[2])
+        closest = get_close_matches(found[1], choices, n=1)
+        return f". Did you mean '{closest[0]}'?" if closest else ""
+
+    # People copy these two options from their torchrun command.
+    if found := re.search(r"unrecognized arguments:.* --rdzv[-_](endpoint|backend)", message):
+        return f". Did you mean --{found[1]}?"
+    return ""
 
 
 def add_store_arguments(parser: ArgumentParser, *, run: bool = False, json: bool = False) -> None:
     """Declare ``--endpoint`` and ``--backend``, for :func:`rdzv_core.runs.open_run`; and ``RUN`` and ``--json``."""
-    override = os.environ.get("RDZV_OVERRIDE", "")  # it may also be the name of a backend
     parser.add_argument(
         "--endpoint",
-        default=os.environ.get("RDZV_ENDPOINT") or (override if "/" in override else None),
+        default=_default_endpoint(),
         help="the rendezvous endpoint: BACKEND://HOST:PORT (default: $RDZV_ENDPOINT, or $RDZV_OVERRIDE)",
     )
     parser.add_argument("--backend", help="the name of the backend, if the endpoint has no scheme")
@@ -59,12 +70,28 @@ def add_store_arguments(parser: ArgumentParser, *, run: bool = False, json: bool
         parser.add_argument("run", metavar="RUN", type=clean, help="the run id")
 
 
+def _default_endpoint() -> str | None:
+    if endpoint := os.environ.get("RDZV_ENDPOINT"):
+        return endpoint
+
+    # A URL and a folder have a slash. The variable may also be only the name of a backend.
+    override = os.environ.get("RDZV_OVERRIDE", "")
+    return override if "/" in override else None
+
+
 def command_first(words: Sequence[str]) -> list[str]:
     """Move the name of the command before its options: ``--json list`` becomes ``list --json``."""
-    place = 0
-    while place < len(words) and words[place].partition("=")[0] in ("--json", "--yes", "--endpoint", "--backend"):
-        place += 2 if words[place] in ("--endpoint", "--backend") else 1
-    return [*words[place : place + 1], *words[:place], *words[place + 1 :]]
+    index = 0
+    while index < len(words):
+        word = words[index]
+        name = word.partition("=")[0]
+        if word in _OPTIONS_WITH_VALUE:
+            index += 2  # the next word is its value
+        elif name in _OPTIONS_WITH_VALUE or name in _FLAGS:
+            index += 1
+        else:
+            return [word, *words[:index], *words[index + 1 :]]
+    return list(words)
 
 
 def make_parser(chosen: str) -> ArgumentParser:
@@ -78,20 +105,25 @@ def make_parser(chosen: str) -> ArgumentParser:
         description="Inspect and manage runs, check a backend, or start a development server.",
         epilog="Exit status: 0 on success, 1 on failure, 2 for a usage error.",
     )
-    if chosen not in OWN:
+    if chosen not in OWN:  # reading the version takes time, which the core's commands need not spend
         parser.add_argument("--version", action="version", version=f"rdzv {Installation.read().version}")
+
+    # All commands are listed for the help. Only the chosen one declares its arguments, which may import much.
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
-    for name, (module, help) in OWN.items():
-        added = commands.add_parser(name, help=help, description=f"{help}.")
+    for name, (module_name, summary) in OWN.items():
+        subparser = commands.add_parser(name, help=summary, description=f"{summary}.")
         if name == chosen:
-            added.set_defaults(do=getattr(import_module(f"{__package__}.{module}"), f"{name}_command")(added))
+            module = import_module(f"{__package__}.{module_name}")
+            declare_own = getattr(module, f"{name}_command")
+            subparser.set_defaults(do=declare_own(subparser))
+
     for name, declare in _plugins(chosen).items():
-        about = (declare.__doc__ or "").strip()
-        added = commands.add_parser(
-            name, help=about.partition("\n")[0].rstrip(".").replace("%", "%%"), description=about
-        )
+        description = (declare.__doc__ or "").strip()
+        summary = description.partition("\n")[0].rstrip(".")
+        escaped_summary = summary.replace("%", "%%")  # argparse formats a help with %
+        subparser = commands.add_parser(name, help=escaped_summary, description=description)
         if name == chosen:
-            added.set_defaults(do=declare(added))
+            subparser.set_defaults(do=declare(subparser))
     return parser
 
 
@@ -99,10 +131,13 @@ def _plugins(chosen: str) -> dict[str, Callable[[ArgumentParser], Action]]:
     """The commands of plugins that the parser needs: the chosen one, or all for the help."""
     if chosen in OWN:
         return {}
+
     discovery = Discovery()
     names = [name for name in discovery.names(COMMANDS) if name not in OWN]
     if chosen in names:
         return {chosen: discovery.load(COMMANDS, chosen)}
+
+    # The user may mean the command of one of our plugins that is missing.
     if hint := Installation.read().hint(chosen):
         raise PluginError(f"The command '{chosen}' is not installed. {hint}")
     return earlier_commands(add_store_arguments) | discovery.load_all(COMMANDS, names)

@@ -1,4 +1,8 @@
-"""The commands that read runs."""
+"""The commands that read runs.
+
+An ``Overview`` is the present state of a run. An ``Account`` is the summary of its last job, from its history.
+A *namesake* is another job that wanted the same id, and runs as ``ID@...``.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,22 @@ from rdzv_command.parser import Action, add_store_arguments
 from rdzv_command.screen import account_lines, print_json, print_lines, run_table, screen
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
+from rdzv_core.events import Event
 from rdzv_core.kit.dialling import in_thread
 from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, read_namesakes, sentences
 
-SECONDS = 1.0
-"""Between two looks of ``rdzv watch``."""
+WATCH_INTERVAL = 1.0
+"""Seconds between two reads of ``rdzv watch``."""
 
-DOUBT_SECONDS = 1.0
-"""How long ``rdzv show`` tries to list a store that lacks the run. A wrong endpoint fails at once."""
+LISTING_TIMEOUT = 1.0
+"""Seconds for which ``rdzv show`` tries to list a store that lacks the run. A wrong endpoint fails at once."""
+
+# Control sequences of a terminal.
+_CURSOR_TO_TOP = "\x1b[H"
+_CLEAR_REST_OF_LINE = "\x1b[K"
+_CLEAR_REST_OF_SCREEN = "\x1b[J"
+
+_ListedRun = tuple[Overview, Account | None]
 
 
 def list_command(parser: ArgumentParser) -> Action:
@@ -33,34 +45,54 @@ def list_command(parser: ArgumentParser) -> Action:
     return _list
 
 
-def _list(given: Namespace) -> None:
-    with open_run(given.endpoint, "rdzv", given.backend) as handler:
-        runs = handler.backend.runs()
-        if runs is None:
-            raise ValueError(f"The backend '{handler.get_backend()}' cannot list its runs. `rdzv show RUN` shows one.")
-        ended = handler.backend.remembered_runs() if given.all else ()
-        if ended is None:
-            sys.stderr.write(f"rdzv: the backend '{handler.get_backend()}' cannot list the runs that have ended\n")
-        found = {run: _look_at_listed(given, run, handler.backend) for run in sorted({*runs, *(ended or ())})}
-    # The history of an unknown run holds only the notes of its namesakes.
-    found = {run: (seen, account) for run, (seen, account) in found.items() if run in runs or seen.state != "unknown"}
-    if given.json:
-        print_json([{"run": run, **asdict(seen), "nodes": len(seen.nodes)} for run, (seen, _) in found.items()])
-    elif found:
-        print_lines(run_table(found))
+def _list(args: Namespace) -> None:
+    runs = _read_runs(args)
+
+    if args.json:
+        print_json(
+            [{"run": run, **asdict(overview), "nodes": len(overview.nodes)} for run, (overview, _) in runs.items()]
+        )
+    elif runs:
+        print_lines(run_table(runs))
     else:
-        sys.stderr.write(f"rdzv: there are no runs{'' if given.all else '; --all lists those that have ended'}\n")
+        hint = "" if args.all else "; --all lists those that have ended"
+        sys.stderr.write(f"rdzv: there are no runs{hint}\n")
 
 
-def _look_at_listed(given: Namespace, run: str, store: CoordinationBackend) -> tuple[Overview, Account | None]:
+def _read_runs(args: Namespace) -> dict[str, _ListedRun]:
+    """Read each run that is to be listed, in the order of their ids."""
+    with open_run(args.endpoint, "rdzv", args.backend) as handler:  # any run id serves to list all runs
+        current_ids = handler.backend.runs()
+        if current_ids is None:
+            raise ValueError(f"The backend '{handler.get_backend()}' cannot list its runs. `rdzv show RUN` shows one.")
+
+        ended_ids = handler.backend.remembered_runs() if args.all else ()
+        if ended_ids is None:
+            sys.stderr.write(f"rdzv: the backend '{handler.get_backend()}' cannot list the runs that have ended\n")
+            ended_ids = ()
+
+        runs = {}
+        for run in sorted({*current_ids, *ended_ids}):
+            overview, account = _read_listed_run(args, run, handler.backend)
+
+            # The history of an unknown run holds only the notes of its namesakes.
+            if run in current_ids or overview.state != "unknown":
+                runs[run] = overview, account
+    return runs
+
+
+def _read_listed_run(args: Namespace, run: str, store: CoordinationBackend) -> _ListedRun:
     """One run that cannot be read does not end the list. A store that no longer answers does."""
     try:
-        with open_run(given.endpoint, run, given.backend) as handler:
+        with open_run(args.endpoint, run, args.backend) as handler:
             history = cache(handler.backend.history)
-            seen, entries = look(handler.backend, history=history), () if given.json else if_readable(history)
-            return seen, read_account(entries, time.time() if seen.alive else None)
+            overview = look(handler.backend, history=history)
+
+            entries = () if args.json else if_readable(history)  # the JSON has no summary
+            now = time.time() if overview.alive else None  # the summary of a live job counts until now
+            return overview, read_account(entries, now)
     except (RendezvousError, ValueError) as error:
-        store.runs()
+        store.runs()  # raises if the store is the cause
         return Overview(state="unreadable", sentence=visible(str(error)), nodes=()), None
 
 
@@ -70,32 +102,35 @@ def show_command(parser: ArgumentParser) -> Action:
     return _show
 
 
-def _show(given: Namespace) -> int:
-    with open_run(given.endpoint, given.run, given.backend) as handler:
-        run, seen = _look_at_meant_run(given, handler.backend)
-        if seen.state == "unknown":
-            seen = replace(seen, sentence=seen.sentence + _doubt_on_store(handler.backend))
-    if given.json:
-        print_json({"run": run, **asdict(seen)})
+def _show(args: Namespace) -> int:
+    with open_run(args.endpoint, args.run, args.backend) as handler:
+        run, overview = _look_at_meant_run(args, handler.backend)
+        if overview.state == "unknown":
+            overview = replace(overview, sentence=overview.sentence + _describe_listing_error(handler.backend))
+
+    if args.json:
+        print_json({"run": run, **asdict(overview)})
     else:
-        sys.stdout.write("\n".join(screen(run, seen)) + "\n")
-    return int(seen.state in ("unknown", "unreadable"))
+        sys.stdout.write("\n".join(screen(run, overview)) + "\n")
+    return 1 if overview.state in ("unknown", "unreadable") else 0
 
 
-def _look_at_meant_run(given: Namespace, backend: CoordinationBackend) -> tuple[str, Overview]:
+def _look_at_meant_run(args: Namespace, backend: CoordinationBackend) -> tuple[str, Overview]:
     """Return id and state of the given run. If that is lost and has one successor, return those of the successor."""
-    seen, namesakes = look_with_namesakes(backend)
-    successors = find_successors(given, seen, namesakes)
+    overview, namesakes = look_with_namesakes(backend)
+    successors = find_successors(args, overview, namesakes)
     if len(successors) != 1:
-        return given.run, seen
+        return args.run, overview
+
     run, successor = successors.popitem()
-    return run, replace(successor, sentence=f"{successor.sentence} It is shown because run '{given.run}' is lost.")
+    return run, replace(successor, sentence=f"{successor.sentence} It is shown because run '{args.run}' is lost.")
 
 
-def _doubt_on_store(store: CoordinationBackend) -> str:
-    """A mistyped endpoint may look like an empty store until its runs are listed."""
+def _describe_listing_error(store: CoordinationBackend) -> str:
+    """A mistyped endpoint may look like an empty store until its runs are listed. Empty if that shows no error."""
     listing = in_thread(store.runs)
-    if wait([listing], DOUBT_SECONDS).done and (error := listing.exception()):
+    is_done = wait([listing], LISTING_TIMEOUT).done
+    if is_done and (error := listing.exception()):
         return f" The backend's runs cannot be listed either: {visible(str(error))}"
     return ""
 
@@ -106,26 +141,39 @@ def watch_command(parser: ArgumentParser) -> Action:
     return _watch
 
 
-def _watch(given: Namespace) -> None:
-    in_place, last = sys.stdout.isatty(), None
-    reader = select.poll()
-    reader.register(sys.stdout.fileno(), 0)  # tells when nobody reads any more, as after `| head`
-    with open_run(given.endpoint, given.run, given.backend) as handler:
+def _watch(args: Namespace) -> None:
+    is_terminal = sys.stdout.isatty()
+    last_lines = None
+
+    # Without any event to wait for, poll() still tells when nobody reads any more, as after `| head`.
+    broken_pipe = select.poll()
+    broken_pipe.register(sys.stdout.fileno(), 0)
+
+    with open_run(args.endpoint, args.run, args.backend) as handler:
         while True:
             try:
-                lines = screen(*_look_at_meant_run(given, handler.backend))
+                lines = screen(*_look_at_meant_run(args, handler.backend))
             except RendezvousConnectionError as error:
-                if error.permanent and last is None:
+                # A wrong password ends the command at its start. Later, any error may pass, so it is only shown.
+                if error.permanent and last_lines is None:
                     raise
                 lines = [str(error)]
-            if in_place:
-                sys.stdout.write("\x1b[H" + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J")
-            elif lines != last:
+
+            if is_terminal:
+                _redraw(lines)
+            elif lines != last_lines:  # a file or a pipe gets only the changes
                 sys.stdout.write("\n".join(lines) + "\n\n")
             sys.stdout.flush()
-            last = lines
-            if reader.poll(1000 * SECONDS):
+            last_lines = lines
+
+            if broken_pipe.poll(1000 * WATCH_INTERVAL):
                 raise BrokenPipeError
+
+
+def _redraw(lines: list[str]) -> None:
+    """Overwrite the screen. Clearing it first would flicker."""
+    text = "".join(f"{line}{_CLEAR_REST_OF_LINE}\n" for line in lines)
+    sys.stdout.write(_CURSOR_TO_TOP + text + _CLEAR_REST_OF_SCREEN)
 
 
 def history_command(parser: ArgumentParser) -> Action:
@@ -134,28 +182,44 @@ def history_command(parser: ArgumentParser) -> Action:
     return _history
 
 
-def _history(given: Namespace) -> int:
-    with open_run(given.endpoint, given.run, given.backend) as handler:
+def _history(args: Namespace) -> int:
+    with open_run(args.endpoint, args.run, args.backend) as handler:
         entries = handler.backend.history()
-        seen = look(handler.backend, history=lambda: entries)
-    has_nodes = seen.alive > 0 or seen.state == "unreadable"
-    events = list(read_events(entries, has_nodes=has_nodes))
-    account = read_account(entries, time.time() if has_nodes else None)
-    told = zip(events, sentences(events), strict=True)
-    if given.json:
-        listed = [{**event.to_dict(), "sentence": sentence} for event, sentence in told]
-        print_json([*listed, _as_entry(account, listed[-1])] if account and listed else listed)
+        overview = look(handler.backend, history=lambda: entries)
+
+    # A run that cannot be read may be healthy, so its job does not count as ended.
+    may_be_live = overview.alive > 0 or overview.state == "unreadable"
+    events = list(read_events(entries, has_nodes=may_be_live))
+    account = read_account(entries, time.time() if may_be_live else None)
+
+    if args.json:
+        _print_history_as_json(events, account)
     elif events:
-        print_lines(f"{visible(event.at)}  {sentence}" for event, sentence in told)
-        print_lines(account_lines(account) if account else ())
-    elif seen.state == "unreadable":
-        sys.stderr.write(f"rdzv: {seen.sentence}\n")
+        _print_history(events, account)
+    elif overview.state == "unreadable":
+        sys.stderr.write(f"rdzv: {overview.sentence}\n")
     else:
-        sys.stderr.write(f"rdzv: there is no history of run '{given.run}', or the backend keeps none\n")
+        sys.stderr.write(f"rdzv: there is no history of run '{args.run}', or the backend keeps none\n")
+
     if namesakes := read_namesakes(entries):
-        sys.stdout.flush()
+        sys.stdout.flush()  # or this line would come first if both streams go to one file
         sys.stderr.write(f"rdzv: {name_namesakes(namesakes)}\n")
-    return int(not events)
+    return 0 if events else 1
+
+
+def _print_history(events: list[Event], account: Account | None) -> None:
+    with_sentences = zip(events, sentences(events), strict=True)
+    print_lines(f"{visible(event.at)}  {sentence}" for event, sentence in with_sentences)
+    if account:
+        print_lines(account_lines(account))
+
+
+def _print_history_as_json(events: list[Event], account: Account | None) -> None:
+    with_sentences = zip(events, sentences(events), strict=True)
+    elements = [{**event.to_dict(), "sentence": sentence} for event, sentence in with_sentences]
+    if account and elements:
+        elements.append(_as_entry(account, elements[-1]))
+    print_json(elements)
 
 
 def _as_entry(account: Account, last: dict[str, Any]) -> dict[str, Any]:

@@ -20,8 +20,8 @@ def serve_command(parser: ArgumentParser) -> Action:
             raise ArgumentTypeError(f"'{name}' is not installed. {hint}")
         return name
 
-    def start(given: Namespace) -> int:
-        return serve(discovery.load(SERVERS, given.server), given.options, program=f"rdzv serve {given.server}")
+    def start(args: Namespace) -> int:
+        return serve(discovery.load(SERVERS, args.server), args.options, program=f"rdzv serve {args.server}")
 
     parser.add_argument("server", metavar="SERVER", type=installed, choices=names, help="one of: %(choices)s")
     parser.add_argument("options", nargs=REMAINDER, metavar="...", help="options of the server; --help lists them")

@@ -1,4 +1,4 @@
-"""The command ``rdzv doctor``. Its checks are in :mod:`rdzv_core.command.doctor`."""
+"""The command ``rdzv doctor``. The other modules of this package have its checks."""
 
 from __future__ import annotations
 
@@ -47,76 +47,108 @@ def doctor_command(parser: ArgumentParser) -> Action:
 
 
 def _count(text: str) -> int:
-    if not clean(text).isdecimal() or int(clean(text)) < 1:
+    digits = clean(text)
+    if not digits.isdecimal() or int(digits) < 1:
         raise ArgumentTypeError(f"{show(text)} is not a whole number above 0")
-    return int(clean(text))
+    return int(digits)
 
 
-def _doctor(given: Namespace) -> int:
-    found = []
-    for finding in _examine(given):
-        found.append(finding)
-        if not given.json:
-            sys.stdout.write(f"{finding.level:<8} {finding.check:<11} {visible(finding.text)}\n")
-            sys.stdout.write(f"{'':<20} {visible(finding.advice)}\n" if finding.advice else "")
-            sys.stdout.flush()
-    failed = {finding.check for finding in found if finding.level == "failure"}
-    can_meet = failed <= {torchrun.CHECK}
-    if given.json:
-        print_json([asdict(finding) for finding in found])
+def _doctor(args: Namespace) -> int:
+    findings = []
+    for finding in _examine(args):
+        findings.append(finding)
+        if not args.json:
+            _print_finding(finding)  # at once, because the next check may take seconds
+
+    failed_checks = {finding.check for finding in findings if finding.level == "failure"}
+    if args.json:
+        print_json([asdict(finding) for finding in findings])
     else:
-        if given.peer is None and can_meet:
-            sys.stdout.write("\nThe paths to other nodes were not tested: run this command with --peer on two nodes.")
-        but = ", but not with this torchrun" if failed else ""
-        sys.stdout.write(f"\nNodes can meet here{but}.\n" if can_meet else "\nNodes cannot meet here.\n")
-    return int(bool(failed))
+        _print_conclusion(failed_checks, has_peer=args.peer is not None)
+    return 1 if failed_checks else 0
 
 
-def _examine(given: Namespace) -> Iterator[Finding]:
-    config = {"bootstrap_ports": given.bootstrap_ports} if given.bootstrap_ports else {}
-    ports = read_options(HANDLER_OPTIONS, config=config, environ={})["bootstrap_ports"]
-    if not (given.endpoint or given.backend or given.json):  # open_run() then asks for an endpoint
-        yield from torchrun.check_installed_backends()
-        if own := given.local_addr or outer_address():
-            yield from check_host_name(own, is_typed=bool(given.local_addr))
-    run_id = f"doctor-{secrets.token_hex(8)}"
-    with open_run(given.endpoint, run_id, given.backend, nodes=given.nodes, hosts=True) as handler:
-        ports = ports or handler.options["bootstrap_ports"]
-        if given.peer is not None:
-            _await_store(handler.backend, given.wait)
-        has_failed = False
-        for finding in diagnose(handler, given.nodes, given.local_addr):
+def _print_finding(finding: Finding) -> None:
+    sys.stdout.write(f"{finding.level:<8} {finding.check:<11} {visible(finding.text)}\n")
+    if finding.advice:
+        sys.stdout.write(f"{'':<20} {visible(finding.advice)}\n")
+    sys.stdout.flush()
+
+
+def _print_conclusion(failed_checks: set[str], *, has_peer: bool) -> None:
+    # A job may use another torchrun than the one on PATH, or none.
+    if failed_checks - {torchrun.CHECK}:
+        sys.stdout.write("\nNodes cannot meet here.\n")
+        return
+
+    if not has_peer:
+        sys.stdout.write("\nThe paths to other nodes were not tested: run this command with --peer on two nodes.")
+    caveat = ", but not with this torchrun" if failed_checks else ""
+    sys.stdout.write(f"\nNodes can meet here{caveat}.\n")
+
+
+def _examine(args: Namespace) -> Iterator[Finding]:
+    """Run the checks, and yield each finding as soon as it is there."""
+    config = {"bootstrap_ports": args.bootstrap_ports} if args.bootstrap_ports else {}
+    typed_ports = read_options(HANDLER_OPTIONS, config=config, environ={})["bootstrap_ports"]
+
+    # Without a backend, open_run() below fails and asks for one. People first get the checks that need none.
+    names_backend = args.endpoint or args.backend
+    if not names_backend and not args.json:
+        yield from _examine_machine(args.local_addr)
+
+    has_failed = False
+    run_id = f"doctor-{secrets.token_hex(8)}"  # the checks write, so they need a run of their own
+    with open_run(args.endpoint, run_id, args.backend, nodes=args.nodes, hosts=True) as handler:
+        ports = typed_ports or handler.options["bootstrap_ports"]
+        if args.peer is not None:
+            _await_store(handler.backend, args.wait)
+
+        for finding in diagnose(handler, args.nodes, args.local_addr):
             has_failed |= finding.level == "failure"
             yield finding
-        yield from check_capacity(given.nodes, given.nproc_per_node, ports)
-        if given.peer is not None and not has_failed:
-            for finding in _check_peer(given, address_of(handler, given.nodes, given.local_addr), ports):
+        yield from check_capacity(args.nodes, args.nproc_per_node, ports)
+
+        # The two nodes find each other through the backend, so that must work.
+        if args.peer is not None and not has_failed:
+            address = address_of(handler, args.nodes, args.local_addr)
+            for finding in _check_peer(args, address, ports):
                 has_failed |= finding.level == "failure"
                 yield finding
-    if not has_failed:  # last: it may take long, and a peer must not wait for it
+
+    # This comes last: it may take long, and a peer must not wait for it.
+    if not has_failed:
         yield from torchrun.check_torchrun(handler.get_backend())
 
 
+def _examine_machine(local_addr: str | None) -> Iterator[Finding]:
+    yield from torchrun.check_installed_backends()
+    if address := local_addr or outer_address():
+        yield from check_host_name(address, is_typed=bool(local_addr))
+
+
 def _await_store(backend: CoordinationBackend, seconds: float) -> None:
-    """The other node may be the one that hosts the store."""
-    deadline, has_said = monotonic() + seconds, False
+    """Wait until the store answers. The other node may be the one that hosts it."""
+    deadline = monotonic() + seconds
+    is_first_try = True
     while monotonic() < deadline:
         try:
             backend.get_state()
             return
         except RendezvousError as error:
-            if getattr(error, "permanent", True):
+            may_pass = not getattr(error, "permanent", True)  # only a connection error has this attribute
+            if not may_pass:
                 return  # the checks say why
-            if not has_said:
+            if is_first_try:
                 sys.stderr.write(f"Waiting up to {seconds} s for the backend. {error}\n")
-            has_said = True
+        is_first_try = False
         sleep(0.5)
 
 
-def _check_peer(given: Namespace, address: str, ports: range | None) -> Iterator[Finding]:
-    sys.stderr.write(f"Waiting up to {given.wait} s for the same command on a second node.\n")
+def _check_peer(args: Namespace, address: str, ports: range | None) -> Iterator[Finding]:
+    sys.stderr.write(f"Waiting up to {args.wait} s for the same command on a second node.\n")
     try:
-        with open_run(given.endpoint, f"doctor-peer-{given.peer}", given.backend, nodes=2) as shared:
-            yield from check_paths(shared.backend, address, ports, given.wait)
+        with open_run(args.endpoint, f"doctor-peer-{args.peer}", args.backend, nodes=2) as shared:
+            yield from check_paths(shared.backend, address, ports, args.wait)
     except RendezvousError as error:
         yield Finding(level="failure", check="path", text=str(error))

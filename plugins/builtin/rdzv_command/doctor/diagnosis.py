@@ -20,9 +20,12 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
         nodes: The number of nodes in the job.
         local_addr: The address of this node; None to find it as a job does.
     """
-    backend, endpoint = handler.backend, handler.endpoint
+    backend = handler.backend
+    endpoint = handler.endpoint
     has_key = bool(handler.options["run_key"] or handler.options["run_key_file"])
-    for check, findings in (
+
+    # These are generators, so a check runs only when the loop comes to it.
+    checks = (
         ("name", check_names(endpoint)),
         ("port", check_ports(endpoint, backend)),
         ("address", check_address(handler, nodes, local_addr)),  # first: slow DNS may fail torch's calls
@@ -33,7 +36,8 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
         ("run key", check_run_key(endpoint, handler.local_addr, has_key)),
         ("latency", check_latency(backend)),
         ("round trip", check_round_trip(backend)),
-    ):
+    )
+    for check, findings in checks:
         has_failed = False
         try:
             for finding in findings:
@@ -42,5 +46,6 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
         except RendezvousError as error:
             has_failed = True
             yield Finding(level="failure", check=check, text=str(error))
+
         if has_failed:
-            return
+            return  # the later checks would only repeat this fault

@@ -7,7 +7,9 @@ from rdzv_core.backend import Finding
 
 def warn_if(is_bad: bool, check: str, text: str, advice: str) -> Finding:
     """A warning with advice if ``is_bad``, else a finding that all is well."""
-    return Finding(level="warning" if is_bad else "ok", check=check, text=text, advice=advice if is_bad else "")
+    if is_bad:
+        return Finding(level="warning", check=check, text=text, advice=advice)
+    return Finding(level="ok", check=check, text=text)
 
 
 def duration(seconds: float) -> str:

@@ -1,4 +1,7 @@
-"""Checks what a launcher assumes about the installed torch, and about the system."""
+"""Checks what a launcher assumes about the installed torch, and about the system.
+
+An *assumption* is one private part of torch that the launcher uses. If it has changed, some options cannot work.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,16 @@ def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
         advice = "Run this command on a node, in the environment of the job."
         yield Finding(level="warning", check="torch", text=f"torch was not checked: {error}.", advice=advice)
         return
+
     changed = [assumption for assumption in assumptions.ALL if not assumption.holds]
     for assumption in changed:
+        # A launcher refuses to start with an option that needs this assumption. Otherwise it only warns.
         refusals = assumption.refusals(options)
-        for text in refusals or [assumption.complaint]:
-            yield Finding(
-                level="failure" if refusals else "warning", check="torch", text=text, advice=assumptions.ADVICE
-            )
+        for refusal in refusals:
+            yield Finding(level="failure", check="torch", text=refusal, advice=assumptions.ADVICE)
+        if not refusals:
+            yield Finding(level="warning", check="torch", text=assumption.complaint, advice=assumptions.ADVICE)
+
     if not changed:
         yield Finding(level="ok", check="torch", text=f"torch {version} works as rdzv-core assumes.")
 

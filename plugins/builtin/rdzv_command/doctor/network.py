@@ -30,7 +30,9 @@ T = TypeVar("T")
 
 def check_names(endpoint: Endpoint | None) -> Iterator[Finding]:
     """Check that DNS knows the hosts of the store, and answers fast."""
-    hosts = dict.fromkeys(address.host for address in endpoint.addresses) if endpoint else ()
+    if endpoint is None:  # the store has no address, as a folder has none
+        return
+    hosts = _without_repeats(address.host for address in endpoint.addresses)
     yield from _one_is_enough(_check_name(host) for host in hosts)
 
 
@@ -43,19 +45,26 @@ def _check_name(host: str) -> Finding:
             text=f"This node cannot resolve the name '{host}': {answer.strerror or answer}.",
             advice="Correct the name, or give an IP address.",
         )
-    addresses = [*dict.fromkeys(str(entry[4][0]) for entry in answer)]
+
+    addresses = _without_repeats(str(socket_address[0]) for *_, socket_address in answer)
     if addresses == [host]:
         return Finding(level="ok", check="name", text=f"{host} is an address, and needs no DNS.")
+
     text = f"The name '{host}' resolves to {', '.join(addresses)}. DNS took {duration(took)}."
     advice = f"Each connection waits for this. Repair DNS, or add '{addresses[0]} {host}' to /etc/hosts on every node."
     return warn_if(took >= SLOW_DNS, "name", text, advice)
+
+
+def _without_repeats(texts: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(texts))
 
 
 def check_ports(endpoint: Endpoint | None, backend: CoordinationBackend) -> Iterator[Finding]:
     """Check that this node can connect to the store."""
     with suppress(RendezvousError):
         backend.get_state()  # if this node is to host the store, it opens the port now
-    yield from _one_is_enough(_check_port(address) for address in (endpoint.addresses if endpoint else ()))
+    if endpoint is not None:
+        yield from _one_is_enough(_check_port(address) for address in endpoint.addresses)
 
 
 def _check_port(address: Address) -> Finding:
@@ -73,9 +82,10 @@ def _check_port(address: Address) -> Finding:
 
 def _one_is_enough(findings: Iterable[Finding]) -> list[Finding]:
     """Of several addresses one must work. Then the failure of another is a warning."""
-    found = [*findings]
-    works = any(finding.level != "failure" for finding in found)
-    return [replace(one, level="warning") if works and one.level == "failure" else one for one in found]
+    all_findings = list(findings)
+    if all(finding.level == "failure" for finding in all_findings):
+        return all_findings
+    return [replace(finding, level="warning") if finding.level == "failure" else finding for finding in all_findings]
 
 
 def address_of(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None) -> str:
@@ -85,38 +95,54 @@ def address_of(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | 
 
 def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None) -> Iterator[Finding]:
     """Check the address that other nodes would use for this one."""
-    own = address_of(handler, nodes, local_addr)
-    check_own_address(own)
-    took, _ = _look_up(lambda: socket.getnameinfo((own, 0), socket.NI_NAMEREQD))
-    text = f"Other nodes reach this one at {own}. Reverse DNS for it took {duration(took)}."
-    if took < SLOW_DNS:
-        yield Finding(level="ok", check="address", text=text)
-    else:
+    address = address_of(handler, nodes, local_addr)
+    check_own_address(address)
+    yield _check_reverse_dns(address)
+
+    if not is_loopback(address):
+        yield from check_host_name(address, is_typed=bool(local_addr))
+    elif nodes > 1:  # only a warning: all nodes may be on this machine
         yield Finding(
             level="warning",
             check="address",
-            text=f"{text} torch waits for that at each connection between nodes.",
-            advice=f"Add '{own} NAME' to /etc/hosts on every node (for IPv4 also '::ffff:{own} NAME'), or set "
-            'RES_OPTIONS="timeout:1 attempts:1" for torchrun.',
-        )
-    if nodes > 1 and is_loopback(own):
-        yield Finding(
-            level="warning",
-            check="address",
-            text=f"Only nodes on this machine can reach {own}.",
+            text=f"Only nodes on this machine can reach {address}.",
             advice="If there are others, use an endpoint that all can reach. If a tunnel leads to the backend, give "
             "torchrun --local-addr.",
         )
-    if not is_loopback(own):
-        yield from check_host_name(own, is_typed=bool(local_addr))
 
 
-def check_host_name(own: str, *, is_typed: bool) -> Iterator[Finding]:
-    """gloo takes its address from the host's name."""
-    if os.environ.get(GLOO_VARIABLE) or not (cause := describe_useless_host_name()):
+def _check_reverse_dns(address: str) -> Finding:
+    """Only the time counts: torch does not need the name, but waits for the answer."""
+    took, _ = _look_up(lambda: socket.getnameinfo((address, 0), socket.NI_NAMEREQD))
+    text = f"Other nodes reach this one at {address}. Reverse DNS for it took {duration(took)}."
+    if took < SLOW_DNS:
+        return Finding(level="ok", check="address", text=text)
+
+    return Finding(
+        level="warning",
+        check="address",
+        text=f"{text} torch waits for that at each connection between nodes.",
+        advice=f"Add '{address} NAME' to /etc/hosts on every node (for IPv4 also '::ffff:{address} NAME'), or set "
+        'RES_OPTIONS="timeout:1 attempts:1" for torchrun.',
+    )
+
+
+def check_host_name(address: str, *, is_typed: bool) -> Iterator[Finding]:
+    """Check that the host's name leads to a useful address: gloo takes its address from there.
+
+    Args:
+        address: The address of this node.
+        is_typed: The user has given it with ``--local-addr``.
+    """
+    if os.environ.get(GLOO_VARIABLE):
+        return  # gloo then ignores the name
+    cause = describe_useless_host_name()
+    if not cause:
         return
+
+    # The launcher sets the variable by itself, unless it knows no interface, or the user has chosen the address.
     text = f"{cause}, so gloo would fail between machines."
-    interface = interface_of(own)
+    interface = interface_of(address)
     if interface is None or is_typed:
         advice = f"If the script uses gloo on several machines, set {GLOO_VARIABLE}={interface or 'INTERFACE'}."
         yield Finding(level="warning", check="address", text=text, advice=advice)

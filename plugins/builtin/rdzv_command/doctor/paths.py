@@ -1,6 +1,7 @@
 """``rdzv doctor --peer``: two nodes find each other through the store, and connect to each other's ports.
 
-Each announces a record three times: with its ports, with what it has found, and when it has read the other's findings.
+A *record* is the value that a node stores about itself, and the *roster* is the list of live records. Each node
+announces its record three times: with its ports, with what it has found, and when it has read the other's findings.
 """
 
 from __future__ import annotations
@@ -54,17 +55,21 @@ def check_paths(backend: CoordinationBackend, address: str, ports: range | None,
     """
     check_own_address(address)
     node_id = secrets.token_hex(8)
-    with _answering(address, ports, node_id.encode()) as opened:
-        own = _Node(node_id=node_id, address=address, ports=opened)
+    with _answering(address, ports, node_id.encode()) as open_ports:
+        own = _Node(node_id=node_id, address=address, ports=open_ports)
         try:
             other = _exchange(backend, own, timeout)
-            own.findings = [*_connect(address, other)]
+            own.findings = list(_connect(address, other))
             yield from own.findings
-            yield from _exchange(backend, own, timeout).findings
-            with suppress(RendezvousError):  # the other node may be gone already, and with it a store that it hosted
+
+            other = _exchange(backend, own, timeout)
+            yield from other.findings
+
+            # Stay until the other node has read our findings. It may be gone already, with a store that it hosted.
+            with suppress(RendezvousError):
                 _exchange(backend, own, timeout)
         finally:
-            with suppress(RendezvousError):
+            with suppress(RendezvousError):  # the record expires anyway
                 backend.withdraw(node_id, own.step + 1, TTL)
 
 
@@ -72,6 +77,7 @@ def _exchange(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node
     """Announce the next step, and return the other node's record when it is as far."""
     own.step += 1
     backend.announce(own.node_id, own.step, msgspec.json.encode(own), TTL, lead=False)
+
     deadline = monotonic() + timeout
     while monotonic() < deadline:
         others = [node for node in _read_nodes(backend) if node.node_id != own.node_id]
@@ -79,8 +85,9 @@ def _exchange(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node
             raise RendezvousStateError("More than two nodes run this test. Give each pair a name: --peer NAME.")
         if others and others[0].step >= own.step:
             return others[0]
-        if not others and own.step > 1:
+        if not others and own.step > 1:  # it was there for the first step
             raise RendezvousStateError("The other node has left the test. Run it again on both nodes.")
+
         sleep(PAUSE)
         backend.keep_alive(own.node_id, own.step, TTL, lead=False)
     raise RendezvousTimeoutError(
@@ -90,53 +97,68 @@ def _exchange(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node
 
 def _read_nodes(backend: CoordinationBackend) -> Iterator[_Node]:
     roster = backend.roster()
-    for entry in roster.records if roster else ():
-        with suppress(msgspec.MsgspecError, ValueError):
+    if not roster:
+        return
+    for entry in roster.records:
+        with suppress(msgspec.MsgspecError, ValueError):  # that is no record of a doctor
             yield msgspec.json.decode(entry.record, type=_Node)
 
 
 @contextmanager
-def _answering(address: str, ports: range | None, word: bytes) -> Iterator[list[int]]:
-    """Listen on those of the ports that are free, and send ``word`` to each client. Yields these ports."""
+def _answering(address: str, ports: range | None, greeting: bytes) -> Iterator[list[int]]:
+    """Listen on those of the ports that are free, and send ``greeting`` to each client. Yields these ports."""
+    wanted_ports = ports[:MOST_PORTS] if ports else [0]  # with 0, the system chooses one
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
-        opened = []
-        for port in (ports or (0,))[:MOST_PORTS]:
-            with suppress(OSError):
+        open_ports = []
+        for port in wanted_ports:
+            with suppress(OSError):  # the port is taken, and a job would skip it too
                 listener = stack.enter_context(listen(address, port))
                 listener.setblocking(False)
                 selector.register(listener, selectors.EVENT_READ, listener)
-                opened.append(listener.getsockname()[1])
+                open_ports.append(listener.getsockname()[1])
+
         is_over = threading.Event()
-        thread = threading.Thread(target=_answer, args=(selector, word, is_over.is_set), daemon=True)
+        thread = threading.Thread(target=_answer, args=(selector, greeting, is_over.is_set), daemon=True)
         thread.start()
+
+        # The stack runs these in reverse order, and before it closes the sockets.
         stack.callback(thread.join)
         stack.callback(is_over.set)
-        yield opened
+        yield open_ports
 
 
-def _answer(selector: selectors.BaseSelector, word: bytes, is_over: Callable[[], bool]) -> None:
+def _answer(selector: selectors.BaseSelector, greeting: bytes, is_over: Callable[[], bool]) -> None:
     while not is_over():
-        for ready, _ in selector.select(PAUSE):
-            with suppress(OSError), ready.data.accept()[0] as connection:
-                connection.sendall(word)
+        for key, _ in selector.select(PAUSE):
+            listener = key.data
+            with suppress(OSError):  # the client reports that
+                connection, _ = listener.accept()
+                with connection:
+                    connection.sendall(greeting)
 
 
 def _connect(own: str, other: _Node) -> Iterator[Finding]:
-    """Connect to all ports of the other node. Ports with the same result share a finding."""
+    """Connect from the address ``own`` to all ports of the other node. Ports with the same result share a finding."""
     if not other.ports:
         text = f"{other.address} cannot listen on any of its ports."
         yield Finding(level="failure", check="path", text=text, advice="Choose bootstrap_ports that are free there.")
-    ports_by_trouble: dict[tuple[str, str] | None, list[int]] = {}
+
+    # Try all at once: behind a firewall, each takes the whole timeout.
     with ThreadPoolExecutor(MOST_PORTS) as threads:
-        for port, trouble in zip(other.ports, threads.map(partial(_try_port, own, other), other.ports), strict=True):
-            ports_by_trouble.setdefault(trouble, []).append(port)
-    for trouble, ports in ports_by_trouble.items():
-        where = f"{other.address} on port{'s' * (len(ports) > 1)} {', '.join(map(str, ports))}"
-        if trouble is None:
+        problems = list(threads.map(partial(_try_port, own, other), other.ports))
+
+    ports_by_problem: dict[tuple[str, str] | None, list[int]] = {}
+    for port, problem in zip(other.ports, problems, strict=True):
+        ports_by_problem.setdefault(problem, []).append(port)
+
+    for problem, ports in ports_by_problem.items():
+        noun = "ports" if len(ports) > 1 else "port"
+        where = f"{other.address} on {noun} {', '.join(map(str, ports))}"
+        if problem is None:
             yield Finding(level="ok", check="path", text=f"{own} reaches {where}.")
         else:
-            cause, remedy = trouble
+            cause, remedy = problem
             yield Finding(level="failure", check="path", text=f"{own} cannot reach {where}: {cause}.", advice=remedy)
 
 
@@ -147,4 +169,7 @@ def _try_port(own: str, other: _Node, port: int) -> tuple[str, str] | None:
             answer = connection.recv(64)
     except OSError as error:
         return explain(error, own, other.address)
-    return None if answer == other.node_id.encode() else explain(OSError("another program answers"), own, other.address)
+
+    if answer != other.node_id.encode():  # as when two machines have the same address
+        return explain(OSError("another program answers"), own, other.address)
+    return None

@@ -1,4 +1,8 @@
-"""Checks the store by using it."""
+"""Checks the store by using it.
+
+A run stores a *record* of each node, which the *roster* lists. The *register* holds the leader's latest decision, and
+*pages* list the members of a round. A *run key* is the secret with which the nodes of a job sign all that.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,15 @@ def check_server(backend: CoordinationBackend, nodes: int) -> Iterator[Finding]:
 
 def check_run_key(endpoint: Endpoint | None, own: str, has_key: bool) -> Iterator[Finding]:
     """Warn if other machines reach the store, and no run key is set."""
-    is_open = bool(own) and not is_loopback(own)  # a store at localhost may be open to others
     if has_key:
         yield Finding(level="ok", check="run key", text="A run key is set, so nodes ignore unsigned data.")
-    elif endpoint is not None and (is_open or not endpoint.is_loopback):
+        return
+    if endpoint is None:
+        return  # as with a folder, which the permissions of its files protect
+
+    # Even a store at localhost may be open to others, if this node has an address for them.
+    has_outer_address = bool(own) and not is_loopback(own)
+    if has_outer_address or not endpoint.is_loopback:
         yield Finding(
             level="warning",
             check="run key",
@@ -51,6 +60,7 @@ def check_latency(backend: CoordinationBackend) -> Iterator[Finding]:
         began = monotonic()
         backend.get_state()
         times.append(monotonic() - began)
+
     took = median(times)
     text = f"A call to the backend takes {duration(took)}, the median of {CALLS}."
     advice = "Use a backend that is nearer or less busy: a node makes several calls before it can start."
@@ -73,12 +83,16 @@ def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
     backend.announce(node, 2, b"changed", TTL)
     backend.roster(roster and roster.version)
 
+    # The other calls only need to be allowed.
     backend.count()
     backend.replace_entry(b"entry", b"later entry", TTL)
     backend.history()
     backend.withdraw(node, 3, TTL, keep=TTL)
     backend.forget()
-    if held and held[0] == b"register" and page == b"page" and is_known and roster and roster.records:
+
+    has_register = held is not None and held[0] == b"register"
+    has_record = is_known and roster is not None and bool(roster.records)
+    if has_register and has_record and page == b"page":
         yield Finding(level="ok", check="round trip", text="A node joined a trial run, and left it.")
     else:
         yield Finding(

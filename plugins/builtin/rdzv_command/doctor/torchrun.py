@@ -1,4 +1,7 @@
-"""Checks that the ``torchrun`` on PATH knows the backend. It may belong to another Python than this command."""
+"""Checks that the ``torchrun`` on PATH knows the backend. It may belong to another Python than this command.
+
+Starting torchrun takes seconds. So if it belongs to this Python, we look into the registry of our own torch instead.
+"""
 
 from __future__ import annotations
 
@@ -44,39 +47,58 @@ class Answer:
 def check_installed_backends() -> Iterator[Finding]:
     """Check each backend that has its own name in torchrun, up to the first fault."""
     for name in Discovery().names(TORCHRUN):
-        findings = [] if name == CORE_ENTRY else [*check_torchrun(name)]
+        if name == CORE_ENTRY:
+            continue  # the core's own entry point is no backend
+
+        findings = list(check_torchrun(name))
         yield from findings
         if any(finding.level != "ok" for finding in findings):
-            return
+            return  # the others would have the same fault
 
 
 def check_torchrun(backend: str) -> Iterator[Finding]:
     """Fail if torchrun would refuse the backend, and warn if that is unknown."""
-    offered = Discovery().names(TORCHRUN)
-    name = next((name for name in (f"rdzv-{backend}", backend) if name in offered), backend)
+    # Where torch has taken the name, such as c10d, torchrun knows our backend with a prefix.
+    entry_points = Discovery().names(TORCHRUN)
+    name = f"rdzv-{backend}" if f"rdzv-{backend}" in entry_points else backend
     if name in IN_PLACE_OF:
         text = f"With --rdzv-backend={name}, torchrun uses torch's own backend and not this one."
         yield Finding(level="warning", check=CHECK, text=text, advice=f"Use --rdzv-backend={IN_PLACE_OF[name]}.")
         return
-    here, path = _is_registered_here(name if name in offered else CORE_ENTRY), shutil.which("torchrun")
-    is_foreign = path is not None and (here is None or not _runs_in_this_python(path))
-    answer = _ask(path, name) if path and is_foreign else Answer(knows=here if path else None)
-    if here is False:
-        yield _fault_of_this_torch(name, is_fatal=not answer.knows)
-    if path is None and here:
-        yield Finding(level="warning", check=CHECK, text="There is no torchrun on PATH.", advice=_use_this_python())
-    elif path and (here or is_foreign):
-        yield _judge(path, name, answer, works_here=bool(here))
+
+    # A backend without an entry point for torchrun is found through that of the core.
+    is_registered = _is_registered_here(name if name in entry_points else CORE_ENTRY)
+    path = shutil.which("torchrun")
+
+    if path is None:
+        if is_registered is False:
+            yield _fault_of_this_torch(name, is_fatal=True)
+        elif is_registered:
+            advice = _use_this_python()
+            yield Finding(level="warning", check=CHECK, text="There is no torchrun on PATH.", advice=advice)
+    elif is_registered is None or not _runs_in_this_python(path):
+        # Our own torch says nothing about that torchrun, so it must be asked.
+        answer = _ask(path, name)
+        if is_registered is False:
+            yield _fault_of_this_torch(name, is_fatal=not answer.knows)
+        yield _judge(path, name, answer, works_here=bool(is_registered))
+    elif is_registered:
+        yield _judge(path, name, Answer(knows=True), works_here=True)
+    else:
+        yield _fault_of_this_torch(name, is_fatal=True)
 
 
 def _judge(path: str, name: str, answer: Answer, *, works_here: bool) -> Finding:
+    """Turn the answer of the torchrun at ``path`` into a finding. ``works_here``: this Python has the backend."""
     if answer.knows:
         return Finding(level="ok", check=CHECK, text=f"{path} knows --rdzv-backend={name}.")
+
     install = f"Install rdzv-core, its plugin and torch {FIRST_WITH_PLUGINS} or later into the Python of that torchrun."
     advice = _use_this_python() if works_here else install
     if answer.knows is None:
         text = f"It is unknown whether {path} knows --rdzv-backend={name}: {answer.trouble}"
         return Finding(level="warning", check=CHECK, text=text, advice=advice)
+
     text = (
         f"{path} does not know --rdzv-backend={name}. It runs in another Python, which lacks the plugin or has a torch "
         f"before {FIRST_WITH_PLUGINS}. {see('The backend is not registered')}"
@@ -89,8 +111,10 @@ def _use_this_python() -> str:
 
 
 def _fault_of_this_torch(name: str, *, is_fatal: bool) -> Finding:
+    """Say why the torch of this Python does not know the backend."""
     version = import_module("torch").__version__
-    if hasattr(_rendezvous_of_torch().registry, "_register_out_of_tree_handlers"):
+    reads_plugins = hasattr(_rendezvous_of_torch().registry, "_register_out_of_tree_handlers")
+    if reads_plugins:
         text = f"torch {version} could not load the plugin for --rdzv-backend={name}."
         advice = "torch has printed the reason on stderr. Install the plugin again."
     else:
@@ -118,15 +142,17 @@ def _runs_in_this_python(path: str) -> bool:
     """Whether it is torch's own script for this Python. Links are not followed: a venv's Python is one."""
     try:
         with open(path, "rb") as script:
-            first, _, rest = os.fsdecode(script.read(1000)).partition("\n")
+            shebang, _, code = os.fsdecode(script.read(1000)).partition("\n")
     except OSError:
         return False
-    return first == f"#!{sys.executable}" and "from torch.distributed.run import main" in rest
+    return shebang == f"#!{sys.executable}" and "from torch.distributed.run import main" in code
 
 
 def _ask(path: str, name: str) -> Answer:
     """Start torchrun with a job that cannot begin, and see who refuses it. That also works through a wrapper."""
+    # The variables of the user's own job would change the arguments of the trial.
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("PET_", "RDZV_"))}
+
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, tempfile.TemporaryFile() as output:
         job = ["--nnodes=1", f"--rdzv-backend={name}", f"--rdzv-id={'x' * OVERLONG_ID}", f"--log-dir={folder}"]
         try:
@@ -140,6 +166,7 @@ def _ask(path: str, name: str) -> Answer:
             )
         except OSError as error:
             return Answer(knows=None, trouble=f"it cannot be started ({error.strerror}).")
+
         try:
             status = process.wait(TIMEOUT)
         except subprocess.TimeoutExpired:
@@ -148,14 +175,20 @@ def _ask(path: str, name: str) -> Answer:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)  # a wrapper's children too
             process.wait()
+
         output.seek(0)
         return _read_answer(output.read().decode(errors="replace"), name, status)
 
 
 def _read_answer(output: str, name: str, status: int) -> Answer:
-    if f"{OVERLONG_ID} characters" in output:
+    if f"{OVERLONG_ID} characters" in output:  # only rdzv-core refuses the run id
         return Answer(knows=True)
-    if f"backend '{name}' is not registered" in output or f"no backend named '{name}'" in output:
+
+    is_unknown_to_torch = f"backend '{name}' is not registered" in output
+    is_unknown_to_core = f"no backend named '{name}'" in output
+    if is_unknown_to_torch or is_unknown_to_core:
         return Answer(knows=False)
+
     last_line = output.strip().rpartition("\n")[2][:200]
-    return Answer(knows=None, trouble=f"it exited with {status}" + (f", and said: {last_line}" if last_line else "."))
+    ending = f", and said: {last_line}" if last_line else "."
+    return Answer(knows=None, trouble=f"it exited with {status}{ending}")
