@@ -93,6 +93,7 @@ __all__ = [
     "rendezvous_handler_registry",
 ]
 
+# Where each name is defined: in the first module of the contract that exports it, unless the table below has it.
 _CONTRACT = (".errors", ".backend", ".api", ".registry")
 _ELSEWHERE = {
     "RendezvousHandlerRegistry": ".registry",
@@ -111,9 +112,11 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
     def __getattr__(name: str) -> Any:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
         places = (_ELSEWHERE[name],) if name in _ELSEWHERE else _CONTRACT
-        homes = (import_module(place, __name__) for place in places)
-        return globals().setdefault(name, next(getattr(home, name) for home in homes if name in home.__all__))
+        modules = (import_module(place, __name__) for place in places)
+        home = next(module for module in modules if name in module.__all__)
+        return globals().setdefault(name, getattr(home, name))  # the next use does not come here
 
 
 def __dir__() -> list[str]:

@@ -1,6 +1,12 @@
 """The interface for launchers, with the names, signatures, defaults and errors of torch's own rendezvous.
 
-It does not import torch: a store is any object with the two methods of :class:`Store`.
+A launcher describes its job in :class:`RendezvousParameters`, and gets a :class:`RendezvousHandler` for them. Each call
+of ``next_rendezvous()`` then returns a :class:`RendezvousInfo`: this node's place in a new round.
+
+A *run* is what the backend stores under one run id. A *round* lasts from one start of the workers to the next, and its
+nodes are its *members*. A *spare* is a node that waits because the job is full.
+
+This module does not import torch: a store is any object with the two methods of :class:`Store`.
 """
 
 from __future__ import annotations
@@ -9,13 +15,13 @@ import logging
 import re
 import socket
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
+from rdzv_core._like_torch import HandlerBase, InfoBase, fields_as_properties, replace_none_with_defaults
 from rdzv_core._old.names import restore_fields
 from rdzv_core.errors import (
     RendezvousClosedError,
@@ -28,26 +34,10 @@ from rdzv_core.errors import (
 from rdzv_core.text import clean, mask_secrets, show, unexpanded
 
 if TYPE_CHECKING:
+    from rdzv_core._like_torch import RendezvousHandlerRegistry, rendezvous_handler_registry
     from rdzv_core.events import EventSink
-    from rdzv_core.registry import RendezvousHandlerRegistry, rendezvous_handler_registry
-
-    # For type checkers, two of our classes derive from torch's, so that a WorkerSpec takes our handlers.
-    # This project's own check skips torch, and an unknown base class would hide mistakes from it.
-    _SKIPS_TORCH = False
-    if not _SKIPS_TORCH:
-        from torch.distributed.elastic.rendezvous.api import RendezvousHandler as _HandlerBase
-        from torch.distributed.elastic.rendezvous.api import RendezvousInfo as _InfoBase
-    elif False:  # mypy reads these names, and pyright does not
-        from abc import ABC as _HandlerBase  # type: ignore[unreachable]
-        from builtins import object as _InfoBase
-else:
-    _HandlerBase, _InfoBase = ABC, object
-
-    def __getattr__(name: str) -> Any:
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module("rdzv_core.registry"), name)  # late, because it imports this module
-
+else:  # torch has its registry in this module too; ours is in rdzv_core.registry
+    from rdzv_core._like_torch import forward_to_registry as __getattr__  # noqa: F401
 
 __all__ = [
     "Candidate",
@@ -78,57 +68,7 @@ logger = logging.getLogger(__name__)
 _LONGEST_RUN_ID = 4096  # characters
 _FIRST_PAUSE = 0.01  # seconds between two reads of a missing key
 _LONGEST_PAUSE = 0.5
-_ABSENT = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECASE)
-
-
-@runtime_checkable
-class Store(Protocol):
-    """The part of ``torch.distributed.Store`` that a rendezvous uses."""
-
-    def set(self, key: str, value: Any, /) -> Any:
-        """Write the bytes ``value`` under ``key``."""
-
-    def get(self, key: str, /) -> bytes:
-        """Read ``key``. If it is missing, wait up to the store's timeout, or raise at once."""
-
-
-def read_run_id(given: object) -> str:
-    """Return the run id that a user gave, without the whitespace and quotes around it. A number or UUID becomes text.
-
-    Raises:
-        ValueError: It has another type, or is too long.
-    """
-    if not isinstance(given, str | int) and type(given).__name__ != "UUID":  # importing uuid is slow
-        raise ValueError(f"The run id is {given!r}; expected a string that is the same on all nodes.")
-    text = given if isinstance(given, str) else str(given)
-    if len(text) > _LONGEST_RUN_ID:
-        raise ValueError(f"The run id has {len(text)} characters; at most {_LONGEST_RUN_ID} are allowed.")
-    if re.search("[\ud800-\udfff]", text):  # how Python shows bytes of the command line that are not UTF-8
-        raise ValueError(f"The run id {text!r} contains bytes that are not text. Write it in UTF-8.")
-    return clean(text)
-
-
-def check_nodes(min_nodes: int, max_nodes: int) -> None:
-    """Raise ``ValueError`` if no round can have this many nodes."""
-    if min_nodes < 1:
-        raise ValueError(f"The minimum number of nodes ({min_nodes}) must be greater than zero.")
-    if max_nodes < min_nodes:
-        raise ValueError(
-            f"The maximum number of nodes ({max_nodes}) must be greater than or equal to the "
-            f"minimum number of nodes ({min_nodes})."
-        )
-
-
-def _warn_of_odd(run_id: str) -> None:
-    if variable := unexpanded(run_id):
-        logger.warning(
-            "The run id %s contains the variable %s, which was not expanded. All jobs that start this way have the "
-            "same id, and become one job. A shell expands no variable in single quotes, and Kubernetes only $(NAME).",
-            show(run_id),
-            show(variable),
-        )
-    elif not run_id.isprintable():
-        logger.warning("The run id %s has an invisible character. Nodes without it join another run.", show(run_id))
+_MISSING_KEY = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECASE)
 
 
 class RendezvousParameters:
@@ -163,14 +103,15 @@ class RendezvousParameters:
         if not clean(backend or ""):
             raise ValueError("The name of the rendezvous backend is empty; is a variable unset?")
         check_nodes(min_nodes, max_nodes)
+
         self.backend = clean(backend)
-        self.endpoint = endpoint and clean(endpoint)
+        self.endpoint = clean(endpoint) if endpoint else endpoint  # it may be None, as in torch
         self.run_id = read_run_id(run_id)
         self.min_nodes = min_nodes
         self.max_nodes = max_nodes
         self.config = kwargs
         self.local_addr = local_addr
-        _warn_of_odd(self.run_id)
+        _warn_of_suspicious_run_id(self.run_id)
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the option ``key`` as it was given, or ``default``."""
@@ -185,6 +126,7 @@ class RendezvousParameters:
         value = self.get(key, default)
         if value is None:
             return None
+
         word = str(value).lower() if isinstance(value, (str, int)) else ""
         if word in ("1", "true", "t", "yes", "y"):
             return True
@@ -216,124 +158,7 @@ class RendezvousParameters:
         )
 
 
-@dataclass
-class RendezvousStoreInfo:
-    """The address of rank 0's store, through which the workers find each other."""
-
-    MASTER_ADDR_KEY: ClassVar[str] = "MASTER_ADDR"
-    MASTER_PORT_KEY: ClassVar[str] = "MASTER_PORT"
-    master_addr: str
-    master_port: int
-
-    @staticmethod
-    def build(
-        rank: int,
-        store: Store,
-        local_addr: str | None = None,
-        server_port: int | None = None,
-        *,
-        timeout: timedelta = timedelta(seconds=300),
-    ) -> RendezvousStoreInfo:
-        """Write the address on rank 0, and read it on all nodes.
-
-        Args:
-            rank: The rank of this node.
-            store: A store of this round only: keys from an earlier round would be read as this one's.
-            local_addr: The address of this node; None for its fully qualified name, looked up on rank 0 only.
-            server_port: The port of a running server; None for a port that is free now. Another program may take
-                that port before the server starts.
-            timeout: How long to wait for rank 0, whatever the timeout of the store.
-
-        Raises:
-            RendezvousTimeoutError: Rank 0 has not written its address within ``timeout``.
-            RendezvousStateError: The store holds an invalid address or port.
-        """
-        addr_key, port_key = RendezvousStoreInfo.MASTER_ADDR_KEY, RendezvousStoreInfo.MASTER_PORT_KEY
-        if rank == 0:
-            addr = local_addr or socket.getfqdn()
-            port = server_port or _free_port()
-            store.set(addr_key, addr.encode())
-            store.set(port_key, str(port).encode())
-        deadline = time.monotonic() + timeout.total_seconds()
-        addr_bytes = _wait_for(store, addr_key, rank, timeout, deadline)
-        port_bytes = _wait_for(store, port_key, rank, timeout, deadline)
-        try:
-            return RendezvousStoreInfo(master_addr=addr_bytes.decode(), master_port=int(port_bytes))
-        except ValueError as error:
-            raise RendezvousStateError(
-                f"The keys {addr_key} and {port_key} hold {addr_bytes!r} and {port_bytes!r}; expected an "
-                "address and a port. Does another program write to this store?"
-            ) from error
-
-
-def _wait_for(store: Store, key: str, rank: int, timeout: timedelta, deadline: float) -> bytes:
-    pause = _FIRST_PAUSE
-    while True:
-        try:
-            return store.get(key)
-        except Exception as error:
-            if not _means_absent(error):
-                raise
-            left = deadline - time.monotonic()
-            if left <= 0:
-                raise RendezvousTimeoutError(
-                    f"Rank {rank} waited {timeout.total_seconds():g} s for the key {key}, which rank 0 writes. Rank 0 "
-                    "has died or hangs: see its log."
-                ) from error
-        time.sleep(min(pause, left))
-        pause = min(pause * 2, _LONGEST_PAUSE)
-
-
-def _means_absent(error: Exception) -> bool:
-    """Tell whether ``error`` means a missing key: each kind of store raises its own."""
-    if isinstance(error, LookupError):
-        return True
-    return bool(_ABSENT.search(type(error).__name__) or _ABSENT.search(str(error)))
-
-
-def _free_port() -> int:
-    """Return a port that is free now on every address of this machine."""
-    try:
-        server = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
-    except (OSError, ValueError):  # no IPv6
-        server = socket.create_server(("", 0))
-    with server:
-        return int(server.getsockname()[1])
-
-
-@dataclass(frozen=True, init=False, eq=False)
-class RendezvousInfo(_InfoBase):
-    """This node's place in a completed round. A subclass may add attributes, and override these with properties."""
-
-    store: Any = field(repr=False)
-    """The round's own store; torch's agents communicate through it."""
-    rank: int
-    world_size: int
-    """The number of nodes in the round."""
-    bootstrap_store_info: RendezvousStoreInfo | None
-
-    __setstate__ = restore_fields
-
-    def __init__(
-        self, store: Any, rank: int, world_size: int, bootstrap_store_info: RendezvousStoreInfo | None
-    ) -> None:
-        vars(self).update(_store=store, _rank=rank, _world_size=world_size, _bootstrap_store_info=bootstrap_store_info)
-
-    def __iter__(self) -> Iterator[Any]:
-        """Allow ``store, rank, world_size = handler.next_rendezvous()``, as torch's documentation writes it."""
-        return iter((self.store, self.rank, self.world_size))
-
-
-def _stored_as(name: str) -> property:
-    """The class is frozen, so only pickle and the constructor of a derived dataclass reach the setter."""
-    return property(lambda self: getattr(self, name), lambda self, value: vars(self).update({name: value}))
-
-
-for _field in fields(RendezvousInfo):  # properties, as in torch
-    setattr(RendezvousInfo, _field.name, _stored_as(f"_{_field.name}"))
-
-
-class RendezvousHandler(_HandlerBase):
+class RendezvousHandler(HandlerBase):
     """The rendezvous of a run, for one node. Launchers call it from one thread."""
 
     @abstractmethod
@@ -385,6 +210,180 @@ RendezvousHandlerCreator: TypeAlias = Callable[[RendezvousParameters], Rendezvou
 """Makes the handlers of a backend."""
 
 
+@fields_as_properties
+@dataclass(frozen=True, init=False, eq=False)
+class RendezvousInfo(InfoBase):
+    """This node's place in a completed round. A subclass may add attributes, and override these with properties."""
+
+    store: Any = field(repr=False)
+    """The round's own store; torch's agents communicate through it."""
+    rank: int
+    world_size: int
+    """The number of nodes in the round."""
+    bootstrap_store_info: RendezvousStoreInfo | None
+
+    __setstate__ = restore_fields  # also opens the pickles of earlier releases
+
+    def __init__(
+        self, store: Any, rank: int, world_size: int, bootstrap_store_info: RendezvousStoreInfo | None
+    ) -> None:
+        # The class is frozen, and its fields are properties that read these attributes.
+        vars(self).update(_store=store, _rank=rank, _world_size=world_size, _bootstrap_store_info=bootstrap_store_info)
+
+    def __iter__(self) -> Iterator[Any]:
+        """Allow ``store, rank, world_size = handler.next_rendezvous()``, as torch's documentation writes it."""
+        return iter((self.store, self.rank, self.world_size))
+
+
+@dataclass
+class RendezvousStoreInfo:
+    """The address of rank 0's store, through which the workers find each other."""
+
+    MASTER_ADDR_KEY: ClassVar[str] = "MASTER_ADDR"
+    MASTER_PORT_KEY: ClassVar[str] = "MASTER_PORT"
+    master_addr: str
+    master_port: int
+
+    @staticmethod
+    def build(
+        rank: int,
+        store: Store,
+        local_addr: str | None = None,
+        server_port: int | None = None,
+        *,
+        timeout: timedelta = timedelta(seconds=300),
+    ) -> RendezvousStoreInfo:
+        """Write the address on rank 0, and read it on all nodes.
+
+        Args:
+            rank: The rank of this node.
+            store: A store of this round only: keys from an earlier round would be read as this one's.
+            local_addr: The address of this node; None for its fully qualified name, looked up on rank 0 only.
+            server_port: The port of a running server; None for a port that is free now. Another program may take
+                that port before the server starts.
+            timeout: How long to wait for rank 0, whatever the timeout of the store.
+
+        Raises:
+            RendezvousTimeoutError: Rank 0 has not written its address within ``timeout``.
+            RendezvousStateError: The store holds an invalid address or port.
+        """
+        addr_key = RendezvousStoreInfo.MASTER_ADDR_KEY
+        port_key = RendezvousStoreInfo.MASTER_PORT_KEY
+        if rank == 0:
+            addr = local_addr or socket.getfqdn()
+            port = server_port or _free_port()
+            store.set(addr_key, addr.encode())
+            store.set(port_key, str(port).encode())
+
+        deadline = time.monotonic() + timeout.total_seconds()
+        addr_bytes = _wait_for_key(store, addr_key, rank, timeout, deadline)
+        port_bytes = _wait_for_key(store, port_key, rank, timeout, deadline)
+
+        try:
+            return RendezvousStoreInfo(master_addr=addr_bytes.decode(), master_port=int(port_bytes))
+        except ValueError as error:
+            raise RendezvousStateError(
+                f"The keys {addr_key} and {port_key} hold {addr_bytes!r} and {port_bytes!r}; expected an "
+                "address and a port. Does another program write to this store?"
+            ) from error
+
+
+@runtime_checkable
+class Store(Protocol):
+    """The part of ``torch.distributed.Store`` that a rendezvous uses."""
+
+    def set(self, key: str, value: Any, /) -> Any:
+        """Write the bytes ``value`` under ``key``."""
+
+    def get(self, key: str, /) -> bytes:
+        """Read ``key``. If it is missing, wait up to the store's timeout, or raise at once."""
+
+
+@dataclass(frozen=True)  # with slots, a subclass could not set an attribute
+class RendezvousTimeout:
+    """How long the steps of a rendezvous may take. As in torch, None stands for the default.
+
+    Raises:
+        ValueError: A timeout is zero or negative.
+    """
+
+    join: timedelta = timedelta(seconds=600)
+    """For a round to complete."""
+    last_call: timedelta = timedelta(seconds=30)
+    """For more nodes to join, once the minimum is there."""
+    close: timedelta = timedelta(seconds=30)
+    """For closing and shutting down."""
+    heartbeat: timedelta = timedelta(seconds=5)
+    """For :meth:`RendezvousHandler.is_closed`."""
+
+    __setstate__ = restore_fields  # also opens the pickles of earlier releases
+
+    if TYPE_CHECKING:  # the arguments may be None, but the attributes never are
+
+        def __init__(
+            self,
+            join: timedelta | None = None,
+            last_call: timedelta | None = None,
+            close: timedelta | None = None,
+            heartbeat: timedelta | None = None,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        for step in fields(self):
+            timeout = getattr(self, step.name)
+            if timeout is not None and timeout <= timedelta(0):
+                raise ValueError(f"The {step.name} timeout is {timeout.total_seconds():g} s; it must be positive.")
+        replace_none_with_defaults(self)
+
+
+@dataclass(frozen=True)
+class RendezvousSettings:
+    """The settings of a handler."""
+
+    run_id: str
+    min_nodes: int
+    max_nodes: int
+    timeout: RendezvousTimeout
+    keep_alive_interval: timedelta
+    """How often a node sends a keep-alive."""
+    keep_alive_max_attempt: int
+    """How many keep-alives in a row a node must miss to count as dead."""
+
+    __setstate__ = restore_fields  # also opens the pickles of earlier releases
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observers:
+    """Callbacks of a handler."""
+
+    events: EventSink | None = None
+    attributes: Mapping[str, str] = field(default_factory=dict)
+    """Published in this node's record, the value that it writes about itself to the backend."""
+    before_join: Callable[[str, str], str | None] | None = None
+    """Called with run id and node id before each join; returns why the node must not join, or None."""
+    place: PlacementHook | None = None
+    after_join: Callable[[str, str, JoinedRound], str | None] | None = None
+    """Like ``before_join``, when the round is complete."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinedRound:
+    """A round that is complete, before the workers of this node start."""
+
+    store: Any = field(repr=False)
+    """The round's own store; use it under a prefix."""
+    rank: int
+    world: int
+    addr: str
+    """The address that other nodes use for this one."""
+    follows_failure: bool
+    """The workers of this node failed or stalled in the round before."""
+    is_current: Callable[[], bool] = field(repr=False)
+    """Returns False once the round must restart."""
+    was_spare: bool = False
+    """This node has waited as a spare since it joined."""
+
+
 class Candidate(Protocol):
     """A member of a new round, before it has a rank."""
 
@@ -423,87 +422,79 @@ PlacementHook: TypeAlias = Callable[[Sequence[Candidate], Mapping[str, int]], Pl
 """Orders the members of a new round, given their ranks in the last one by node id. Raises nothing."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JoinedRound:
-    """A round that is complete, before the workers of this node start."""
-
-    store: Any = field(repr=False)
-    """The round's own store; use it under a prefix."""
-    rank: int
-    world: int
-    addr: str
-    """The address that other nodes use for this one."""
-    follows_failure: bool
-    """The workers of this node failed or stalled in the round before."""
-    is_current: Callable[[], bool] = field(repr=False)
-    """Returns False once the round must restart."""
-    was_spare: bool = False
-    """This node has waited as a spare since it joined."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observers:
-    """Callbacks of a handler."""
-
-    events: EventSink | None = None
-    attributes: Mapping[str, str] = field(default_factory=dict)
-    """Published in this node's record."""
-    before_join: Callable[[str, str], str | None] | None = None
-    """Called with run id and node id before each join; returns why the node must not join, or None."""
-    place: PlacementHook | None = None
-    after_join: Callable[[str, str, JoinedRound], str | None] | None = None
-    """Like ``before_join``, when the round is complete."""
-
-
-@dataclass(frozen=True)  # with slots, a subclass could not set an attribute
-class RendezvousTimeout:
-    """How long the steps of a rendezvous may take. As in torch, None stands for the default.
+def read_run_id(given: object) -> str:
+    """Return the run id that a user gave, without the whitespace and quotes around it. A number or UUID becomes text.
 
     Raises:
-        ValueError: A timeout is zero or negative.
+        ValueError: It has another type, or is too long.
     """
+    is_uuid = type(given).__name__ == "UUID"  # importing uuid is slow
+    if not isinstance(given, str | int) and not is_uuid:
+        raise ValueError(f"The run id is {given!r}; expected a string that is the same on all nodes.")
 
-    join: timedelta = timedelta(seconds=600)
-    """For a round to complete."""
-    last_call: timedelta = timedelta(seconds=30)
-    """For more nodes to join, once the minimum is there."""
-    close: timedelta = timedelta(seconds=30)
-    """For closing and shutting down."""
-    heartbeat: timedelta = timedelta(seconds=5)
-    """For :meth:`RendezvousHandler.is_closed`."""
-
-    __setstate__ = restore_fields
-
-    if TYPE_CHECKING:
-
-        def __init__(
-            self,
-            join: timedelta | None = None,
-            last_call: timedelta | None = None,
-            close: timedelta | None = None,
-            heartbeat: timedelta | None = None,
-        ) -> None: ...
-
-    def __post_init__(self) -> None:
-        for option in fields(self):
-            given = getattr(self, option.name)
-            if given is None:
-                object.__setattr__(self, option.name, option.default)
-            elif given <= timedelta(0):
-                raise ValueError(f"The {option.name} timeout is {given.total_seconds():g} s; it must be positive.")
+    text = given if isinstance(given, str) else str(given)
+    if len(text) > _LONGEST_RUN_ID:
+        raise ValueError(f"The run id has {len(text)} characters; at most {_LONGEST_RUN_ID} are allowed.")
+    if re.search("[\ud800-\udfff]", text):  # how Python shows bytes of the command line that are not UTF-8
+        raise ValueError(f"The run id {text!r} contains bytes that are not text. Write it in UTF-8.")
+    return clean(text)
 
 
-@dataclass(frozen=True)
-class RendezvousSettings:
-    """The settings of a handler."""
+def check_nodes(min_nodes: int, max_nodes: int) -> None:
+    """Raise ``ValueError`` if no round can have this many nodes."""
+    if min_nodes < 1:
+        raise ValueError(f"The minimum number of nodes ({min_nodes}) must be greater than zero.")
+    if max_nodes < min_nodes:
+        raise ValueError(
+            f"The maximum number of nodes ({max_nodes}) must be greater than or equal to the "
+            f"minimum number of nodes ({min_nodes})."
+        )
 
-    run_id: str
-    min_nodes: int
-    max_nodes: int
-    timeout: RendezvousTimeout
-    keep_alive_interval: timedelta
-    """How often a node sends a keep-alive."""
-    keep_alive_max_attempt: int
-    """How many keep-alives in a row a node must miss to count as dead."""
 
-    __setstate__ = restore_fields
+def _warn_of_suspicious_run_id(run_id: str) -> None:
+    if variable := unexpanded(run_id):
+        logger.warning(
+            "The run id %s contains the variable %s, which was not expanded. All jobs that start this way have the "
+            "same id, and become one job. A shell expands no variable in single quotes, and Kubernetes only $(NAME).",
+            show(run_id),
+            show(variable),
+        )
+    elif not run_id.isprintable():
+        logger.warning("The run id %s has an invisible character. Nodes without it join another run.", show(run_id))
+
+
+def _wait_for_key(store: Store, key: str, rank: int, timeout: timedelta, deadline: float) -> bytes:
+    """Poll for a key that rank 0 writes: the store's own ``get`` may not wait, or not long enough."""
+    pause = _FIRST_PAUSE
+    while True:
+        try:
+            return store.get(key)
+        except Exception as error:
+            if not _means_missing_key(error):
+                raise
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise RendezvousTimeoutError(
+                    f"Rank {rank} waited {timeout.total_seconds():g} s for the key {key}, which rank 0 writes. Rank 0 "
+                    "has died or hangs: see its log."
+                ) from error
+
+        time.sleep(min(pause, remaining))
+        pause = min(pause * 2, _LONGEST_PAUSE)
+
+
+def _means_missing_key(error: Exception) -> bool:
+    """Tell whether ``error`` means a missing key: each kind of store raises its own."""
+    if isinstance(error, LookupError):
+        return True
+    return bool(_MISSING_KEY.search(type(error).__name__) or _MISSING_KEY.search(str(error)))
+
+
+def _free_port() -> int:
+    """Return a port that is free now on every address of this machine."""
+    try:
+        server = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
+    except (OSError, ValueError):  # no IPv6
+        server = socket.create_server(("", 0))
+    with server:
+        return int(server.getsockname()[1])

@@ -40,6 +40,7 @@ MOVED = {
 
 RENAMED = {
     "rdzv_command.changing": "rdzv_command.change_commands",
+    "rdzv_command.compat": "rdzv_core._old.commands",
     "rdzv_command.looking": "rdzv_command.read_commands",
     "rdzv_engine.door": "rdzv_engine.for_launcher",
     "rdzv_engine.history.books": "rdzv_engine.history.job_totals",
@@ -77,12 +78,19 @@ _IN_A_CHECKOUT = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__
 
 
 def _present_name(name: str) -> str | None:
+    """Return the present name of a module that has moved; None for any other."""
     top, _, old = name.partition(".")
-    if top != "rdzv_core" or old in FORWARDS or old.startswith("testing."):  # `python -m` must find the files of these
+    if top != "rdzv_core":
         return None
-    moved = max((moved for moved in MOVED if f"{old}.".startswith(f"{moved}.")), key=len, default=None)
-    present = moved and MOVED[moved] + old.removeprefix(moved)
-    return present and RENAMED.get(present, present)
+    if old in FORWARDS or old.startswith("testing."):  # `python -m` must find the files of these
+        return None
+
+    prefixes = [moved for moved in MOVED if f"{old}.".startswith(f"{moved}.")]
+    if not prefixes:
+        return None
+    prefix = max(prefixes, key=len)  # a module may have moved to another place than its package
+    present = MOVED[prefix] + old.removeprefix(prefix)
+    return RENAMED.get(present, present)
 
 
 class MovedModules:
@@ -92,11 +100,16 @@ class MovedModules:
         """Take the earlier names, and leave all others to Python."""
         if name in BUILT_IN:  # an editable install of an earlier release knows only rdzv_core
             return PathFinder.find_spec(name, [_IN_A_CHECKOUT])
-        if (present := _present_name(name)) is None:
+
+        present = _present_name(name)
+        if present is None:
             return None
+
+        # Any name below a moved package has a present name, even if no such module exists.
         package = sys.modules.get(present.rpartition(".")[0])
         if package is not None and PathFinder.find_spec(present, package.__path__) is None:
             return None
+
         # importlib.abc.Loader would take longer to import than this package.
         return ModuleSpec(name, self)  # type: ignore[arg-type]
 

@@ -37,12 +37,16 @@ class PulseAlias:
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+
+        # The nearest class that defines either name wins, so an override under one name is called under both.
         names = {"keep_alive", "pulse"}
         nearest = next(vars(base) for base in cls.__mro__ if names & vars(base).keys())
         method = nearest.get("keep_alive") or nearest["pulse"]
+
+        # An abstract method gets no alias: a backend that lacks both is asked for the new name only.
         if callable(method) and not getattr(method, "__isabstractmethod__", False):
-            for name in names - nearest.keys():
-                setattr(cls, name, method)
+            for missing_name in names - nearest.keys():
+                setattr(cls, missing_name, method)
 
 
 def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
@@ -72,7 +76,7 @@ def restore_fields(self: Any, state: dict[str, Any] | list[Any]) -> None:
 
 
 def upgrade_register(stored: bytes) -> bytes:
-    """Rename the fields that the first release wrote into a level-1 register."""
+    """Rename the fields that the first release wrote into the shared value of a level-1 backend."""
     for old, new in _STORED_FIELDS.items():
         stored = stored.replace(old, new)  # only a key can match: in a JSON string, quotes are escaped
     return stored

@@ -1,7 +1,7 @@
 """Keeps a subclass working when a method that it overrides gains a parameter.
 
-An override gets only the arguments that its signature takes. The others wait, and the base method gets them when the
-override calls ``super()``. So callers need not know for which release a subclass was written.
+An override gets only the arguments that its signature takes. The others are *withheld*, and the base method gets them
+when the override calls ``super()``. So callers need not know for which release a subclass was written.
 """
 
 from __future__ import annotations
@@ -30,8 +30,11 @@ def gained(*names: str) -> Callable[[Method], Method]:
 
         @functools.wraps(method)
         def with_withheld(*args: Any, **kwargs: Any) -> Any:
-            waiting = _withheld.get().get((id(args[0]), method.__name__), {})
-            missing = {name: value for name, value in waiting.items() if name not in positions[: len(args)]}
+            withheld = _withheld.get().get((id(args[0]), method.__name__), {})
+
+            # What the override passes itself wins, by position or by name.
+            given_by_position = positions[: len(args)]
+            missing = {name: value for name, value in withheld.items() if name not in given_by_position}
             return method(*args, **{**missing, **kwargs})
 
         vars(with_withheld)["gained"] = names
@@ -45,7 +48,8 @@ def gained_by(kind: type, method: str) -> tuple[str, ...]:
     if not issubclass(kind, Extensible):
         return ()
     versions = (_function(vars(base).get(method)) for base in kind.__mro__)
-    return tuple(dict.fromkeys(name for version in versions for name in getattr(version, "gained", ())))
+    names = [name for version in versions for name in getattr(version, "gained", ())]
+    return tuple(dict.fromkeys(names))
 
 
 class Extensible:
@@ -55,7 +59,8 @@ class Extensible:
         super().__init_subclass__(**kwargs)
         for base in cls.__mro__[1:]:
             for name, member in vars(base).items():
-                if inspect.isfunction(original := _function(member)) and hasattr(original, "gained"):
+                original = _function(member)
+                if inspect.isfunction(original) and hasattr(original, "gained"):
                     _adapt(cls, name, original)
 
 
@@ -63,30 +68,52 @@ def _adapt(kind: type, name: str, original: Any) -> None:
     """Wrap the method ``name`` of ``kind``, if it lacks a parameter that ``original`` has gained."""
     member = inspect.getattr_static(kind, name)
     override = _function(member)
-    if not inspect.isfunction(override) or hasattr(override, "withholds"):
+    if not inspect.isfunction(override):
         return
+    if hasattr(override, "withholds"):  # wrapped already
+        return
+
     parameters = inspect.signature(override).parameters
-    kinds = {parameter.kind for parameter in parameters.values()}
     lacking = [new for new in original.gained if new not in parameters]
     if not lacking:
         return
-    positions = _positions(original)
-    most = len(positions if Parameter.VAR_POSITIONAL in kinds else _positions(override))
+
+    wrapper = _wrap_override(name, override, lacking, _positions(original))
+    vars(wrapper)["withholds"] = lacking
+    setattr(kind, name, classmethod(wrapper) if isinstance(member, classmethod) else wrapper)
+
+
+def _wrap_override(name: str, override: Any, lacking: list[str], positions: list[str]) -> Callable[..., Any]:
+    """Withhold the arguments in ``lacking``. ``positions`` names the positional parameters of the base method."""
+    kinds = {parameter.kind for parameter in inspect.signature(override).parameters.values()}
+    takes_any_keyword = Parameter.VAR_KEYWORD in kinds
+    most_positional = len(positions) if Parameter.VAR_POSITIONAL in kinds else len(_positions(override))
 
     @functools.wraps(override)
     def with_known(*args: Any, **kwargs: Any) -> Any:
-        withheld = {} if Parameter.VAR_KEYWORD in kinds else {new: kwargs.pop(new) for new in lacking if new in kwargs}
-        while most < len(args) <= len(positions) and positions[len(args) - 1] in lacking:
-            withheld[positions[len(args) - 1]], args = args[-1], args[:-1]
-        key, outer = (id(args[0]), name), _withheld.get()
-        token = _withheld.set({**outer, key: {**outer.get(key, {}), **withheld}})
+        withheld = {}
+        if not takes_any_keyword:
+            withheld = {new: kwargs.pop(new) for new in lacking if new in kwargs}
+
+        # A new argument may also come by position. Any other surplus stays, so that Python raises its TypeError.
+        while most_positional < len(args) <= len(positions):
+            last = positions[len(args) - 1]
+            if last not in lacking:
+                break
+            withheld[last] = args[-1]
+            args = args[:-1]
+
+        # The override of a further subclass may have called this one, and withheld arguments too.
+        key = (id(args[0]), name)
+        outer = _withheld.get()
+        for_this_method = {**outer.get(key, {}), **withheld}
+        token = _withheld.set({**outer, key: for_this_method})
         try:
             return override(*args, **kwargs)
         finally:
             _withheld.reset(token)
 
-    vars(with_known)["withholds"] = lacking
-    setattr(kind, name, classmethod(with_known) if isinstance(member, classmethod) else with_known)
+    return with_known
 
 
 def _function(member: object) -> Any:
@@ -94,5 +121,6 @@ def _function(member: object) -> Any:
 
 
 def _positions(function: Callable[..., Any]) -> list[str]:
+    """Return the names of the parameters that can be given by position."""
     parameters = inspect.signature(function).parameters.values()
     return [parameter.name for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]

@@ -17,5 +17,7 @@ class GainsFields:
     if not TYPE_CHECKING:  # a checker would accept any name
         # Not __setstate__: dataclass() replaces that in each subclass.
         def __getattr__(self, name: str) -> Any:
-            default = getattr(type(self).__dataclass_fields__.get(name), "default", MISSING)
-            return object.__getattribute__(self, name) if default is MISSING else default
+            field = type(self).__dataclass_fields__.get(name)
+            if field is not None and field.default is not MISSING:
+                return field.default
+            return object.__getattribute__(self, name)  # raises the usual AttributeError

@@ -12,7 +12,7 @@ import pytest
 from tests.repo.public import CONTRACT, FILES, NAMES, PACKAGES, ROOT
 
 PARTS = (
-    ("core._old", "core.tokens"),
+    ("core._like_torch", "core._old", "core.tokens"),
     tuple(f"core.{name}" for name in CONTRACT),
     ("core.kit", "launcher.worker"),
     ("engine.machine", "engine.wire", "engine.history"),
@@ -47,7 +47,7 @@ IMPURE = ("core.kit", "launcher.proc", "launcher.private_torch")
 LIBRARIES = {
     "argcomplete": ("command",),
     "httptools": ("core.kit.http",),
-    "importlib_metadata": ("core.discovery", "command.compat"),
+    "importlib_metadata": ("core.discovery", "core._old.commands"),
     "lightning": ("launcher.worker.lightning",),
     "msgspec": (
         "core.kit",
@@ -66,6 +66,9 @@ LIBRARIES = {
 }
 """Where each library may be imported."""
 
+LAZY_FORWARDS = {("rdzv_core._like_torch", "rdzv_core.registry"), ("rdzv_core._old.commands", "rdzv_dashboard")}
+"""Imports of a module that builds on the importer. Each serves a released name, and runs only when that is used."""
+
 
 def read_imports(node: ast.AST) -> Iterator[str]:
     """Each imported name with its module, also in functions; not those only for type checkers."""
@@ -76,6 +79,24 @@ def read_imports(node: ast.AST) -> Iterator[str]:
     is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
     for child in node.orelse if is_for_types else ast.iter_child_nodes(node):
         yield from read_imports(child)
+
+
+def read_all_modules(tree: ast.AST) -> Iterator[str]:
+    """Each imported module: also those for type checkers, and those that ``import_module`` gets as a literal."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import():
+                yield from (alias.name for alias in node.names)
+            case ast.ImportFrom():
+                names = (f"{node.module}.{alias.name}" for alias in node.names)
+                yield from (name if name in FILES else node.module for name in names)
+            case ast.Call(args=[ast.Constant(str(name)), *_]) if ast.unparse(node.func).endswith("import_module"):
+                yield name
+
+
+@pytest.fixture(scope="module")
+def all_imports() -> set[tuple[str, str]]:
+    return {(module, name) for module, path in FILES.items() for name in read_all_modules(ast.parse(path.read_text()))}
 
 
 @pytest.fixture(scope="module")
@@ -128,6 +149,25 @@ def test_imports_form_no_circle(imports):
         if is_ours(name) and (target := name if name in FILES else name.rpartition(".")[0]) != module:
             graph.add(module, target)
     assert len([*graph.static_order()]) > 50
+
+
+def test_not_even_a_lazy_import_closes_a_circle_in_the_core(all_imports):
+    assert all_imports >= LAZY_FORWARDS
+    graph = TopologicalSorter()
+    for module, target in all_imports - LAZY_FORWARDS:
+        if module.startswith("rdzv_core.") and target.startswith("rdzv_core."):
+            graph.add(module, target)
+    assert "rdzv_core.api" in graph.static_order()
+
+
+def test_not_even_a_lazy_import_reaches_a_separate_plugin(all_imports):
+    plugins = {path.name for path in ROOT.glob("plugins/rdzv_*")}
+    assert "rdzv_dashboard" in plugins
+    assert not [
+        f"{module} imports {target}"
+        for module, target in all_imports - LAZY_FORWARDS
+        if target.partition(".")[0] in plugins and not is_in(module, LIBRARIES.get(target.partition(".")[0], ()))
+    ]
 
 
 def test_our_plugins_import_only_what_a_stranger_may():

@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from importlib import import_module
 from typing import NoReturn, TypeAlias
 
-from rdzv_command.compat import earlier_commands
+from rdzv_core._old.commands import earlier_commands
 from rdzv_core.discovery import COMMANDS, Discovery, PluginError
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.text import clean, mask_secrets

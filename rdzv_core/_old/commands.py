@@ -1,4 +1,7 @@
-"""The commands of rdzv-dashboard 0.1.1, which has no entry points: the core of that release declared them."""
+"""The commands of rdzv-dashboard 0.1.1, which has no entry points: the core of that release declared them.
+
+Later releases of the plugin declare their own commands, so this module never imports one of those.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ Action = Callable[[Namespace], None]
 
 
 def earlier_commands(add_store_arguments: Callable[..., None]) -> dict[str, Callable[[ArgumentParser], Action]]:
-    """Return the commands, if that plugin is installed."""
+    """Return the commands, if that release of the plugin is installed."""
     from importlib_metadata import distributions
 
     def dashboard(parser: ArgumentParser) -> Action:

@@ -1,0 +1,55 @@
+"""Lets :mod:`rdzv_core.api` stand in for torch's module ``api``, without an import of torch."""
+
+from __future__ import annotations
+
+from abc import ABC
+from dataclasses import fields
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from rdzv_core.registry import RendezvousHandlerRegistry as RendezvousHandlerRegistry
+    from rdzv_core.registry import rendezvous_handler_registry as rendezvous_handler_registry
+
+    # For type checkers, two of our classes derive from torch's, so that a WorkerSpec takes our handlers.
+    # This project's own check skips torch, and an unknown base class would hide mistakes from it.
+    _SKIPS_TORCH = False
+    if not _SKIPS_TORCH:
+        from torch.distributed.elastic.rendezvous.api import RendezvousHandler as HandlerBase
+        from torch.distributed.elastic.rendezvous.api import RendezvousInfo as InfoBase
+    elif False:  # mypy reads these names, and pyright does not
+        from abc import ABC as HandlerBase  # type: ignore[unreachable]
+        from builtins import object as InfoBase
+else:
+    HandlerBase = ABC
+    InfoBase = object
+
+__all__ = ["HandlerBase", "InfoBase", "fields_as_properties", "forward_to_registry", "replace_none_with_defaults"]
+
+Class = TypeVar("Class", bound=type[Any])
+
+
+def forward_to_registry(name: str) -> Any:
+    """The ``__getattr__`` of ``rdzv_core.api``. It imports the registry late, because the registry imports ``api``."""
+    if name not in ("RendezvousHandlerRegistry", "rendezvous_handler_registry"):
+        raise AttributeError(f"module 'rdzv_core.api' has no attribute {name!r}")
+    return getattr(import_module("rdzv_core.registry"), name)
+
+
+def fields_as_properties(cls: Class) -> Class:
+    """Turn each field ``x`` of a frozen dataclass into a property that reads ``_x``, as torch's subclasses expect."""
+    for field in fields(cls):
+        setattr(cls, field.name, _property_for(f"_{field.name}"))
+    return cls
+
+
+def _property_for(attribute: str) -> property:
+    """The class is frozen, so only pickle and the constructor of a derived dataclass reach the setter."""
+    return property(lambda self: getattr(self, attribute), lambda self, value: vars(self).update({attribute: value}))
+
+
+def replace_none_with_defaults(instance: Any) -> None:
+    """Give each field of a frozen dataclass its default if it is None, as torch's constructors do."""
+    for field in fields(instance):
+        if getattr(instance, field.name) is None:
+            object.__setattr__(instance, field.name, field.default)
