@@ -30,6 +30,7 @@ def _seconds(
     aliases: tuple[str, ...] = (),
     needs_launcher: bool = False,
 ) -> Option:
+    """Declare a duration. It must be positive, or with ``or_zero`` not negative."""
     return Option(
         name=name,
         kind="duration",
@@ -98,7 +99,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     ),
     _seconds(
         "leave_timeout",
-        Derived("half of `join_timeout`", lambda v: v["join_timeout"] / 2),
+        Derived("half of `join_timeout`", lambda values: values["join_timeout"] / 2),
         "How long a node may take to stop its workers when a round has to restart. After that, the others continue "
         "without it.",
     ),
@@ -232,7 +233,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     Option(
         name="max_node_failures",
         kind="integer",
-        default=Derived("3 with `drain_bad_nodes`, else 0", lambda v: 3 if v["drain_bad_nodes"] else 0),
+        default=Derived("3 with `drain_bad_nodes`, else 0", lambda values: 3 if values["drain_bad_nodes"] else 0),
         minimum=0,
         maximum=10,
         sentence="Drain a host that causes this many crashes or hangs within `failure_window`, if enough nodes are "
@@ -241,7 +242,7 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     Option(
         name="max_rounds_without_progress",
         kind="integer",
-        default=Derived("5 with `drain_bad_nodes`, else 0", lambda v: 5 if v["drain_bad_nodes"] else 0),
+        default=Derived("5 with `drain_bad_nodes`, else 0", lambda values: 5 if values["drain_bad_nodes"] else 0),
         minimum=0,
         sentence="End the job after this many rounds crash, hang or lose a node without progress. 0: never.",
     ),
@@ -331,17 +332,19 @@ mark_as_core(HANDLER_OPTIONS)
 
 def join_timeout_of(values: OptionValues) -> float:
     """Return the seconds that a node waits for a round. If torch's ``timeout`` is shorter, the last call is added."""
-    join, last_call = values["join_timeout"], values["last_call_timeout"]
-    extends = join <= last_call and values.sources["join_timeout"] == "config timeout"
-    return float(join + last_call if extends else join)
+    join = values["join_timeout"]
+    last_call = values["last_call_timeout"]
+
+    # The last call is the wait for more nodes once the minimum is there. torch's option must not cut it short.
+    if join <= last_call and values.sources["join_timeout"] == "config timeout":
+        return float(join + last_call)
+    return float(join)
 
 
 def doubts(values: Mapping[str, Any]) -> tuple[str, ...]:
     """Return a warning for each likely mistake in the values of :data:`HANDLER_OPTIONS`."""
-    last_call, join = (
-        values["last_call_timeout"],
-        join_timeout_of(values) if isinstance(values, OptionValues) else values["join_timeout"],
-    )
+    last_call = values["last_call_timeout"]
+    join = join_timeout_of(values) if isinstance(values, OptionValues) else values["join_timeout"]
     if last_call < join:
         return ()
     return (

@@ -82,9 +82,13 @@ class Option:
                 raise ValueError(f"An option cannot be named '{name}'; use lowercase letters, digits and '_'.")
             if name in RESERVED:
                 raise ValueError(f"An option cannot be named '{name}': torch reserves that name.")
-        if bool(self.choices) != (self.kind == "choice") and self.kind != "duration":
+
+        is_choice = self.kind == "choice"
+        if self.kind != "duration" and bool(self.choices) != is_choice:  # a duration may also take words
             raise ValueError(f"Option '{self.name}': choices and kind 'choice' come together.")
-        if {self.minimum, self.above, self.maximum} != {None} and self.kind not in ("duration", "integer"):
+
+        has_bounds = any(bound is not None for bound in (self.minimum, self.above, self.maximum))
+        if has_bounds and self.kind not in ("duration", "integer"):
             raise ValueError(f"Option '{self.name}': only durations and integers have bounds.")
 
     @property
@@ -95,11 +99,13 @@ class Option:
     @property
     def expected(self) -> str:
         """Describes the values that are allowed."""
-        limits = (("above", self.above), ("at least", self.minimum), ("at most", self.maximum))
-        bounds = " and ".join(f"{word} {limit:g}" for word, limit in limits if limit is not None)
         if self.kind == "choice":
             return f"{_EXPECTED[self.kind]} {', '.join(self.choices)}"
-        return ", or ".join([f"{_EXPECTED[self.kind]} {bounds}".strip(), *self.choices])
+
+        limits = (("above", self.above), ("at least", self.minimum), ("at most", self.maximum))
+        bounds = " and ".join(f"{word} {limit:g}" for word, limit in limits if limit is not None)
+        description = f"{_EXPECTED[self.kind]} {bounds}".strip()
+        return ", or ".join([description, *self.choices])
 
     def read(self, value: Any) -> Any:
         """Convert a given value to this option's kind.
@@ -113,6 +119,8 @@ class Option:
             cleaned = clean_secret(value, f"Option '{self.name}'") if self.secret else clean(value)
             if cleaned.lower() in self.choices:
                 return cleaned.lower()
+
+        # None stands for a value that is not of this kind. A valid choice has returned above.
         try:
             result = None if self.kind == "choice" else _READERS[self.kind](cleaned)
         except (ValueError, TypeError, OverflowError):
@@ -122,17 +130,25 @@ class Option:
         return result
 
     def _refusal(self, value: Any, result: Any) -> str:
-        seen = "the value given" if self.secret else mask_secrets(repr(value))
-        more = ""
+        shown = "the value given" if self.secret else mask_secrets(repr(value))
+        advice = self._advice(value, result)
+        return f"Option '{self.name}': {shown} is not {self.expected}{advice}."
+
+    def _advice(self, value: Any, result: Any) -> str:
+        """Return the end of the error for ``value``. ``result`` is the converted value; None if there is none."""
         if not self.secret and unexpanded(str(value)):
-            more = ": a variable was not expanded"
-        elif self.default is None and (result == 0 or clean(str(value)).lower() in _OFF):
-            more = "; to switch it off, do not set it"
-        elif self.kind == "duration" and result is None:
-            more = "; write it as 90, 90s, 5m or 1h30m"
-        elif self.kind == "duration" and result > LONGEST and self.maximum is None:
-            more = f" and at most {LONGEST:g}"
-        return f"Option '{self.name}': {seen} is not {self.expected}{more}."
+            return ": a variable was not expanded"
+
+        is_off_by_default = self.default is None
+        if is_off_by_default and (result == 0 or clean(str(value)).lower() in _OFF):
+            return "; to switch it off, do not set it"
+
+        if self.kind == "duration":
+            if result is None:
+                return "; write it as 90, 90s, 5m or 1h30m"
+            if result > LONGEST and self.maximum is None:  # `expected` does not name this limit
+                return f" and at most {LONGEST:g}"
+        return ""
 
     def _allows(self, value: Any) -> bool:
         return (
@@ -152,8 +168,11 @@ class Option:
             return "true" if value else "false"
         if self.kind == "ports":
             return f"{value[0]}-{value[-1]}"
+
         text = f"{value:.15g}" if isinstance(value, float) else mask_secrets(str(value))
-        return f"{text} {self.unit}" if self.unit and value not in self.choices else text
+        if self.unit and value not in self.choices:  # a word such as `auto` has no unit
+            return f"{text} {self.unit}"
+        return text
 
 
 def _read_duration(value: Any) -> float:
@@ -161,7 +180,9 @@ def _read_duration(value: Any) -> float:
         return value.total_seconds()
     if isinstance(value, str):
         value = read_duration(value)
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not math.isfinite(value):
+
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    if not is_number or not math.isfinite(value):
         raise ValueError
     return float(value)
 
@@ -193,7 +214,9 @@ def _read_ports(value: Any) -> range:
         found = _PORTS.fullmatch(str(value))
         if found is None or isinstance(value, bool):
             raise ValueError
-        first, last = int(found[1]), int(found[2] or found[1])
+        first = int(found[1])
+        last = int(found[2]) if found[2] else first
+
     if not 1 <= first <= last <= 65535:
         raise ValueError
     return range(first, last + 1)
@@ -218,16 +241,20 @@ def option_table(options: Sequence[Option]) -> str:
     lines = ["| option | default | expected | meaning |", "|---|---|---|---|"]
     for option in options:
         default = option.default.words if isinstance(option.default, Derived) else option.show(option.default)
-        notes = [option.sentence]
-        if option.aliases:
-            notes.append("It is also called " + " or ".join(f"`{alias}`" for alias in option.aliases) + ".")
-        if option.also_from:
-            notes.append("If it is not set: " + ", ".join(f"`{name}`" for name in option.also_from) + ".")
-        if option.secret:
-            notes.append("Secret: never shown.")
-        if option.needs_launcher:
-            notes.append("Only under torchrun.")
         expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
-        cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, " ".join(notes)]
+        cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, _describe_meaning(option)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _describe_meaning(option: Option) -> str:
+    notes = [option.sentence]
+    if option.aliases:
+        notes.append("It is also called " + " or ".join(f"`{alias}`" for alias in option.aliases) + ".")
+    if option.also_from:
+        notes.append("If it is not set: " + ", ".join(f"`{name}`" for name in option.also_from) + ".")
+    if option.secret:
+        notes.append("Secret: never shown.")
+    if option.needs_launcher:
+        notes.append("Only under torchrun.")
+    return " ".join(notes)

@@ -1,4 +1,7 @@
-"""The options of extensions, which may hide those of the core. Those of hook plugins are read with the handler's.
+"""The options of extensions: backends and hook plugins. Those of hook plugins are read with the handler's.
+
+An extension's option *hides* a newer option of the core with the same name: the extension gets the user's value, and
+the core uses its default. So a new option of the core breaks no extension.
 
 A backend's creator reads the whole configuration, and refuses names that it does not know. It cannot know the plugins,
 so the registry declares their options around the call.
@@ -36,7 +39,7 @@ class _Declared:
     left_out: list[Option] = field(default_factory=list)
 
 
-_of_core: set[tuple[str, str]] = set()
+_core_options: dict[str, Option] = {}
 _NOTHING = _Declared()
 _declared: ContextVar[_Declared] = ContextVar("options of plugins", default=_NOTHING)
 
@@ -57,11 +60,15 @@ def declare(options: Sequence[Option], *, unneeded: Sequence[Option] = ()) -> It
 
 def describe_missing_plugins(names: Iterable[str]) -> list[str]:
     """Return a sentence for each of these options or variables whose plugin is not installed."""
-    return [
-        f"{name} needs the plugin '{plugin}', which is not installed. {hint}"
-        for name in names
-        if (plugin := PLUGIN_OF.get(name.removeprefix("RDZV_").lower())) and (hint := Installation.read().hint(plugin))
-    ]
+    sentences = []
+    for name in names:
+        plugin = PLUGIN_OF.get(name.removeprefix("RDZV_").lower())
+        if plugin is None:
+            continue
+        how_to_install = Installation.read().hint(plugin)
+        if how_to_install:  # empty if it is installed
+            sentences.append(f"{name} needs the plugin '{plugin}', which is not installed. {how_to_install}")
+    return sentences
 
 
 def is_needed(option: Option) -> bool:
@@ -69,48 +76,61 @@ def is_needed(option: Option) -> bool:
     return option not in _declared.get().unneeded
 
 
-def add_to(options: Sequence[Option]) -> list[Option]:
+def add_options_of_plugins(options: Sequence[Option]) -> list[Option]:
     """Return ``options``; if the handler's are among them, also those of plugins whose names no backend has."""
-    found, declared = list(options), _declared.get()
-    if any(option.name == "join_timeout" for option in options):
-        of_backend = [option for option in options if not is_of_core(option)]
-        for option in declared.options:
-            if shares_name(option, of_backend):
-                declared.left_out.append(option)
-            elif option.name == WARM_WORKERS.name:
-                found = [*(other for other in found if other.name != option.name), option]
-            else:
-                found.append(option)
-    return found
+    combined = list(options)
+    has_handler_options = any(option.name == "join_timeout" for option in options)
+    if not has_handler_options:
+        return combined
+
+    declared = _declared.get()
+    of_backend = [option for option in options if not is_of_core(option)]
+    for option in declared.options:
+        if shares_name(option, of_backend):
+            declared.left_out.append(option)
+            continue
+        if option.name == WARM_WORKERS.name:  # the plugin's own declaration replaces the core's stand-in
+            combined = [other for other in combined if other.name != option.name]
+        combined.append(option)
+    return combined
 
 
 def hide(options: Sequence[Option]) -> tuple[list[Option], list[Option]]:
     """Give each name that an extension declares to the extension, unless the core has always had it.
 
     Returns:
-        The options, where those of the core lack such aliases; and those of the core that have lost their name.
+        All options, those of the core without the aliases that are taken; and the hidden ones among them.
     """
-    own = (option for option in options if not is_of_core(option))
-    taken = {name for option in own for name in (option.name, *option.aliases)} - BEFORE_BACKENDS
-    found, hidden = [], []
+    of_extensions = (option for option in options if not is_of_core(option))
+    taken = {name for option in of_extensions for name in (option.name, *option.aliases)} - BEFORE_BACKENDS
+
+    declared = []
+    hidden = []
     for option in options:
-        if is_of_core(option) and option.name in taken:
-            hidden.append(option)
-        elif is_of_core(option) and taken.intersection(option.aliases):
-            found.append(replace(option, aliases=tuple(alias for alias in option.aliases if alias not in taken)))
-            continue
-        found.append(option)
-    return found, hidden
+        if is_of_core(option):
+            if option.name in taken:
+                hidden.append(option)
+            elif taken.intersection(option.aliases):
+                option = replace(option, aliases=tuple(alias for alias in option.aliases if alias not in taken))
+        declared.append(option)
+    return declared, hidden
 
 
 def mark_as_core(options: Sequence[Option]) -> None:
     """Let extensions hide these options."""
-    _of_core.update((option.name, option.sentence) for option in options)
+    _core_options.update((option.name, option) for option in options)
 
 
 def is_of_core(option: Option) -> bool:
-    """Whether it is one of the handler's options. A backend may have given it another default."""
-    return (option.name, option.sentence) in _of_core
+    """Whether it is one of the handler's options, or a copy of one. An extension's option may have the same name."""
+    original = _core_options.get(option.name)
+    if original is None:
+        return False
+    if option is original:
+        return True
+
+    # A backend may have given it another default, and hide() may have taken aliases away.
+    return option == replace(original, default=option.default, aliases=option.aliases)
 
 
 def shares_name(option: Option, others: Sequence[Option]) -> bool:

@@ -1,4 +1,8 @@
-"""Reads the values of options from a configuration and the environment."""
+"""Reads the values of options from a configuration and the environment.
+
+An option of an extension (a backend or a hook plugin) *hides* a newer option of the core with the same name. The
+extension then gets the user's value, and the core uses its default.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rdzv_core.options.option import Derived, Option, environment_name
-from rdzv_core.options.plugins import PLUGIN_OF, add_to, describe_missing_plugins, hide, is_needed, is_of_core
+from rdzv_core.options.plugins import (
+    PLUGIN_OF,
+    add_options_of_plugins,
+    describe_missing_plugins,
+    hide,
+    is_needed,
+    is_of_core,
+)
 from rdzv_core.text import clean, clean_secret, decode_percent, show
 
 OF_TORCHS_BACKENDS = frozenset(
@@ -15,6 +26,8 @@ OF_TORCHS_BACKENDS = frozenset(
     | {"ssl_cert_key", "store_type", "cas_backoff_max_seconds", "heartbeat", "use_libuv"}
 )
 """Options of torch's backends. Scripts that choose the backend by a variable give them to every backend."""
+
+_OPENING_QUOTES = "\"'\u201c\u2018"
 
 
 class OptionError(ValueError):
@@ -46,7 +59,8 @@ class OptionValues(Mapping[str, Any]):
 
     Attributes:
         options: The declarations, in order.
-        sources: Where each value came from: ``config``, the name of a variable, or ``default``.
+        sources: Where each value came from: ``config``, ``config`` with an alias, ``endpoint``, the name of a variable,
+            or ``default``.
         warnings: Likely mistakes that are not errors; one sentence each.
     """
 
@@ -81,14 +95,20 @@ class OptionValues(Mapping[str, Any]):
     def only(self, options: Sequence[Option]) -> OptionValues:
         """Return the values of these options alone."""
         names = {option.name for option in options}
-        is_hidden = any(option.name in (self._hidden or ()) and is_of_core(option) for option in options)
-        whole = for_handler(self) if is_hidden else self
+
+        # Two options may have one name. A caller that asks for the core's must not get the value of the extension's.
+        hidden = self._hidden or ()
+        asks_for_hidden = any(option.name in hidden and is_of_core(option) for option in options)
+        whole = for_handler(self) if asks_for_hidden else self
+
         values = {name: value for name, value in whole.items() if name in names}
-        return self._with(options, values, {name: whole.sources[name] for name in names})
+        sources = {name: whole.sources[name] for name in names}
+        return self._with(options, values, sources)
 
     def _with(self, options: Sequence[Option], values: Mapping[str, Any], sources: Mapping[str, str]) -> OptionValues:
         other = OptionValues(options, values, sources)
-        other._hidden, other._hiding = self._hidden, self._hiding
+        other._hidden = self._hidden
+        other._hiding = self._hiding
         return other
 
     def with_query(self, query: Mapping[str, str], where: object) -> OptionValues:
@@ -97,19 +117,26 @@ class OptionValues(Mapping[str, Any]):
         Raises:
             OptionError: The query has unknown options or wrong values; lists all faults.
         """
-        names, problems = _names(self.options), []
-        values, sources = dict(self._values), dict(self.sources)
+        names = _by_name(self.options)
+        values = dict(self._values)
+        sources = dict(self.sources)
+        problems = []
         for key, text in query.items():
+            option = names.get(key)
+            if option is None:
+                problems.append(_describe_unknown(key if text else "***", names))  # a word alone may be a password
+                continue
             try:
-                option = names[key]
                 value = _read_decoded(option, text)
-            except KeyError:
-                problems.append(_unknown(key if text else "***", names))  # a word alone may be a password
             except ValueError as error:
                 problems.append(str(error))
-            else:
-                if not sources[option.name].startswith("config"):
-                    values[option.name], sources[option.name] = value, "endpoint"
+                continue
+
+            is_configured = sources[option.name].startswith("config")
+            if not is_configured:
+                values[option.name] = value
+                sources[option.name] = "endpoint"
+
         if problems:
             server = str(where).partition("?")[0]  # a misspelt option may have a secret
             raise OptionError([f"{problem} It is in the query of the endpoint '{server}'." for problem in problems])
@@ -135,49 +162,90 @@ def read_options(
         OptionError: Options are unknown or have wrong values; lists all faults.
         ValueError: Two groups declare the same name, and neither may hide the other.
     """
-    declared, hidden = hide(add_to([option for group in groups for option in group]))
-    options = [option for option in declared if option not in hidden]
-    names = _names(options)
-    given = _unquoted(config or {})
-    environment = {clean(name): value for name, value in (environ or {}).items() if clean(value)}
-    unknown = [key for key in given if key not in names]
-    problems = [_unknown(key, names) for key in unknown if key not in OF_TORCHS_BACKENDS]
-    warnings = _misspelt(environment, names)
-    if "join_timeout" in names:  # the options of hook plugins come with the handler's
-        undeclared = (environment_name(name) for name in PLUGIN_OF if name not in names)
-        warnings += describe_missing_plugins(name for name in undeclared if name in environment)
-    ignored = [key for key in unknown if key in OF_TORCHS_BACKENDS and given[key] is not False]
-    warnings += [f"This backend ignores the option '{key}'." for key in ignored]
-    values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
-    hidden_values: dict[str, Any] = {}
-    hidden_sources: dict[str, str] = {}
-    for option in declared:
-        earlier = {**values, **hidden_values} if is_of_core(option) else {**hidden_values, **values}
+    of_groups = [option for group in groups for option in group]
+    declared, hidden = hide(add_options_of_plugins(of_groups))
+    visible = [option for option in declared if option not in hidden]
+
+    reader = _Reader(config or {}, environ or {})
+    reader.check_names(visible)
+    for option in declared:  # in order: a default may depend on earlier options
         if option in hidden:
-            foreign = {name: environment[name] for name in option.also_from if name in environment}
-            hidden_values[option.name], hidden_sources[option.name] = _find(option, {}, foreign, earlier, warnings)
-            continue
+            reader.read_hidden(option)
+        else:
+            reader.read(option)
+    if reader.problems:
+        raise OptionError(reader.problems)
+
+    values = OptionValues(visible, reader.values, reader.sources, reader.warnings)
+    values._hidden = OptionValues(hidden, reader.hidden_values, reader.hidden_sources)
+    return values
+
+
+class _Reader:
+    """Reads options one by one. It collects all faults, so that the user can correct them at once."""
+
+    def __init__(self, config: Mapping[str, Any], environ: Mapping[str, str]) -> None:
+        self._config = _unquoted(config)
+        self._environ = {clean(name): value for name, value in environ.items() if clean(value)}
+        self.values: dict[str, Any] = {}
+        self.sources: dict[str, str] = {}
+        self.hidden_values: dict[str, Any] = {}
+        self.hidden_sources: dict[str, str] = {}
+        self.problems: list[str] = []
+        self.warnings: list[str] = []
+
+    def check_names(self, options: Sequence[Option]) -> None:
+        """Note each key and each variable that the user has set in vain."""
+        names = _by_name(options)
+        unknown = [key for key in self._config if key not in names]
+        self.problems += [_describe_unknown(key, names) for key in unknown if key not in OF_TORCHS_BACKENDS]
+
+        self.warnings += _describe_misspelt(self._environ, names)
+        if "join_timeout" in names:  # the options of hook plugins come with the handler's
+            undeclared = (environment_name(name) for name in PLUGIN_OF if name not in names)
+            self.warnings += describe_missing_plugins(name for name in undeclared if name in self._environ)
+
+        for key in unknown:
+            # Our own commands give is_host=False to every backend. What a user types is a str.
+            if key in OF_TORCHS_BACKENDS and self._config[key] is not False:
+                self.warnings.append(f"This backend ignores the option '{key}'.")
+
+    def read(self, option: Option) -> None:
+        earlier = self._earlier_values(option)
         try:
-            values[option.name], sources[option.name] = _find(option, given, environment, earlier, warnings)
+            value, source = _find(option, self._config, self._environ, earlier, self.warnings)
         except ValueError as error:
             if is_needed(option):
-                problems.append(str(error))
+                self.problems.append(str(error))
             else:
-                warnings.append(f"{error} A node would fail; this process uses the default.")
-            values[option.name], sources[option.name] = _default(option, earlier), "default"  # others may depend on it
-        _note_overruled(option, given, sources, warnings)
-    if problems:
-        raise OptionError(problems)
-    found = OptionValues(options, values, sources, warnings)
-    found._hidden = OptionValues(hidden, hidden_values, hidden_sources)
-    return found
+                self.warnings.append(f"{error} A node would fail; this process uses the default.")
+            value = _default(option, earlier)  # the defaults of later options may depend on it
+            source = "default"
+
+        self.values[option.name] = value
+        self.sources[option.name] = source
+        self.warnings += _describe_overruled_aliases(option, self._config, source)
+
+    def read_hidden(self, option: Option) -> None:
+        """Its key and its ``RDZV_`` variable belong to the extension, so only variables of other programs count."""
+        foreign = {name: self._environ[name] for name in option.also_from if name in self._environ}
+        value, source = _find(option, {}, foreign, self._earlier_values(option), self.warnings)
+        self.hidden_values[option.name] = value
+        self.hidden_sources[option.name] = source
+
+    def _earlier_values(self, option: Option) -> dict[str, Any]:
+        """Return what a default may depend on. If two options share a name, core and extension each see their own."""
+        if is_of_core(option):
+            return self.values | self.hidden_values
+        return self.hidden_values | self.values
 
 
 def for_handler(values: OptionValues) -> OptionValues:
     """Return the values that the core uses: its own options take the place of those that hide them."""
-    if not (hidden := values._hidden):
+    hidden = values._hidden
+    if not hidden:
         return values
+
     found = _overlay(values, hidden)
     hiding = [option for option in values.options if option.name in hidden and not is_of_core(option)]
     found._hiding = values.only(hiding)
@@ -190,13 +258,13 @@ def for_plugins(values: OptionValues) -> OptionValues:
 
 
 def _overlay(values: OptionValues, top: OptionValues) -> OptionValues:
-    options = [*(option for option in values.options if option.name not in top), *top.options]
-    return OptionValues(options, {**values, **top}, values.sources | top.sources, values.warnings)
+    kept = [option for option in values.options if option.name not in top]
+    return OptionValues([*kept, *top.options], {**values, **top}, values.sources | top.sources, values.warnings)
 
 
 def read_declared(options: Sequence[Option], config: Mapping[str, Any], environ: Mapping[str, str]) -> OptionValues:
     """Like :func:`read_options`, from a configuration that has other options too."""
-    names = _names(options)
+    names = _by_name(options)
     own = {key: value for key, value in _unquoted(config).items() if key in names}
     return read_options(options, config=own, environ=environ)
 
@@ -204,18 +272,30 @@ def read_declared(options: Sequence[Option], config: Mapping[str, Any], environ:
 def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
     """Take off quotes that were meant for a shell: YAML hands ``'a=1,b=2'`` on with them, and torch splits that."""
     given: dict[str, Any] = {}
-    opened = ""
+    open_quotes = ""
     for key, value in config.items():
-        name = clean(key).lstrip("\"'\u201c\u2018")
-        opened += clean(key).removesuffix(name)
-        if opened and isinstance(value, str) and not clean(opened + value.rstrip()[-len(opened) :]):
-            value, opened = value.rstrip()[: -len(opened)], ""
-        if value is not None:
+        cleaned_key = clean(key)
+        name = cleaned_key.lstrip(_OPENING_QUOTES)
+        open_quotes += cleaned_key.removesuffix(name)
+
+        if open_quotes and isinstance(value, str):
+            text = value.rstrip()
+            ending = text[-len(open_quotes) :]
+            closes_quotes = clean(open_quotes + ending) == ""  # clean() removes the pairs that match
+            if closes_quotes:
+                value = text.removesuffix(ending)
+                open_quotes = ""
+
+        if value is not None:  # None counts as not set
             given[name.strip()] = value
-    return dict(config) if opened else given
+
+    if open_quotes:  # never closed, so they do not enclose the configuration
+        return dict(config)
+    return given
 
 
-def _names(options: Sequence[Option]) -> dict[str, Option]:
+def _by_name(options: Sequence[Option]) -> dict[str, Option]:
+    """Return the option for each name and each alias."""
     names: dict[str, Option] = {}
     for option in options:
         for name in (option.name, *option.aliases):
@@ -224,7 +304,7 @@ def _names(options: Sequence[Option]) -> dict[str, Option]:
     return names
 
 
-def _unknown(key: str, names: Mapping[str, Option]) -> str:
+def _describe_unknown(key: str, names: Mapping[str, Option]) -> str:
     if missing := describe_missing_plugins([key]):
         return missing[0]
     near = difflib.get_close_matches(key.lower(), names, n=1)
@@ -232,12 +312,15 @@ def _unknown(key: str, names: Mapping[str, Option]) -> str:
     return f"There is no option {show(key)}. {advice}"
 
 
-def _misspelt(environ: Mapping[str, str], names: Mapping[str, Option]) -> list[str]:
+def _describe_misspelt(environ: Mapping[str, str], names: Mapping[str, Option]) -> list[str]:
     variables = {environment_name(name) for name in names}
     warnings = []
     for name in environ:
-        near = difflib.get_close_matches(name, variables, n=1, cutoff=0.9) if name.startswith("RDZV_") else []
-        if near and name not in variables:
+        if not name.startswith("RDZV_") or name in variables:
+            continue
+        # Other programs use this prefix too, so only a close match is a likely mistake.
+        near = difflib.get_close_matches(name, variables, n=1, cutoff=0.9)
+        if near:
             warnings.append(f"The environment variable {name} is not read; did you mean {near[0]}?")
     return warnings
 
@@ -249,6 +332,8 @@ def _find(
     earlier: Mapping[str, Any],
     warnings: list[str],
 ) -> tuple[Any, str]:
+    """Return the value of an option, and its source. Raise ``ValueError`` if the user has given a wrong one."""
+    # Its own name wins in both places: torchrun always passes the alias `timeout`, which must not override others.
     for name in (option.name, *option.aliases):
         variable = environment_name(name)
         if name in config:
@@ -258,7 +343,10 @@ def _find(
             try:
                 return option.read(environ[variable]), variable
             except ValueError as error:
-                raise ValueError(f"{str(error)[:-1]} (from the environment variable {variable}).") from None
+                without_period = str(error)[:-1]
+                raise ValueError(f"{without_period} (from the environment variable {variable}).") from None
+
+    # These variables belong to other programs, so a wrong value there is no error.
     for variable in option.also_from:
         if environ.get(variable):
             try:
@@ -273,8 +361,11 @@ def _default(option: Option, earlier: Mapping[str, Any]) -> Any:
 
 
 def _read_configured(option: Option, value: Any) -> Any:
+    """Text is percent-decoded, because ``--rdzv-conf`` splits at commas."""
     if not isinstance(value, str):
         return option.read(value)
+
+    # A secret is cleaned before it is decoded, so that its escapes stay part of it.
     text = clean_secret(value, f"Option '{option.name}'") if option.secret else value
     try:
         decoded = decode_percent(text)
@@ -285,16 +376,21 @@ def _read_configured(option: Option, value: Any) -> Any:
 
 def _read_decoded(option: Option, text: str) -> Any:
     """Quotes and line ends that were written as percent escapes belong to a secret."""
-    return text if text and option.secret and option.kind == "text" else option.read(text)
+    is_secret_text = option.secret and option.kind == "text"
+    if is_secret_text and text:  # read() refuses an empty one
+        return text
+    return option.read(text)
 
 
-def _note_overruled(option: Option, config: Mapping[str, Any], sources: Mapping[str, str], warnings: list[str]) -> None:
-    source = sources.get(option.name, "default")
-    for alias in option.aliases:
-        # torchrun adds timeout=900 as an int; what a user typed is a str
-        if isinstance(config.get(alias), str) and source in ("config", option.environment_name):
-            winner = option.name if source == "config" else source
-            warnings.append(f"Option '{alias}' has no effect, because {winner} is given too.")
+def _describe_overruled_aliases(option: Option, config: Mapping[str, Any], source: str) -> list[str]:
+    is_set_by_own_name = source in ("config", option.environment_name)
+    if not is_set_by_own_name:
+        return []
+
+    # torchrun adds timeout=900 as an int; what a user typed is a str.
+    typed = [alias for alias in option.aliases if isinstance(config.get(alias), str)]
+    winner = option.name if source == "config" else source
+    return [f"Option '{alias}' has no effect, because {winner} is given too." for alias in typed]
 
 
 def set_for_launcher(values: OptionValues) -> list[str]:
@@ -305,10 +401,13 @@ def set_for_launcher(values: OptionValues) -> list[str]:
 
 def describe(values: OptionValues) -> str:
     """Return the options that were given in one line, each with its source. Hides secrets."""
-    given = [
-        f"{option.name}={option.show(values[option.name])} ({values.sources[option.name]})"
-        for option in values.options
-        if values.sources[option.name] != "default"
-        and (values.sources[option.name], values[option.name]) != ("config timeout", 900)  # torchrun always passes it
-    ]
+    given = []
+    for option in values.options:
+        source = values.sources[option.name]
+        if source == "default":
+            continue
+        value = values[option.name]
+        if source == "config timeout" and value == 900:  # torchrun always passes it
+            continue
+        given.append(f"{option.name}={option.show(value)} ({source})")
     return ", ".join(given) or "default options"
