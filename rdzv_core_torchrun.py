@@ -21,16 +21,24 @@ _OPTIONS_OF_TORCH = frozenset(
 
 
 def get_handler() -> Any:
-    """Wrap torch's registry and its parser of endpoints, once. torch also expects a creator of handlers."""
+    """Wrap torch's registry and its parser of endpoints. torch also expects a creator of handlers."""
     with suppress(KeyError, AttributeError):  # torch is not the caller, or has changed
-        registry = sys.modules[f"{_RENDEZVOUS}.api"].rendezvous_handler_registry
-        if getattr(registry.create_handler, "func", None) is not _create_handler:
-            # Another package may have wrapped the method on the object, or may later replace it in the class.
-            theirs = vars(registry).get("create_handler", partial(_call_method_of_class, registry))
-            registry.create_handler = partial(_create_handler, registry, theirs)
-            utils: Any = sys.modules[f"{_RENDEZVOUS}.utils"]
-            utils.parse_rendezvous_endpoint = _with_advice(utils.parse_rendezvous_endpoint)
+        _wrap_torch_once()
     return _refuse
+
+
+def _wrap_torch_once() -> None:
+    registry = sys.modules[f"{_RENDEZVOUS}.api"].rendezvous_handler_registry
+    is_wrapped = getattr(registry.create_handler, "func", None) is _create_handler
+    if is_wrapped:
+        return
+
+    # Another package may have wrapped the method on the object, or may later replace it in the class.
+    create_theirs = vars(registry).get("create_handler", partial(_call_method_of_class, registry))
+    registry.create_handler = partial(_create_handler, registry, create_theirs)
+
+    utils: Any = sys.modules[f"{_RENDEZVOUS}.utils"]
+    utils.parse_rendezvous_endpoint = _with_advice(utils.parse_rendezvous_endpoint)
 
 
 def _call_method_of_class(registry: Any, params: Any) -> Any:
@@ -39,32 +47,49 @@ def _call_method_of_class(registry: Any, params: Any) -> Any:
 
 
 def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
-    creators = getattr(registry, "_registry", None)
+    """Ask ``RDZV_OVERRIDE`` first, then torch's registry, and ours for a name that torch lacks."""
+    creators = getattr(registry, "_registry", None)  # private, so another version of torch may lack it
     is_torchs = _is_torchs(creators, params.backend)
+
     if os.environ.get("RDZV_OVERRIDE"):
-        is_own = params.backend in ("c10d", "static") and not is_torchs
-        if handler := _entry().create_handler_with_override(params, is_torchs=not is_own):
+        is_replaced_by_launcher = params.backend in ("c10d", "static") and not is_torchs
+        handler = _entry().create_handler_with_override(params, is_torchs=not is_replaced_by_launcher)
+        if handler:
             return handler
-    with suppress(Exception):
-        keys = params.config.keys() - _OPTIONS_OF_TORCH
-        if is_torchs and (keys or any(name.startswith("RDZV_") for name in os.environ)):
-            _entry().warn_of_ignored(params.backend, keys)
+
+    if is_torchs:
+        with suppress(Exception):
+            _warn_of_ignored_settings(params)
+
     try:
         return create_theirs(params)
     except Exception as error:
+        # torch's etcd backends need the v2 API, which a server may lack.
         if is_torchs and params.backend.startswith("etcd"):
             with suppress(Exception):
                 _entry().advise_on_failure(error, params.backend)
-        if creators is None or params.backend in creators or not isinstance(error, ValueError):
+
+        is_unknown_name = creators is not None and params.backend not in creators and isinstance(error, ValueError)
+        if not is_unknown_name:
             raise
+
+    # Outside the except clause, so that an error of ours is not chained to torch's.
     return _entry().create_handler_by_name(params, known=creators)
 
 
 def _is_torchs(creators: Any, backend: str) -> bool:
-    """A launcher may have registered its own creator under one of torch's names."""
+    """Whether torch's own code serves this backend. A launcher may have registered its creator under torch's name."""
     creator = (creators or {}).get(backend)
-    module = getattr(getattr(creator, "func", creator), "__module__", None) or "torch."
+    function = getattr(creator, "func", creator)  # it may be a partial
+    module = getattr(function, "__module__", None) or "torch."  # if it is unknown, the name alone decides
     return backend in ("c10d", "static", "etcd", "etcd-v2") and module.startswith("torch.")
+
+
+def _warn_of_ignored_settings(params: Any) -> None:
+    """torch ignores our options and variables silently. Import our code only if the job may have set one."""
+    unknown_options = params.config.keys() - _OPTIONS_OF_TORCH
+    if unknown_options or any(name.startswith("RDZV_") for name in os.environ):
+        _entry().warn_of_ignored(params.backend, unknown_options)
 
 
 def _with_advice(parse: Any) -> Any:

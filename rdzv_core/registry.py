@@ -71,11 +71,12 @@ class RendezvousHandlerRegistry:
         Raises:
             ValueError: Several backends declare the scheme.
         """
+        # The entry point of a scheme names the same object as that of its backend.
         targets = {offer.target for offer in self._discovery.offers(SCHEMES, scheme)}
         names = [offer.name for offer in self._discovery.offers(BACKENDS) if offer.target in targets]
         if len(targets) > 1:
             raise PluginError(f"Several backends take {scheme}://: {', '.join(names)}. Choose one with --backend.")
-        return names[0] if names else scheme
+        return names[0] if names else scheme  # a backend's name is a scheme too
 
     def create_handler(self, params: RendezvousParameters) -> RendezvousHandler:
         """Create the handler of ``params.backend``.
@@ -85,18 +86,23 @@ class RendezvousHandlerRegistry:
             RuntimeError: The backend's handler has a different name.
         """
         creator = self._creator(params.backend)
-        options = declared_options(self._hooks)
+        plugin_options = declared_options(self._hooks)
+
+        # A wrong value for a hook plugin stops a node, but not a command that only looks at the run.
         joins = getattr(params, "joins", True)  # torch's parameters lack it
-        with declare(options, unneeded=() if joins else options) as left_out:
+        with declare(plugin_options, unneeded=() if joins else plugin_options) as taken_by_backend:
             handler = creator(params)
+
         name = handler.get_backend()
         if name != params.backend:
             raise RuntimeError(
                 f"Broken plugin: the handler of backend '{params.backend}' calls itself '{name}'. Its get_backend() "
                 f"must return '{params.backend}'."
             )
+
         if self._hooks is not None and isinstance(handler, RendezvousHandler):  # torch's own handlers have no observe()
-            with declare(options, unneeded=left_out if joins else options):
+            # If the backend has an option of the same name, the value is meant for it, and need not suit the plugin.
+            with declare(plugin_options, unneeded=taken_by_backend if joins else plugin_options):
                 handler.observe(self._hooks.observers(params.run_id, params.config))
         return handler
 
@@ -108,36 +114,48 @@ class RendezvousHandlerRegistry:
         return {offer.name for offer in (*ours, *others)} - {CORE_ENTRY}
 
     def _creator(self, backend: str, others: Collection[str] = ()) -> RendezvousHandlerCreator:
-        creator = self._creators.get(backend)
-        if creator is not None:
-            return creator
+        """Return the creator of a backend. If there is none, the error also offers the names in ``others``."""
+        registered = self._creators.get(backend)
+        if registered is not None:
+            return registered
+
         if backend not in self._installed():
-            self._discovery.refresh()
+            self._discovery.refresh()  # it may have been installed since the first lookup, as in a notebook
         if backend not in self._installed():
-            raise PluginError(self._unknown(backend, others))
+            raise PluginError(self._describe_unknown(backend, others))
+
         group = BACKENDS if self._discovery.offers(BACKENDS, backend) else TORCHRUN
         found = self._discovery.load(group, backend)
         if not callable(found):
             raise self._discovery.reject(group, backend, f"is {found!r}, not a function that creates handlers.")
-        created: RendezvousHandlerCreator = found if group == BACKENDS else found()
-        return created
 
-    def _broken(self) -> tuple[str, ...]:
+        # Our entry point is the creator itself. torch's is a function that returns it.
+        creator: RendezvousHandlerCreator = found if group == BACKENDS else found()
+        return creator
+
+    def _describe_broken(self) -> tuple[str, ...]:
         """Import all installed backends, and return what is wrong with the broken ones."""
         for name in sorted(self._installed()):
-            with suppress(PluginError):
+            with suppress(PluginError):  # the discovery remembers it
                 self._creator(name)
         return tuple(str(error) for group in (BACKENDS, TORCHRUN) for error in self._discovery.failures(group))
 
-    def _unknown(self, backend: str, others: Collection[str]) -> str:
-        names, core = sorted({*self.names(), *others} - {CORE_ENTRY}), Installation.read()
-        said = [f"There is no backend named {show(backend)}. Installed: {', '.join(names) or 'none'}."]
-        hint = core.hint(backend)
-        if not hint and (near := difflib.get_close_matches(backend.lower(), {*names, *core.plugins} - {backend}, n=1)):
-            said.append(f"Did you mean '{near[0]}'?")
-            hint = "" if near[0] in others else core.hint(near[0])
-        said += [f"Broken plugin: {sentence}" for sentence in self._broken()]
-        return " ".join([*said, hint]).strip()
+    def _describe_unknown(self, backend: str, others: Collection[str]) -> str:
+        names = sorted({*self.names(), *others} - {CORE_ENTRY})
+        installation = Installation.read()
+        sentences = [f"There is no backend named {show(backend)}. Installed: {', '.join(names) or 'none'}."]
+
+        how_to_install = installation.hint(backend)
+        if not how_to_install:  # no missing plugin has this name, so it may be misspelled
+            candidates = {*names, *installation.plugins} - {backend}
+            similar = difflib.get_close_matches(backend.lower(), candidates, n=1)
+            if similar:
+                sentences.append(f"Did you mean '{similar[0]}'?")
+                if similar[0] not in others:  # those work without a plugin
+                    how_to_install = installation.hint(similar[0])
+
+        sentences += [f"Broken plugin: {problem}" for problem in self._describe_broken()]
+        return " ".join([*sentences, how_to_install]).strip()
 
 
 rendezvous_handler_registry = RendezvousHandlerRegistry(hooks=Hooks())

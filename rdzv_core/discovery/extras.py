@@ -41,10 +41,11 @@ class Installation:
             return cls()
 
         plugins = _find_plugins(core.requires or [])
+        present = [name for name in plugins.values() if any(importlib_metadata.distributions(name=name))]
         return cls(
             version=core.version,
             plugins=plugins,
-            present=frozenset(name for name in plugins.values() if any(importlib_metadata.distributions(name=name))),
+            present=frozenset(present),
             origin=json.loads(core.read_text("direct_url.json") or "{}"),
             installer=(core.read_text("INSTALLER") or "pip").strip(),
         )
@@ -132,4 +133,4 @@ def _find_core() -> IDistribution | None:
 
     # A checkout on the path may have the metadata of an old build, which names no installer.
     found = importlib_metadata.distributions(name=CORE)
-    return max(found, key=lambda one: bool(one.read_text("INSTALLER")), default=None)
+    return max(found, key=lambda distribution: bool(distribution.read_text("INSTALLER")), default=None)

@@ -1,4 +1,4 @@
-"""Imports plugins, and remembers which are broken."""
+"""Imports plugins, and remembers which are broken. An *offer* is an entry point that is not imported yet."""
 
 from __future__ import annotations
 
@@ -40,8 +40,11 @@ class Failure(PluginError):
 
     def __init__(self, sentence: str, *, group: str = "", name: str = "", error: BaseException | None = None) -> None:
         super().__init__(sentence)
-        self.group, self.name, self.sentence = group, name, sentence
-        self.error = self.__cause__ = error
+        self.group = group
+        self.name = name
+        self.sentence = sentence
+        self.error = error
+        self.__cause__ = error
 
 
 class Discovery:
@@ -71,7 +74,8 @@ class Discovery:
 
     def failures(self, group: str | None = None) -> tuple[Failure, ...]:
         """Return the broken plugins found so far in ``group``, or in all groups."""
-        return tuple(failure for failure in tuple(self._failures.values()) if group in (None, failure.group))
+        failures = tuple(self._failures.values())  # a copy: another thread may add one
+        return tuple(failure for failure in failures if group in (None, failure.group))
 
     def refresh(self) -> None:
         """Find plugins that were installed since the first lookup, as in a notebook."""
@@ -87,17 +91,20 @@ class Discovery:
         key = group, name
         if key in self._loaded:
             return self._loaded[key]
+
         if key not in self._failures:
             offers = self.offers(group, name)
-            if not offers:
-                raise PluginError(self._unknown(group, name))
+            if not offers:  # not remembered as a failure: it may be installed later
+                raise PluginError(self._describe_unknown(group, name))
             if len(offers) > 1:
-                self._fail(group, name, _clash(offers))
+                self._fail(group, name, _describe_clash(offers))
             else:
                 try:
                     return self._loaded.setdefault(key, offers[0].load())
                 except (Exception, SystemExit) as error:
                     self._fail(group, name, f"{offers[0]} cannot be imported: {type(error).__name__}: {error}", error)
+
+        # Each call raises the same object, whose traceback would otherwise grow.
         raise self._failures[key].with_traceback(None)
 
     def reject(self, group: str, name: str, why: str, error: BaseException | None = None) -> PluginError:
@@ -121,7 +128,8 @@ class Discovery:
         Raises:
             PluginError: A plugin is broken, and ``strict`` is set.
         """
-        loaded = {name: self.try_load(group, name) for name in (self.names(group) if only is None else only)}
+        names = self.names(group) if only is None else only
+        loaded = {name: self.try_load(group, name) for name in names}
         return {name: plugin for name, plugin in loaded.items() if plugin is not None}
 
     def try_load(self, group: str, name: str) -> Any | None:
@@ -135,7 +143,9 @@ class Discovery:
     @property
     def is_strict(self) -> bool:
         """Whether failures are raised instead of logged."""
-        return is_on(os.environ.get("RDZV_STRICT_PLUGINS")) if self._strict is None else self._strict
+        if self._strict is not None:
+            return self._strict
+        return is_on(os.environ.get("RDZV_STRICT_PLUGINS"))
 
     def report(self, error: PluginError) -> None:
         """Log a failure, or raise it if ``strict`` is set.
@@ -147,20 +157,20 @@ class Discovery:
             raise error
         log.warning("%s", error)
 
-    tell = report  # its first name
+    tell = report  # the name in earlier releases
 
     def _fail(self, group: str, name: str, sentence: str, cause: BaseException | None = None) -> PluginError:
         error = Failure(mask_secrets(sentence), group=group, name=name, error=cause)
         return self._failures.setdefault((group, name), error)
 
-    def _unknown(self, group: str, name: str) -> str:
+    def _describe_unknown(self, group: str, name: str) -> str:
         names = self.names(group)
         near = difflib.get_close_matches(name, names, n=1)
         guess = f" Did you mean '{near[0]}'?" if near else ""
-        said = f"There is no plugin {show(name)} in {group}. Installed: {', '.join(names) or 'nothing'}.{guess}"
-        return f"{said} {Installation.read().hint(name)}".strip()
+        message = f"There is no plugin {show(name)} in {group}. Installed: {', '.join(names) or 'nothing'}.{guess}"
+        return f"{message} {Installation.read().hint(name)}".strip()
 
 
-def _clash(offers: tuple[Offer, ...]) -> str:
+def _describe_clash(offers: tuple[Offer, ...]) -> str:
     claims = ", ".join(f"{offer.distribution} ({offer.target})" for offer in offers)
     return f"Several distributions offer '{offers[0].name}' in {offers[0].group}: {claims}. Uninstall all but one."

@@ -36,11 +36,8 @@ class Background:
         """Queue ``event``, or drop it if the queue is full."""
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
-                self._queue = queue.Queue(LIMIT)  # a forked child has neither the thread nor the events of its parent
-                self._changed, self._unfinished = threading.Condition(), 0
-                self._thread = threading.Thread(target=self._feed, name="rdzv-event-hooks", daemon=True)
-                self._thread.start()
-                atexit.register(self.drain, _AT_EXIT)
+                self._start_thread()
+
         try:
             with self._changed:
                 self._queue.put_nowait(event)
@@ -54,6 +51,16 @@ class Background:
         """Wait up to ``timeout`` seconds until the queue is empty. Return whether it is."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._unfinished, timeout)
+
+    def _start_thread(self) -> None:
+        # A forked child has neither the thread nor the events of its parent.
+        self._queue = queue.Queue(LIMIT)
+        self._changed = threading.Condition()
+        self._unfinished = 0
+
+        self._thread = threading.Thread(target=self._feed, name="rdzv-event-hooks", daemon=True)
+        self._thread.start()
+        atexit.register(self.drain, _AT_EXIT)
 
     def _feed(self) -> None:
         while True:

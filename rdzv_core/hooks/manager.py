@@ -52,9 +52,9 @@ class Hooks(Extensible):
         self._environ = os.environ if environ is None else environ
         self._manager: pluggy.PluginManager | None = None
         self._lock = threading.Lock()
-        self._logged: set[tuple[str, str]] = set()
+        self._logged: set[tuple[str, str]] = set()  # each plugin with each of its faults that was logged
         self._events = Background(self._call_event_hooks)
-        self._placing = threading.Lock()
+        self._placing = threading.Lock()  # held while the placement hook runs
 
     @property
     def manager(self) -> pluggy.PluginManager:
@@ -66,17 +66,17 @@ class Hooks(Extensible):
 
     def options(self) -> tuple[Option, ...]:
         """Return the options that the plugins declare, without invalid ones, which are logged."""
-        found: list[Option] = []
-        for plugin, call in self._each("rdzv_options"):
-            answer = self._guarded(plugin, "rdzv_options", call)
-            for option in answer if isinstance(answer, list | tuple) else filter(None, [answer]):
+        accepted: list[Option] = []
+        for plugin, call in self._each_plugin("rdzv_options"):
+            answer = self._call_safely(plugin, "rdzv_options", call)
+            for option in _as_sequence(answer):
                 if not isinstance(option, Option):
                     self._warn_once(plugin, f"returned {option!r} from rdzv_options; expected a list of Option")
-                elif BEFORE_HOOKS.intersection((option.name, *option.aliases)) or shares_name(option, found):
+                elif _is_name_taken(option, accepted):
                     self._warn_once(plugin, f"cannot declare the option '{option.name}': that name is taken")
                 else:
-                    found.append(option)
-        return tuple(found)
+                    accepted.append(option)
+        return tuple(accepted)
 
     @gained("config")
     def observers(self, run_id: str, config: Mapping[str, Any] | None = None) -> Observers:
@@ -87,7 +87,7 @@ class Hooks(Extensible):
         Raises:
             OptionError: One of them has a wrong value.
         """
-        options = self._read(config)
+        options = self._read_options(config)
         return Observers(
             events=self.event,
             attributes=self.node_attributes(options=options),
@@ -109,11 +109,13 @@ class Hooks(Extensible):
     def node_attributes(self, *, options: OptionValues | None = None) -> dict[str, str]:
         """Return the attributes of this node from all plugins, without invalid ones, which are logged."""
         merged: dict[str, str] = {}
-        for plugin, call in self._each("rdzv_node_attributes"):
-            answer = self._guarded(plugin, "rdzv_node_attributes", call, options=self._or_read(options))
+        for plugin, call in self._each_plugin("rdzv_node_attributes"):
+            answer = self._call_safely(
+                plugin, "rdzv_node_attributes", call, options=self._options_or_environment(options)
+            )
             if isinstance(answer, Mapping):
                 for key, value in answer.items():
-                    _keep(merged, key, value, plugin)
+                    _add_attribute(merged, key, value, plugin)
             elif answer is not None:
                 log.warning("Hook plugin '%s' returned %r from rdzv_node_attributes; expected a dict.", plugin, answer)
         return merged
@@ -121,30 +123,16 @@ class Hooks(Extensible):
     @gained("options")
     def veto(self, run_id: str, node_id: str, *, options: OptionValues | None = None) -> str | None:
         """Return the first plugin's reason why this node must not join, or None."""
-        return self._first_objection("rdzv_before_join", run_id=run_id, node_id=node_id, options=self._or_read(options))
+        options = self._options_or_environment(options)
+        return self._first_objection("rdzv_before_join", run_id=run_id, node_id=node_id, options=options)
 
     @gained("options")
     def veto_round(
         self, run_id: str, node_id: str, joined: JoinedRound, *, options: OptionValues | None = None
     ) -> str | None:
         """Return the first plugin's reason why this node must leave its new round, or None."""
-        options = self._or_read(options)
+        options = self._options_or_environment(options)
         return self._first_objection("rdzv_after_join", run_id=run_id, node_id=node_id, joined=joined, options=options)
-
-    def _read(self, config: Mapping[str, Any] | None) -> OptionValues:
-        return read_declared(declared_options(self), config or {}, self._environ)
-
-    def _or_read(self, options: OptionValues | None) -> OptionValues:
-        return self._read(None) if options is None else options
-
-    def _warn_once(self, plugin: str, what: str) -> None:
-        if (plugin, what) not in self._logged:
-            self._logged.add((plugin, what))
-            log.warning("Hook plugin '%s' %s.", plugin, what)
-
-    def _first_objection(self, hook: str, **arguments: object) -> str | None:
-        objections = (_objection(plugin, call, arguments) for plugin, call in self._each(hook))
-        return next((objection for objection in objections if objection is not None), None)
 
     @gained("options")
     def place(
@@ -170,62 +158,88 @@ class Hooks(Extensible):
             return Placed()
         if not self._placing.acquire(blocking=False):
             return Placed(failure="Its call for an earlier round still runs.")
-        shown = tuple(_member(record, previous) for record in members)
+
+        shown = tuple(_member(candidate, previous) for candidate in members)
         answers: queue.Queue[Placed] = queue.Queue()
 
         def ask() -> None:
             try:
-                order = hook(run_id=run_id, members=shown, options=self._or_read(options))
-                placed = _checked(order, [m.node_id for m in shown])
+                order = hook(run_id=run_id, members=shown, options=self._options_or_environment(options))
+                placed = _check_order(order, [member.node_id for member in shown])
             except BaseException as error:  # a SystemExit too needs an answer
                 placed = Placed(failure=mask_secrets(f"It raised {type(error).__name__}: {error}"))
             self._placing.release()  # first: the next round may follow the answer at once
             answers.put(placed)
 
+        # All nodes wait for the answer, so a hook that hangs is left behind in its thread.
         threading.Thread(target=ask, name="rdzv-placement-hook", daemon=True).start()
         try:
             return answers.get(timeout=deadline)
         except queue.Empty:
             return Placed(failure=f"It took longer than {deadline:g} s.")
 
+    def _read_options(self, config: Mapping[str, Any] | None) -> OptionValues:
+        return read_declared(declared_options(self), config or {}, self._environ)
+
+    def _options_or_environment(self, options: OptionValues | None) -> OptionValues:
+        return self._read_options(None) if options is None else options
+
+    def _warn_once(self, plugin: str, what: str) -> None:
+        if (plugin, what) not in self._logged:
+            self._logged.add((plugin, what))
+            log.warning("Hook plugin '%s' %s.", plugin, what)
+
+    def _first_objection(self, hook: str, **arguments: object) -> str | None:
+        for plugin, call in self._each_plugin(hook):
+            objection = _objection(plugin, call, arguments)
+            if objection is not None:
+                return objection
+        return None
+
     def _load(self) -> pluggy.PluginManager:
         manager = pluggy.PluginManager(specs.PROJECT)
         manager.add_hookspecs(specs)
         if is_on(self._environ.get("RDZV_TRACE_HOOKS")):
             manager.add_hookcall_monitoring(_before_call, _after_call)
-        for name, plugin in self._discovery.load_all(HOOKS, self._wanted()).items():
-            self._admit(manager, name, plugin)
+        for name, plugin in self._discovery.load_all(HOOKS, self._wanted_plugins()).items():
+            self._register_plugin(manager, name, plugin)
         return manager
 
-    def _admit(self, manager: pluggy.PluginManager, name: str, plugin: Any) -> None:
+    def _register_plugin(self, manager: pluggy.PluginManager, name: str, plugin: Any) -> None:
         try:
             instance = plugin() if inspect.isclass(plugin) else plugin
             hash(instance)  # pluggy needs that to call one plugin alone
             manager.register(instance, name=name)
-            manager.check_pending()
+            manager.check_pending()  # raises if it implements a hook that does not exist
         except Exception as error:
-            if manager.has_plugin(name):
+            if manager.has_plugin(name):  # pluggy may have registered it before the error
                 manager.unregister(name=name)
             why = f"cannot be used as a hook plugin: {error}"
             self._discovery.report(self._discovery.reject(HOOKS, name, why, error))
 
-    def _wanted(self) -> list[str] | None:
+    def _wanted_plugins(self) -> list[str] | None:
+        """Return the names of the plugins to load; None for all."""
         chosen = self._environ.get("RDZV_HOOKS")
-        return None if chosen is None else [clean(name) for name in clean(chosen).split(",") if clean(name)]
+        if chosen is None:
+            return None
+        names = [clean(name) for name in clean(chosen).split(",")]
+        return [name for name in names if name]
 
-    def _each(self, hook: str) -> Iterator[tuple[str, Callable[..., list[Any]]]]:
+    def _each_plugin(self, hook: str) -> Iterator[tuple[str, Callable[..., list[Any]]]]:
         """Yield each plugin that implements ``hook``, in pluggy's order, with a function that calls only this one."""
         manager = self.manager
         implementations = getattr(manager.hook, hook).get_hookimpls()
-        for name in dict.fromkeys(implementation.plugin_name for implementation in reversed(implementations)):
+        names = [implementation.plugin_name for implementation in reversed(implementations)]  # it calls the last first
+        for name in dict.fromkeys(names):
             others = [plugin for other, plugin in manager.list_name_plugin() if other != name]
             yield name, manager.subset_hook_caller(hook, others)
 
     def _call_event_hooks(self, event: Event) -> None:
-        for plugin, call in self._each("rdzv_event"):
-            self._guarded(plugin, "rdzv_event", call, event=event)
+        for plugin, call in self._each_plugin("rdzv_event"):
+            self._call_safely(plugin, "rdzv_event", call, event=event)
 
-    def _guarded(self, plugin: str, hook: str, call: Callable[..., list[Any]], **arguments: Any) -> Any:
+    def _call_safely(self, plugin: str, hook: str, call: Callable[..., list[Any]], **arguments: Any) -> Any:
+        """Return the answer of one plugin; None if it has none, or fails."""
         try:
             answers = call(**arguments)
         except (Exception, SystemExit):
@@ -236,50 +250,66 @@ class Hooks(Extensible):
         return answers[0] if answers else None
 
 
-def _keep(merged: dict[str, str], key: Any, value: Any, plugin: str) -> None:
+def _as_sequence(answer: Any) -> Sequence[Any]:
+    """A plugin may also return a single option, or nothing."""
+    if isinstance(answer, list | tuple):
+        return answer
+    return [answer] if answer else []
+
+
+def _is_name_taken(option: Option, of_plugins: Sequence[Option]) -> bool:
+    """A plugin may hide a newer option of the core, but none that the core had before plugins could declare any."""
+    return not BEFORE_HOOKS.isdisjoint((option.name, *option.aliases)) or shares_name(option, of_plugins)
+
+
+def _add_attribute(merged: dict[str, str], key: Any, value: Any, plugin: str) -> None:
     if not isinstance(key, str) or not isinstance(value, str):
         log.warning("Hook plugin '%s': ignoring the attribute %r=%r, which is not text.", plugin, key, value)
     elif _size({key: value} | merged) > ATTRIBUTES_LIMIT:
-        said = "Hook plugin '%s': ignoring the attribute '%s': all together have more than %d bytes."
-        log.warning(said, plugin, key, ATTRIBUTES_LIMIT)
+        message = "Hook plugin '%s': ignoring the attribute '%s': all together have more than %d bytes."
+        log.warning(message, plugin, key, ATTRIBUTES_LIMIT)
     else:
-        merged.setdefault(key, value)
+        merged.setdefault(key, value)  # the first plugin wins
 
 
 def _objection(plugin: str, check: Callable[..., list[Any]], arguments: Mapping[str, object]) -> str | None:
+    """Return why one plugin keeps this node out, or None. A check that fails keeps it out too."""
     try:
         answers = check(**arguments)
     except Exception as error:
         if type(error).__name__ == "SignalException":  # torch's signal handler raises it in any line
             raise
         return f"The check of hook plugin '{plugin}' failed: {type(error).__name__}: {error}"
+
     if not answers:
         return None
     return str(answers[0]) or f"Hook plugin '{plugin}' gives no reason."
 
 
-def _member(record: Candidate, previous: Mapping[str, int]) -> specs.Member:
+def _member(candidate: Candidate, previous: Mapping[str, int]) -> specs.Member:
     return specs.Member(
-        node_id=record.node_id,
-        addr=record.addr,
-        attributes=dict(record.attrs),
-        domain=record.domain,
-        rank_hint=record.rank_hint,
-        previous_rank=previous.get(record.node_id),
+        node_id=candidate.node_id,
+        addr=candidate.addr,
+        attributes=dict(candidate.attrs),
+        domain=candidate.domain,
+        rank_hint=candidate.rank_hint,
+        previous_rank=previous.get(candidate.node_id),
     )
 
 
-def _checked(answer: Any, node_ids: list[str]) -> Placed:
+def _check_order(answer: Any, node_ids: list[str]) -> Placed:
+    """Accept the answer of the placement hook if it names each member once. None means no opinion."""
     if answer is None:
         return Placed()
     order = [str(node_id) for node_id in answer]
     if sorted(order) == sorted(node_ids):
         return Placed(order=tuple(order))
-    strange = [node_id for node_id in order if node_id not in node_ids]
+
+    unknown = [node_id for node_id in order if node_id not in node_ids]
     missing = [node_id for node_id in node_ids if node_id not in order]
     return Placed(
         failure=f"It did not return each member once: {len(order)} ids for {len(node_ids)} members, "
-        f"missing {missing[:3]}, unknown {strange[:3]}."
+        f"missing {missing[:3]}, unknown {unknown[:3]}."
     )
 
 
@@ -289,15 +319,17 @@ def _size(attributes: Mapping[str, str]) -> int:
 
 # Traces are warnings, to be shown even if logging is not set up.
 def _before_call(hook: str, implementations: Sequence[Any], arguments: Mapping[str, Any]) -> None:
-    plugins = ", ".join(i.plugin_name for i in reversed(implementations)) or "no plugin"
-    log.warning("Hook %s(%s) -> %s", hook, ", ".join(f"{k}={v!r}" for k, v in arguments.items()), plugins)
+    plugins = ", ".join(implementation.plugin_name for implementation in reversed(implementations))
+    shown_arguments = ", ".join(f"{name}={value!r}" for name, value in arguments.items())
+    log.warning("Hook %s(%s) -> %s", hook, shown_arguments, plugins or "no plugin")
 
 
 def _after_call(
     outcome: pluggy.Result[Any], hook: str, _implementations: Sequence[Any], _arguments: Mapping[str, Any]
 ) -> None:
     error = outcome.exception
-    log.warning("Hook %s = %s", hook, f"{type(error).__name__}: {error}" if error else repr(outcome.get_result()))
+    result = f"{type(error).__name__}: {error}" if error else repr(outcome.get_result())
+    log.warning("Hook %s = %s", hook, result)
 
 
 def declared_options(hooks: Hooks | None) -> tuple[Option, ...]:
