@@ -5,9 +5,11 @@ torchrun. Level 2, :class:`CoordinationBackend`, adds records that expire, a lea
 The handler uses level 2. :class:`rdzv_core.RegisterCoordination` implements it on top of a level-1 backend, and
 :class:`rdzv_core.KeyValueBackend` on keys that expire.
 
-The *register* is one value that all nodes of a run share: it says who is in the current round. A large round also has
-*pages*, which list its members. Each node has a *record*; a node that leaves has a *tombstone* instead for a while.
-The node with the *lease* leads. docs/internals/protocol.md explains them.
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, such as who is in
+the current round. A large round also has *pages*, which list its members. A *record* is the value that a node writes
+about itself; it expires unless the node sends keep-alives. The *roster* is the live records, in order of arrival.
+A node that leaves has a *tombstone* instead for a while. The node with the *lease* leads.
+docs/internals/protocol.md explains them.
 
 A member raises ``RendezvousConnectionError`` if the store cannot be reached or does not answer, with ``maybe_applied``
 if a write may have reached it, and ``RendezvousStateError`` if the stored data cannot be read. Programming errors pass
@@ -141,8 +143,9 @@ class Roster:
             return self
         if earlier is None or earlier.version != self.base:
             raise ValueError("a roster change was applied to a version that it is not based on")
-        entries = {e.node_id: e for e in earlier.records if e.node_id not in self.gone}
-        entries.update((e.node_id, e) for e in self.records)
+
+        entries = {entry.node_id: entry for entry in earlier.records if entry.node_id not in self.gone}
+        entries.update((entry.node_id, entry) for entry in self.records)
         records = tuple(sorted(entries.values(), key=attrgetter("arrival")))
         return Roster(version=self.version, records=records, withdrawn=self.withdrawn)
 

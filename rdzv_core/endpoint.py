@@ -106,25 +106,30 @@ class Endpoint:
 
     def reveal(self) -> str:
         """Return the endpoint with its secrets, for :func:`parse_endpoint` and client libraries only."""
-        return self._text(quote(self.password, safe="") if self.password is not None else None)
+        password = None if self.password is None else quote(self.password, safe="")
+        return self._format(password)
 
     def __str__(self) -> str:
-        return mask_passwords(self._text(_MASK if self.password else None))
+        return mask_passwords(self._format(_MASK if self.password else None))
 
     def __repr__(self) -> str:
         return f"Endpoint({str(self)!r})"
 
-    def _text(self, password: str | None) -> str:
-        where = ",".join(str(address) for address in self.addresses)
+    def _format(self, password: str | None) -> str:
+        hosts = ",".join(str(address) for address in self.addresses)
         if not self.scheme:
-            return where
-        who = quote(self.user, safe="") if self.user is not None else ""
+            return hosts
+
+        # An empty user or password is not a missing one: the text must parse to the same endpoint.
+        userinfo = "" if self.user is None else quote(self.user, safe="")
         if password is not None:
-            who += f":{password}"
-        if who or self.user is not None:
-            who += "@"
+            userinfo += f":{password}"
+        if self.user is not None or password is not None:
+            userinfo += "@"
+
+        url = f"{self.scheme}://{userinfo}{hosts}{quote(self.path)}"
         query = urlencode(self.parameters, quote_via=quote)
-        return f"{self.scheme}://{who}{where}{quote(self.path)}{'?' if query else ''}{query}"
+        return f"{url}?{query}" if query else url
 
 
 def parse_endpoint(
@@ -158,8 +163,9 @@ def parse_endpoint(
                 f"HOST:{default_port}. Is a variable unset?"
             )
         return Endpoint(addresses=(Address(host="localhost", port=default_port),))
-    reader = _Reader(stripped, default_port, tuple(s.lower() for s in schemes), allow_list)
-    return reader.endpoint()
+
+    parser = _Parser(stripped, default_port, tuple(scheme.lower() for scheme in schemes), allow_list)
+    return parser.parse()
 
 
 def read_local_addr(text: str | None) -> str | None:
@@ -175,12 +181,11 @@ def read_local_addr(text: str | None) -> str | None:
         host = host[1:-1]
     if re.fullmatch(r"[\w.-]*", host) or _is_ipv6(host):
         return host
-    variable = unexpanded(host)
+
     why = "write one host name or IP address, without port or scheme"
-    raise ValueError(
-        f"The local address {show(host)} (--local-addr) cannot be used: "
-        f"{f'the variable {variable} was not expanded' if variable else why}."
-    )
+    if variable := unexpanded(host):
+        why = f"the variable {variable} was not expanded"
+    raise ValueError(f"The local address {show(host)} (--local-addr) cannot be used: {why}.")
 
 
 def is_loopback(host: str) -> bool:
@@ -189,8 +194,9 @@ def is_loopback(host: str) -> bool:
         address = ipaddress.ip_address(host)
     except ValueError:
         return host.lower() in ("localhost", "localhost.")
-    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
-    return (mapped or address).is_loopback
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:  # such as ::ffff:127.0.0.1
+        return address.ipv4_mapped.is_loopback
+    return address.is_loopback
 
 
 def _is_ipv6(host: str) -> bool:
@@ -203,18 +209,23 @@ def _is_ipv6(host: str) -> bool:
 
 def mask_endpoint(text: str) -> str:
     """Return a malformed endpoint for an error, without the parts that may be a secret."""
-    found = _SCHEME.match(text) or _SCHEME.match(text, 1)
-    scheme, rest = (text[: found.end()], text[found.end() :]) if found else ("", text)
-    who, at, where = rest.rpartition("@")
-    if "=" in who.partition("?")[2]:  # the '@' is in the query, or the '?' in the password
+    found = _SCHEME.match(text) or _SCHEME.match(text, 1)  # a stray character, such as a quote, may come first
+    scheme = text[: found.end()] if found else ""
+    userinfo, at, location = text.removeprefix(scheme).rpartition("@")
+    if "=" in userinfo.partition("?")[2]:  # the '@' is in the query, or the '?' in the password
         return scheme + _MASK
-    where = re.sub(r"([?#](?:\w*=)?).+", rf"\1{_MASK}", where, flags=re.DOTALL)
-    if scheme and not at and not _PLAIN_LOCATION.match(where):  # it may be USER:PASSWORD without a host
-        where = re.sub(r"^([^:/\[]*:).+", rf"\1{_MASK}", where, flags=re.DOTALL)
-    return mask_secrets(f"{scheme}{_MASK if at else ''}{at}{where}")
+
+    # Of a query or a fragment, only the first key is shown.
+    location = re.sub(r"([?#](?:\w*=)?).+", rf"\1{_MASK}", location, flags=re.DOTALL)
+    if at:
+        return mask_secrets(f"{scheme}{_MASK}@{location}")
+
+    if scheme and not _PLAIN_LOCATION.match(location):  # it may be USER:PASSWORD without a host
+        location = re.sub(r"^([^:/\[]*:).+", rf"\1{_MASK}", location, flags=re.DOTALL)
+    return mask_secrets(scheme + location)
 
 
-class _Reader:
+class _Parser:
     """Parses one text, and names it in errors."""
 
     def __init__(self, text: str, default_port: int, schemes: tuple[str, ...], allow_list: bool) -> None:
@@ -226,21 +237,24 @@ class _Reader:
     def _refuse(self, why: str) -> NoReturn:
         raise ValueError(f"The rendezvous endpoint {mask_endpoint(self._text)!r} cannot be used: {why}") from None
 
-    def _part(self, text: str) -> str:
+    def _show_part(self, text: str) -> str:
         """A part of the endpoint for an error, unless it may be a secret."""
         return repr(text if text in mask_endpoint(self._text) else _MASK)
 
-    def endpoint(self) -> Endpoint:
-        if self._allow_list:
-            who, at, where = self._text.rpartition("@")
-            self._text = who + at + ",".join(part.strip() for part in where.split(","))
+    def parse(self) -> Endpoint:
+        if self._allow_list:  # spaces may surround the commas of a list, but a password stays as it is
+            userinfo, at, hosts = self._text.rpartition("@")
+            self._text = userinfo + at + ",".join(host.strip() for host in hosts.split(","))
         if re.search(r"\s", self._text):
             self._refuse("it contains a space; are there two values in one variable?")
         if not self._text.isprintable():
             self._refuse("it contains a character that cannot be printed.")
+
         scheme = _SCHEME.match(self._text)
         if scheme:
             return self._url(scheme[1].lower(), self._text[scheme.end() :])
+
+        # It is no URL, so it may have only hosts and ports.
         if "://" in self._text:
             self._refuse("the text before '://' is not a URL scheme.")
         if "@" in self._text:
@@ -250,34 +264,41 @@ class _Reader:
         return Endpoint(addresses=self._addresses(self._text))
 
     def _example(self, rest: str) -> str:
-        return f", such as {self._schemes[0]}://{rest}" if self._schemes else ", which this backend does not support"
+        if not self._schemes:
+            return ", which this backend does not support"
+        return f", such as {self._schemes[0]}://{rest}"
 
     def _url(self, scheme: str, rest: str) -> Endpoint:
         if not self._schemes:
             self._refuse("this backend does not take a URL; write HOST or HOST:PORT.")
         if scheme not in self._schemes:
-            expected = ", ".join(f"{s}://" for s in self._schemes)
+            expected = ", ".join(f"{allowed}://" for allowed in self._schemes)
             self._refuse(f"the scheme '{scheme}://' is not one of {expected}.")
         if "#" in rest:
             self._refuse("it contains a '#'; in a name or a password write %23.")
+
         location, _, query = rest.partition("?")
         location = self._one_location(scheme, location)
         authority, slash, path = location.partition("/")
         path = slash + path
         if "@" in path or "@" in query:
             self._refuse("an '@' comes after a '/' or '?'; in a password write %40, %2F and %3F for them.")
-        if mask_passwords(path) != path:
+        if mask_passwords(path) != path:  # such as /0&password=...
             self._refuse("its path contains an option; options follow a '?'.")
-        who, at, where = authority.rpartition("@")
-        user, password = self._userinfo(who) if at else (None, None)
-        unix = scheme == "unix" or scheme.endswith("+unix")
-        if unix:
-            if where:
-                self._refuse(f"a Unix socket has a path but no host; write {scheme}:///PATH.")
-            if path in ("", "/"):
-                self._refuse("the path of the socket is empty; is a variable unset?")
+
+        user = password = None
+        userinfo, at, hosts = authority.rpartition("@")
+        if at:
+            user, password = self._userinfo(userinfo)
+
+        if scheme == "unix" or scheme.endswith("+unix"):
+            self._check_socket(scheme, hosts, path)
+            addresses: tuple[Address, ...] = ()
+        else:
+            addresses = self._addresses(hosts)
+
         return Endpoint(
-            addresses=() if unix else self._addresses(where),
+            addresses=addresses,
             scheme=scheme,
             user=user,
             password=password,
@@ -285,28 +306,43 @@ class _Reader:
             parameters=self._parameters(query),
         )
 
+    def _check_socket(self, scheme: str, hosts: str, path: str) -> None:
+        if hosts:
+            self._refuse(f"a Unix socket has a path but no host; write {scheme}:///PATH.")
+        if path in ("", "/"):
+            self._refuse("the path of the socket is empty; is a variable unset?")
+
     def _one_location(self, scheme: str, location: str) -> str:
         """Turn ``A,SCHEME://B`` into ``A,B``."""
+        # The pattern captures the scheme, so schemes and addresses alternate after the first address.
         first, *others = re.split(rf"/?,{_SCHEME.pattern}", location)
-        if any(other.lower() != scheme for other in others[::2]):
+        later_schemes = others[::2]
+        later_addresses = others[1::2]
+        if any(later.lower() != scheme for later in later_schemes):
             self._refuse(f"its addresses have different schemes; write {scheme}:// before each, or the first only.")
-        who = first[: first.rfind("@") + 1]
-        addresses = [other.removeprefix(who) for other in others[1::2]]
-        if any("@" in address for address in addresses):
-            self._refuse("its addresses have different users or passwords; write them before the first only.")
-        if addresses and any("/" in address for address in (first, *addresses[:-1])):
-            self._refuse("a path may only follow the last address.")
-        return ",".join([first, *addresses])
 
-    def _userinfo(self, who: str) -> tuple[str | None, str | None]:
-        user, colon, password = who.partition(":")
-        if "@" in who:
+        # Each address may repeat the user and the password of the first.
+        userinfo, at, _ = first.rpartition("@")
+        later_addresses = [address.removeprefix(userinfo + at) for address in later_addresses]
+        if any("@" in address for address in later_addresses):
+            self._refuse("its addresses have different users or passwords; write them before the first only.")
+
+        addresses = [first, *later_addresses]
+        if any("/" in address for address in addresses[:-1]):
+            self._refuse("a path may only follow the last address.")
+        return ",".join(addresses)
+
+    def _userinfo(self, text: str) -> tuple[str | None, str | None]:
+        """Return the user and the password; None for one that is not given."""
+        if "@" in text:
             self._refuse("there are several '@'; in a password write %40.")
+        user, colon, password = text.partition(":")
+        if not colon:
+            return self._decoded(user, "user"), None
+
         self._refuse_quotes(password)
-        return (
-            self._decoded(user, "user") if user or not colon else None,
-            self._decoded(password, "password") if colon else None,
-        )
+        decoded_user = self._decoded(user, "user") if user else None
+        return decoded_user, self._decoded(password, "password")
 
     def _parameters(self, query: str) -> tuple[tuple[str, str], ...]:
         found: dict[str, str] = {}
@@ -316,8 +352,10 @@ class _Reader:
             if not key:
                 self._refuse("its query has a value without a name.")
             if key in found:
-                self._refuse(f"its query names {self._part(key)} twice.")
-            if mask_passwords(f"?{part}") != f"?{part}":
+                self._refuse(f"its query names {self._show_part(key)} twice.")
+
+            has_secret = mask_passwords(f"?{part}") != f"?{part}"
+            if has_secret:
                 self._refuse_quotes(value)
             found[key] = self._decoded(value, "query")
         return tuple(found.items())
@@ -334,7 +372,7 @@ class _Reader:
 
     def _addresses(self, text: str) -> tuple[Address, ...]:
         if variable := unexpanded(text):
-            self._refuse(f"the variable {self._part(variable)} was not expanded.")
+            self._refuse(f"the variable {self._show_part(variable)} was not expanded.")
         parts = text.split(",")
         if len(parts) > 1 and not self._allow_list:
             self._refuse("it lists several addresses, and this backend takes one.")
@@ -343,61 +381,76 @@ class _Reader:
     def _address(self, text: str, *, one_of_many: bool) -> Address:
         if not text and one_of_many:
             self._refuse("an address in the list is empty; is there an extra comma?")
-        host, port = self._split(text)
+        host, port = self._split_port(text)
         if not host:
             self._refuse("the host part is empty; is a variable unset?")
         number = self._default_port if port is None else self._port(port)
-        is_ipv6 = text.startswith("[") or ":" in host
-        return Address(host=self._ipv6(host) if is_ipv6 else self._name(host), port=number)
 
-    def _split(self, text: str) -> tuple[str, str | None]:
+        if text.startswith("[") or ":" in host:
+            self._check_ipv6(host)
+        else:
+            self._check_name_or_ipv4(host)
+        return Address(host=host, port=number)
+
+    def _split_port(self, text: str) -> tuple[str, str | None]:
+        """Return the host without brackets, and the port; None if there is no colon for one."""
         if text.startswith("["):
-            host, closed, rest = text[1:].partition("]")
-            if not closed:
-                self._refuse("the bracket around the IPv6 address is not closed.")
-            if rest and not rest.startswith(":"):
-                self._refuse(f"{self._part(rest)} follows the bracket; expected ':' and a port, or nothing.")
-            return host, rest[1:] if rest else None
-        if text.count(":") > 1:
-            host, _, port = text.rpartition(":")
-            if re.fullmatch("[1-9][0-9]{3,4}", port) and _is_ipv6(host):
-                whole = f", or [{text}] if all of it is the address" if _is_ipv6(text) else ""
-                self._refuse(f"an IPv6 address needs brackets. Write [{host}]:{port}{whole}.")
-            return text, None  # an IPv6 address without port, or invalid
+            return self._split_bracketed(text)
+        if text.count(":") > 1:  # an IPv6 address without port, or invalid
+            self._refuse_ipv6_with_port(text)
+            return text, None
         host, colon, port = text.partition(":")
-        return host, port if colon else None
+        return host, (port if colon else None)
+
+    def _split_bracketed(self, text: str) -> tuple[str, str | None]:
+        host, bracket, rest = text.removeprefix("[").partition("]")
+        if not bracket:
+            self._refuse("the bracket around the IPv6 address is not closed.")
+        if not rest:
+            return host, None
+        if not rest.startswith(":"):
+            self._refuse(f"{self._show_part(rest)} follows the bracket; expected ':' and a port, or nothing.")
+        return host, rest.removeprefix(":")
+
+    def _refuse_ipv6_with_port(self, text: str) -> None:
+        """In ``::1:6379`` the last group looks like a port, but may be a part of the address. Do not guess."""
+        host, _, port = text.rpartition(":")
+        if re.fullmatch("[1-9][0-9]{3,4}", port) and _is_ipv6(host):
+            alternative = f", or [{text}] if all of it is the address" if _is_ipv6(text) else ""
+            self._refuse(f"an IPv6 address needs brackets. Write [{host}]:{port}{alternative}.")
 
     def _port(self, text: str) -> int:
         if not text:
             self._refuse("the port is empty; is a variable unset?")
         if not _PORT.fullmatch(text) or int(text) > _LARGEST_PORT:
-            hint = (
-                " If it is a password, @HOST must follow it." if "://" in self._text and "@" not in self._text else ""
-            )
-            self._refuse(f"the port {self._part(text)} is not a number from 0 to {_LARGEST_PORT}.{hint}")
+            may_be_password = "://" in self._text and "@" not in self._text  # SCHEME://USER:PASSWORD
+            hint = " If it is a password, @HOST must follow it." if may_be_password else ""
+            self._refuse(f"the port {self._show_part(text)} is not a number from 0 to {_LARGEST_PORT}.{hint}")
         return int(text)
 
-    def _ipv6(self, host: str) -> str:
+    def _check_ipv6(self, host: str) -> None:
         if "%" in host:
             self._refuse("it has an IPv6 zone ('%...'), which only one machine understands.")
         if not _is_ipv6(host):
-            self._refuse(f"{self._part(host)} is not an IPv6 address; write [ADDRESS]:PORT for one, else HOST:PORT.")
-        return host
+            self._refuse(
+                f"{self._show_part(host)} is not an IPv6 address; write [ADDRESS]:PORT for one, else HOST:PORT."
+            )
 
-    def _name(self, host: str) -> str:
+    def _check_name_or_ipv4(self, host: str) -> None:
         if host.isdecimal():
-            self._refuse(f"{self._part(host)} looks like a port; the host is missing.")
+            self._refuse(f"{self._show_part(host)} looks like a port; the host is missing.")
+
         labels = host.removesuffix(".").split(".")
         if len(host) > _LONGEST_NAME or any(len(label) > _LONGEST_LABEL for label in labels):
             self._refuse(f"a host name has at most {_LONGEST_NAME} characters, {_LONGEST_LABEL} between dots.")
         if not all(_LABEL.fullmatch(label) for label in labels):
-            self._refuse(f"{self._part(host)} is neither a host name nor an IP address.")
-        if labels[-1].isdecimal():
+            self._refuse(f"{self._show_part(host)} is neither a host name nor an IP address.")
+
+        if labels[-1].isdecimal():  # no host name ends in a number
             try:
                 ipaddress.IPv4Address(host)
             except ValueError:
-                self._refuse(f"{self._part(host)} is not a valid IPv4 address.")
-        return host
+                self._refuse(f"{self._show_part(host)} is not a valid IPv4 address.")
 
 
 def warn_of_plain_password(endpoint: Endpoint, tls_scheme: str) -> None:

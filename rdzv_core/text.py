@@ -125,21 +125,29 @@ def read_secret_file(option: str, path: str | Path) -> str:
     Raises:
         ValueError: The file cannot be read, is empty, or its secret is in quotes.
     """
-    refused = f"Option '{option}': cannot read {show(str(path))}"
+    shown_path = show(str(path))
+    refused = f"Option '{option}': cannot read {shown_path}"
     data = read_file(option, path, _LONGEST_FILE + 1)
     if len(data) > _LONGEST_FILE:
         raise ValueError(f"{refused}: it is too large for a file with a secret.")
+
+    text = _decode_text(data)
+    if text is None:
+        raise ValueError(f"{refused}: it is not text in UTF-8. Save it as UTF-8.")
+
+    line = re.split(r"[\r\n]", _strip(text), maxsplit=1)[0]
+    if not line:
+        raise ValueError(f"Option '{option}': the file {shown_path} is empty.")
+    return clean_secret(line, f"Option '{option}', file {shown_path}")
+
+
+def _decode_text(data: bytes) -> str | None:
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         text = data.decode("utf-16" if is_utf16 else "utf-8")
     except UnicodeDecodeError:
-        text = "\0"
-    if "\0" in text:
-        raise ValueError(f"{refused}: it is not text in UTF-8. Save it as UTF-8.")
-    line = re.split(r"[\r\n]", _strip(text), maxsplit=1)[0]
-    if not line:
-        raise ValueError(f"Option '{option}': the file {show(str(path))} is empty.")
-    return clean_secret(line, f"Option '{option}', file {show(str(path))}")
+        return None
+    return None if "\0" in text else text  # UTF-16 without its mark may be valid UTF-8, with null characters
 
 
 def read_flag(text: str) -> bool:
@@ -161,11 +169,16 @@ def read_duration(text: str) -> float:
         ValueError: It is not a duration.
     """
     words = clean(text).lower()
-    sign, words = (-1, words[1:]) if words.startswith("-") else (1, words.removeprefix("+"))
-    if re.fullmatch(_NUMBER, words):
+    sign = -1 if words.startswith("-") else 1
+    if words.startswith(("-", "+")):
+        words = words[1:]
+    if re.fullmatch(_NUMBER, words):  # seconds
         return sign * float(words)
+
     amounts = _AMOUNT.findall(words)
-    if not amounts or _AMOUNT.sub("", words) or any(unit not in _UNITS for _, unit in amounts):
+    leftover = _AMOUNT.sub("", words)
+    has_unknown_unit = any(unit not in _UNITS for _, unit in amounts)
+    if not amounts or leftover or has_unknown_unit:
         raise ValueError(f"{show(text)} is not a duration, such as 90s, 5m or 1h30m.")
     return sign * sum(float(number) * _UNITS[unit] for number, unit in amounts)
 
@@ -215,16 +228,21 @@ def count_nodes(number: int) -> str:
 
 def counted(number: int, singular: str, plural: str = "") -> str:
     """Return ``1 round`` or ``1,200 rounds``."""
-    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
+    plural = plural or f"{singular}s"
+    return f"{number:,} {singular if number == 1 else plural}"
 
 
 def show_duration(seconds: float) -> str:
     """Return ``2.5 s``, ``95 s``, ``12 min``, ``2 h 10 min`` or ``3 d 4 h``."""
+    if seconds < 9.95:  # from there on, it would be rounded to 10.0
+        return f"{seconds:.1f} s"
     if seconds < 120:
-        return f"{seconds:.{int(seconds < 9.95)}f} s"
+        return f"{seconds:.0f} s"
+
     hours, minutes = divmod(round(seconds / 60), 60)
     if hours >= 48:
-        return "{} d {} h".format(*divmod(hours, 24))
+        days, hours = divmod(hours, 24)
+        return f"{days} d {hours} h"
     return f"{hours} h {minutes} min" if hours else f"{minutes} min"
 
 
@@ -240,8 +258,11 @@ def _strip(text: str) -> str:
 
 
 def _is_quoted(text: str) -> bool:
-    first, last = text[:1], text[-1:]
-    return len(text) > 1 and _QUOTES.get(first) == last and first not in text[1:-1] and last not in text[1:-1]
+    """Whether one pair of quotes encloses all of it, unlike in ``"a" and "b"``."""
+    if len(text) < 2:
+        return False
+    first, inner, last = text[0], text[1:-1], text[-1]
+    return _QUOTES.get(first) == last and first not in inner and last not in inner
 
 
 def mask_secrets(text: str) -> str:
@@ -265,5 +286,8 @@ def _mask_userinfo(found: re.Match[str]) -> str:
     userinfo, at, rest = found[0].rpartition("@")
     if not at:
         return rest
-    both = _USER_AND_PASSWORD.fullmatch(userinfo)
-    return f"{both['user']}:{MASK}@{rest}" if both else f"{MASK}@{rest}"
+
+    login = _USER_AND_PASSWORD.fullmatch(userinfo)
+    if login:
+        return f"{login['user']}:{MASK}@{rest}"
+    return f"{MASK}@{rest}"  # any part of it may be the password

@@ -10,6 +10,7 @@ import re
 
 MASK = "***"
 
+# A name, and what separates it from its value: `name=`, `"name": `, `name: ` or `--name `.
 _NAME = re.compile(
     r"""(?<![\w.-])(?P<name>[\w.-]+)
     (?: (?P<equals>(?:\\?["']\]?)?[ ]{0,3}(?:=>|=(?!=)|%3D)[ ]{0,3})
@@ -19,12 +20,14 @@ _NAME = re.compile(
     )""",
     re.VERBOSE,
 )
+# The value after it: up to the closing quote or a delimiter, and without a scheme such as `Bearer`.
 _VALUE = re.compile(
     r"""(?:b?(?P<quote>\\?["']))?
     (?P<scheme>(?i:bearer|basic|token)[ ]+)?
     (?P<value>(?(quote)(?:(?!(?P=quote))(?:\\.|.))+|[^\s,&;"'`<>()\[\]{}\\]+))""",
     re.VERBOSE,
 )
+
 _SECRET_NAME = re.compile(
     r"(?:password|passwd|passphrase|secret|credentials?|authorization|cookie|_(?:pwd|pass|pat|jwt)"
     r"|(?:api|access|secret|private|account|auth|app|client|license|master|subscription|signing|encryption|storage"
@@ -36,8 +39,11 @@ _TOKEN_OF_A_MODEL = re.compile(
     r"(?:^|_)(?:pad|padding|[bes]o[sdt]|unk|sep|cls|mask|stop|start|end|next|last|first|new|special|image|video|audio"
     r"|per|max|min|num|n)_?token$"
 )
+
+# Constants, small numbers, punctuation, and tokens of a model such as `<pad>` or `[CLS]`.
 _NO_SECRET = re.compile(r"(?i:none|null|nil|true|false)\.?|-?[0-9.]{1,5}|\W+|<[^<>]{1,30}>|\[[A-Z]{1,10}\]")
 _WORD = re.compile(r"[A-Za-z]?[a-z]{1,11}[.:!?`]*")
+# What follows a name in a sentence, as in `--token is required` or `Bearer token is missing`.
 _PROSE = re.compile(
     r"(?:-.*|is|was|or|and|to|in|of|on|for|with|if|must|not|has|needs|requires|cannot|option|flag|argument|tokens?"
     r"|auth|authentication|authorization|scheme|header|prefix|credentials|realm=?|error=?)[.:]?",
@@ -50,46 +56,76 @@ _KNOWN_FORM = re.compile(
 """Tokens of Hugging Face, GitHub, GitLab, OpenAI, Slack, Google and AWS, and JSON Web Tokens: they need no name."""
 
 _LONGEST_NAME = 60
-_SHORTEST_RANDOM, _LONGEST_WORD = 8, 20
+_SHORTEST_RANDOM = 8
+_LONGEST_WORD = 20
 
 
 def mask_tokens(text: str) -> str:
     """Replace the values of names such as ``HF_TOKEN``, ``api_key``, ``--token`` and ``Bearer``."""
-    parts, done = [], 0
-    for named in _NAME.finditer(text):
-        if named.end() <= done or not _may_name_a_secret(named):
+    parts = []
+    copied_until = 0
+    for label in _NAME.finditer(text):
+        is_in_masked_value = label.end() <= copied_until
+        if is_in_masked_value or not _may_name_a_secret(label):
             continue
-        found = _VALUE.match(text, named.end())
-        if found and _is_secret(named, found):
-            parts += [text[done : found.start("value")], MASK]
-            done = found.end()
-    return _KNOWN_FORM.sub(MASK, "".join([*parts, text[done:]]))
+        found = _VALUE.match(text, label.end())
+        if found and _is_secret(label, found):
+            parts += [text[copied_until : found.start("value")], MASK]
+            copied_until = found.end()
+
+    parts.append(text[copied_until:])
+    return _KNOWN_FORM.sub(MASK, "".join(parts))
 
 
-def _snake_case(named: re.Match[str]) -> str:
-    return re.sub(r"[.-]|(?<=[a-z])(?=[A-Z])", "_", named["name"][-_LONGEST_NAME:].strip("-")).lower()
+def _snake_case(label: re.Match[str]) -> str:
+    """Return ``api_key`` for ``--api-key`` or ``apiKey``."""
+    name = label["name"][-_LONGEST_NAME:].strip("-")
+    return re.sub(r"[.-]|(?<=[a-z])(?=[A-Z])", "_", name).lower()
 
 
-def _may_name_a_secret(named: re.Match[str]) -> bool:
-    if named["blank"] and not named["name"].startswith("--"):
-        return named["name"].lower() == "bearer" and named["blank"].isspace()
-    name = _snake_case(named)
+def _may_name_a_secret(label: re.Match[str]) -> bool:
+    # A blank follows each word of a sentence. It brings a value only after `--option` or `Bearer`.
+    if label["blank"] and not label["name"].startswith("--"):
+        return label["name"].lower() == "bearer" and label["blank"].isspace()
+
+    name = _snake_case(label)
     if name.endswith("token"):
         return not _TOKEN_OF_A_MODEL.search(name)
-    return bool(_SECRET_NAME.search(name) or _DOUBTFUL_NAME.search(name) or _SECRET_VARIABLE.fullmatch(named["name"]))
+    return bool(_SECRET_NAME.search(name) or _DOUBTFUL_NAME.search(name) or _SECRET_VARIABLE.fullmatch(label["name"]))
 
 
-def _is_secret(named: re.Match[str], found: re.Match[str]) -> bool:
-    name, value = _snake_case(named), found["value"]
+def _is_secret(label: re.Match[str], found: re.Match[str]) -> bool:
+    value = found["value"]
     if _NO_SECRET.fullmatch(value):
         return False
-    if named["blank"] or found["scheme"]:
-        return not (len(value) < _LONGEST_WORD and _PROSE.fullmatch(value))
-    is_in_query = named.string[max(0, named.start() - 1) : named.start()] in ("?", "&")
-    is_doubtful = (name == "token" and named["colon"]) or (
-        name.partition("_")[0] != "x" and _DOUBTFUL_NAME.search(name)
-    )
-    if is_doubtful and not is_in_query:
-        has_digit = any(map(str.isdigit, value))
-        return len(value) >= (_SHORTEST_RANDOM if has_digit else _LONGEST_WORD) and " " not in value
-    return not (named["colon"] and not found["quote"] and _WORD.fullmatch(value))
+
+    # After `--token` or `Bearer` comes the secret, unless the text is a sentence about them.
+    if label["blank"] or found["scheme"]:
+        is_prose = len(value) < _LONGEST_WORD and _PROSE.fullmatch(value)
+        return not is_prose
+
+    if _is_doubtful(label):
+        return _looks_random(value)
+
+    # A plain word after a colon continues a sentence, as in `HF_TOKEN: not set`.
+    is_sentence = label["colon"] and not found["quote"] and _WORD.fullmatch(value)
+    return not is_sentence
+
+
+def _is_doubtful(label: re.Match[str]) -> bool:
+    """Whether ordinary errors use this name too, as in ``Unexpected token: foo`` or ``wrong signature: f(x)``."""
+    is_in_url_query = label.string.endswith(("?", "&"), 0, label.start())
+    if is_in_url_query:
+        return False
+
+    name = _snake_case(label)
+    if name == "token" and label["colon"]:
+        return True
+    is_http_header = name.partition("_")[0] == "x"  # such as X-Amz-Signature
+    return not is_http_header and bool(_DOUBTFUL_NAME.search(name))
+
+
+def _looks_random(value: str) -> bool:
+    has_digit = any(character.isdigit() for character in value)
+    shortest = _SHORTEST_RANDOM if has_digit else _LONGEST_WORD
+    return len(value) >= shortest and " " not in value

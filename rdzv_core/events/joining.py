@@ -1,4 +1,7 @@
-"""The events of a node on its way into a round."""
+"""The events of a node on its way into a round.
+
+The *last call* is the wait for more nodes once the minimum has joined.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,9 @@ class NodeJoining(Event):
     """The former name of ``last_round``. Give either one."""
 
     def __post_init__(self) -> None:
-        for name in ("last_round", "left"):
-            object.__setattr__(self, name, self.last_round or self.left)
+        last_round = self.last_round or self.left
+        object.__setattr__(self, "last_round", last_round)  # the class is frozen
+        object.__setattr__(self, "left", last_round)
 
     def _text(self) -> str:
         since = f"again after round {self.last_round}" if self.last_round else f"as {self.node_id}"
@@ -62,38 +66,46 @@ class RoundAwaited(Event):
     """
 
     def _text(self) -> str:
-        missing = self.min_nodes - self.here
-        if not self.here:
-            what = f"Waiting for a round of run '{self.run_id}'; the leader's log names the nodes that are here"
-        elif missing > 0:
-            names = f" ({some(self.present, MANY_NODES)})" if self.present else ""
-            what = (
-                f"Run '{self.run_id}' waits for {missing} more {'node' if missing == 1 else 'nodes'}: "
-                f"{self.here} of at least {self.min_nodes} are here{names}"
+        if not self.here:  # the store did not say
+            text = f"Waiting for a round of run '{self.run_id}'; the leader's log names the nodes that are here"
+        elif self.here < self.min_nodes:
+            text = self._describe_too_few()
+        else:
+            return self._describe_enough()
+
+        if self.others:
+            text += f". Started with a different --nnodes, and not counted: {some(self.others, MANY_NODES)}"
+        if self.after_loss:
+            text += (
+                ". A lost node needs a replacement: start the same torchrun command on any machine, or end the job "
+                f"with `rdzv close {shlex.quote(self.run_id)}`"
             )
-            if self.last_call is not None:
-                what += f". Then it waits up to {_duration(self.last_call)} for further nodes (last call)"
-        elif self.last_call is not None:
-            nodes = named_nodes(self.here, self.present) if self.present else count_nodes(self.here)
+        return f"{text}. Giving up in {_duration(self.patience)}"
+
+    def _describe_too_few(self) -> str:
+        missing = self.min_nodes - self.here
+        names = f" ({some(self.present, MANY_NODES)})" if self.present else ""
+        text = (
+            f"Run '{self.run_id}' waits for {missing} more {'node' if missing == 1 else 'nodes'}: "
+            f"{self.here} of at least {self.min_nodes} are here{names}"
+        )
+        if self.last_call is not None:
+            text += f". Then it waits up to {_duration(self.last_call)} for further nodes (last call)"
+        return text
+
+    def _describe_enough(self) -> str:
+        nodes = named_nodes(self.here, self.present)
+        if self.last_call is not None:
             return (
                 f"Run '{self.run_id}' has {nodes}, enough to start. "
                 f"Last call: it waits up to {_duration(max(self.last_call, 1))} for more nodes"
             )
-        elif self.present:
+        if self.present:  # only the leader knows them, and it cannot refer to the leader's log
             return (
-                f"Run '{self.run_id}' has {named_nodes(self.here, self.present)}, but its next round cannot start yet. "
+                f"Run '{self.run_id}' has {nodes}, but its next round cannot start yet. "
                 f"For the reason, run `rdzv show {shlex.quote(self.run_id)}`"
             )
-        else:
-            return f"Run '{self.run_id}' has {count_nodes(self.here)}. The leader's log says what it waits for"
-        if self.others:
-            what += f". Started with a different --nnodes, and not counted: {some(self.others, MANY_NODES)}"
-        if self.after_loss:
-            what += (
-                ". A lost node needs a replacement: start the same torchrun command on any machine, or end the job "
-                f"with `rdzv close {shlex.quote(self.run_id)}`"
-            )
-        return f"{what}. Giving up in {_duration(self.patience)}"
+        return f"Run '{self.run_id}' has {nodes}. The leader's log says what it waits for"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,7 +234,8 @@ class JoinVetoed(Event):
     """The address or name of this host."""
 
     def _text(self) -> str:
-        return f"{f'The node on {self.addr}' if self.addr else f'Node {self.node_id}'} may not join: {self.reason}"
+        node = f"The node on {self.addr}" if self.addr else f"Node {self.node_id}"
+        return f"{node} may not join: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,9 @@
-"""The events that only the leader reports."""
+"""The events that only the leader reports.
+
+The *register* is the one value of a run that all nodes share; it holds the leader's latest decision. A *record* is the
+value that a node writes about itself. A *notice* is the warning that workers get before a planned restart or a
+preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +71,8 @@ class RoundDecided(Event):
         return "; ".join(f"{what}: {some(hosts, MANY_NODES)}" for what, hosts in lists.items() if hosts)
 
     def _text(self) -> str:
-        return f"The leader ({self.addr or self.node_id}) forms {'; '.join(filter(None, [self.reason, self.changes]))}"
+        details = "; ".join(part for part in (self.reason, self.changes) if part)
+        return f"The leader ({self.addr or self.node_id}) forms {details}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,8 +124,11 @@ class RoundStalled(Event):
     """The furthest step of the workers; 0 if they report none."""
 
     def _text(self) -> str:
-        step = f"the job stopped at step {self.step:,}"
-        return f"{Event._text(self)}; {step}" if self.step and step not in self.reason else Event._text(self)
+        text = Event._text(self)
+        where_it_stopped = f"the job stopped at step {self.step:,}"
+        if self.step and where_it_stopped not in self.reason:  # the reason may say that already
+            return f"{text}; {where_it_stopped}"
+        return text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

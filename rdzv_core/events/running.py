@@ -1,4 +1,8 @@
-"""The events of a running job: restarts, lost nodes, outages of the store, and the end."""
+"""The events of a running job: restarts, lost nodes, outages of the store, and the end.
+
+The *register* is the one value of a run that all nodes share; it holds the leader's latest decision. A *notice* is the
+warning that workers get before a planned restart or a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +41,10 @@ class RoundDisturbed(Event):
         if self.outlook == "short":
             return f"Round {self.round} cannot continue until enough nodes are here ({self.reason})"
         if self.cause == "stall":
+            # The stored reason of a stall begins with these words, by which older nodes recognize it.
             places = self.reason.removeprefix("no worker progresses: ")
-            return f"Round {self.round} has stalled (a hang): {places}. Stopping the workers"  # the job may end
+            # It promises no restart: the job may end.
+            return f"Round {self.round} has stalled (a hang): {places}. Stopping the workers"
         return f"Restarting the workers of round {self.round} ({self.reason})"
 
 
@@ -187,12 +193,13 @@ class StoreLost(Event):
     """The backend answers other calls, as a full one does."""
 
     def _text(self) -> str:
-        lost = f"This node cannot reach the {self.backend} backend"
         if self.is_partial:
-            lost = f"The {self.backend} backend refuses some calls of this node"
+            problem = f"The {self.backend} backend refuses some calls of this node"
+        else:
+            problem = f"This node cannot reach the {self.backend} backend"
         workers = "; its workers keep running" if self.at_work else ""
         retries = f"; retrying for {self.patience:.0f} s" if self.patience > 0 else ""
-        return f"{lost}{workers}{retries}: {self.error}"
+        return f"{problem}{workers}{retries}: {self.error}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -251,7 +258,8 @@ class RunClosed(Event):
     """Its last round; 0 if there was none, or if it is not known."""
 
     def _text(self) -> str:
-        return f"The job has ended ({'by hand' if self.outcome == 'closed' else self.outcome}): {self.reason}"
+        how = "by hand" if self.outcome == "closed" else self.outcome
+        return f"The job has ended ({how}): {self.reason}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,4 +270,5 @@ class NodeLeft(Event):
     kind: LeaveKind = "other"
 
     def _text(self) -> str:
-        return f"This node leaves the run{f': {self.reason}' if self.reason else ''}"
+        text = "This node leaves the run"
+        return f"{text}: {self.reason}" if self.reason else text
