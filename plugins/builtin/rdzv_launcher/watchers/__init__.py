@@ -1,7 +1,7 @@
 """One watcher for each question about the workers. To add one, write a :class:`Watcher`, and list it here.
 
 A watcher reads no clock and no file, and never sleeps. ``sampling/monitor.py`` shows it the workers' signs, and carries
-out what it returns.
+out what it returns. The *signs* of a worker say when it last did each thing, such as a step, a collective or a write.
 """
 
 from __future__ import annotations

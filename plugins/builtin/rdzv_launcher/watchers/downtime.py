@@ -1,4 +1,8 @@
-"""Measures what a restart costs, on the clock of one node."""
+"""Measures what a restart costs, on the clock of one node.
+
+The *signs* of a worker say when it last did each thing. A *call* is one of ``progress()``, and the *stride* is the
+number of steps between two calls.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from typing import NamedTuple
 from rdzv_core.events import Event, ProgressResumed, RankAssigned
 from rdzv_launcher.rules.signs import Signs, furthest_step
 from rdzv_launcher.watchers.interface import Action, Emit, Scene, Watcher
+from rdzv_launcher.watchers.steps import steps_advanced
 
 
 class _Stop(NamedTuple):
@@ -22,15 +27,16 @@ class Downtime(Watcher):
     """How long was it from the last progress before a restart to the first after it? How many steps are done twice?"""
 
     _stop: _Stop | None = None
+    """None unless the cost of a restart is still to be reported."""
     _resumed_at: float | None = None
     _round = 0
     _stride: int | None = None
-    """Steps between two calls of ``progress()``."""
     _recounts = False
-    _early: Signs | None = None
-    """An early look at this round's workers, after their first step: that one may include the warm-up."""
+    """The steps have gone down within a round, as in each epoch. Then they do not show how many are repeated."""
+    _after_warm_up: Signs | None = None
+    """The busiest worker of this round, early but after its first step: that one may include the warm-up."""
     _call_seconds = 0.0
-    """The mean time between two calls of ``progress()``."""
+    """The mean time between two calls."""
 
     def hear(self, event: Event, /) -> None:
         if isinstance(event, RankAssigned):
@@ -39,58 +45,93 @@ class Downtime(Watcher):
             self._round = event.round
 
     def look(self, scene: Scene, /) -> Iterable[Action]:
-        if self._early is None and (working := _progressing(scene)) and _busiest(working).calls > 1:
-            self._early = _busiest(working)
-        return self._tell(scene, can_wait=True)
+        if self._after_warm_up is None and (progressing := _progressing(scene)):
+            busiest = _busiest(progressing)
+            if busiest.calls > 1:
+                self._after_warm_up = busiest
+        return self._report_cost(scene, can_wait=True)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
-        yield from self._tell(scene, can_wait=False)
-        if not (working := _progressing(scene)):
-            return
-        early, last, self._early = self._early, _busiest(working), None
+        yield from self._report_cost(scene, can_wait=False)
+
+        progressing = _progressing(scene)
+        if not progressing:
+            return  # the outage goes on, and still counts from the earlier stop
+
+        self._measure_call_seconds(_busiest(progressing))
+        last_progress = max(signs.stepped for signs in progressing)
+        self._stop = _Stop(at=last_progress, round=scene.round.number, step=furthest_step(progressing))
+        self._recounts |= any(signs.recounts for signs in progressing)
+        for signs in progressing:
+            self._measure_stride(signs)
+
+    def _measure_call_seconds(self, last: Signs) -> None:
+        early = self._after_warm_up
+        self._after_warm_up = None
         if early is not None and last.calls > early.calls:
             self._call_seconds = (last.stepped - early.stepped) / (last.calls - early.calls)
-        self._stop = _Stop(max(signs.stepped for signs in working), scene.round.number, furthest_step(working))
-        self._recounts |= any(signs.recounts for signs in working)
-        for signs in working:
-            if signs.calls > 1 and (stride := _distance(signs) // (signs.calls - 1)) > 0:
-                self._stride = min(stride, self._stride or stride)  # a resume jumps many steps at once
 
-    def _tell(self, scene: Scene, *, can_wait: bool) -> Iterator[Action]:
-        if (stop := self._stop) is None or not (working := _progressing(scene)):
+    def _measure_stride(self, signs: Signs) -> None:
+        if signs.calls <= 1:
+            return
+        stride = steps_advanced(signs) // (signs.calls - 1)
+        if stride > 0:
+            # A resume jumps many steps at once, so keep the smallest stride.
+            self._stride = min(stride, self._stride or stride)
+
+    def _report_cost(self, scene: Scene, *, can_wait: bool) -> Iterator[Action]:
+        """Emit the cost of the last restart, once the workers progress again.
+
+        With ``can_wait``, leave that to a later look if the first step of this round is not known yet.
+        """
+        stop = self._stop  # read once: hear() runs in another thread
+        if stop is None:
+            return
+        progressing = _progressing(scene)
+        if not progressing:
             return
         if self._resumed_at is None:
-            self._resumed_at = min(signs.stepped for signs in working)
-        signs, repeated = _busiest(working), None
+            self._resumed_at = min(signs.stepped for signs in progressing)
+
+        signs = _busiest(progressing)
+        stride = self._stride or 1
+        repeated = None
         if stop.step is not None and signs.first_step is not None and not self._recounts:
-            first = self._first_step(signs) if signs.first_step < stop.step else signs.first_step
-            if first is None and can_wait:
+            first_step = self._find_first_step(signs) if signs.first_step < stop.step else signs.first_step
+            if first_step is not None:
+                repeated = max(0, stop.step - first_step + stride)  # the first call comes after one stride
+            elif can_wait:
                 return
-            repeated = None if first is None else max(0, stop.step - first + (self._stride or 1))
-        outage, self._stop, self._resumed_at = self._resumed_at - stop.at, None, None
-        facts = {"outage": outage, "last_round": stop.round, "repeated": repeated}
+
+        facts = {"outage": self._resumed_at - stop.at, "last_round": stop.round, "repeated": repeated}
+        self._stop = None
+        self._resumed_at = None
         if repeated:
-            facts["repeated_seconds"] = round(repeated / (self._stride or 1) * self._call_seconds, 3)
+            facts["repeated_seconds"] = round(repeated / stride * self._call_seconds, 3)
         yield Emit(ProgressResumed, {"rank": scene.round.node_rank, **facts})
 
-    def _first_step(self, signs: Signs) -> int | None:
-        """None until a second step shows it: a program may say step 0 or 1 before it loads its checkpoint."""
-        stride = self._stride or 1
+    def _find_first_step(self, signs: Signs) -> int | None:
+        """Return the first step that the worker has really trained; None until a second step shows it.
+
+        A program may report step 0 or 1 before it loads its checkpoint.
+        """
         if signs.first_step not in (0, 1):
             return signs.first_step
-        if not _distance(signs):
+        if not steps_advanced(signs):
             return None
-        has_jumped = _distance(signs) > stride * signs.calls
-        return (signs.step or 0) - stride * (signs.calls - 2) if has_jumped else signs.first_step
+
+        stride = self._stride or 1
+        has_loaded_checkpoint = steps_advanced(signs) > stride * signs.calls  # more steps than its calls explain
+        if not has_loaded_checkpoint:
+            return signs.first_step
+
+        # Count back to its second call, which was the first one after the checkpoint.
+        return (signs.step or 0) - stride * (signs.calls - 2)
 
 
 def _progressing(scene: Scene) -> list[Signs]:
     return [signs for signs in scene.workers.values() if signs.calls]
 
 
-def _busiest(working: list[Signs]) -> Signs:
-    return max(working, key=lambda signs: signs.calls)
-
-
-def _distance(signs: Signs) -> int:
-    return (signs.step or 0) - (signs.first_step or 0)
+def _busiest(workers: list[Signs]) -> Signs:
+    return max(workers, key=lambda signs: signs.calls)

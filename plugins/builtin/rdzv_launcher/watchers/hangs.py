@@ -1,6 +1,12 @@
 """Reports to the leader where the workers are when they do not move: who waits, who works, and by which sign.
 
 The leader judges the reports of all nodes, in ``rdzv_engine/machine/hangs.py``.
+
+- The *signs* of a worker say when it last did each thing. A ``Proof`` selects those that answer one question.
+- A worker *moves* if it begins or ends a collective, reports a step, or exits. Its *counts* are those of collectives.
+- It *works* if it shows any sign of activity, such as running Python code or writing. That prevents a restart.
+- It is *at work* until its program ends, even if it is idle.
+- A *standstill* is this node's report that workers do not move. It is *overdue* if it has reached ``stall_timeout``.
 """
 
 from __future__ import annotations
@@ -30,7 +36,7 @@ UNCOUNTED_SECONDS = 10.0
 FIRST_GROUP = "-"
 """A count of the set-up of the first process group, so that a rank that has not come to it is behind."""
 
-_SIGNS = {
+_SIGN_TEXTS = {
     "paused_until": "it has announced a pause",
     "debugged": "it is in a debugger",
     "counted": "it takes part in collectives",
@@ -44,22 +50,26 @@ _SIGNS = {
     "sent": "{} sends",
     "unmeasured": "this system does not show all its I/O",
 }
-"""What to say of each sign in ``AGAINST_HANG``."""
+"""What to say of each sign in ``AGAINST_HANG``. The keys are fields of ``Signs``, and the first that applies counts."""
 
-_BY_LIMIT = "It is reported, and stall_timeout ends it."
-_GAPS = {
-    Gap.BLOCKING_WAIT: f"has TORCH_NCCL_BLOCKING_WAIT=1, so torch shows no pending collective. A hang may look like "
-    f"a sleep. {_BY_LIMIT}",
+_ENDED_BY_STALL_TIMEOUT = "It is reported, and stall_timeout ends it."
+_GAP_TEXTS = {
+    Gap.BLOCKING_WAIT: (
+        "has TORCH_NCCL_BLOCKING_WAIT=1, so torch shows no pending collective. A hang may look like a sleep. "
+        f"{_ENDED_BY_STALL_TIMEOUT}"
+    ),
     Gap.CUDA_GRAPHS: (
         "replays CUDA graphs. Each replay counts as progress, but a hang inside a graph looks like a sleep. "
-        f"{_BY_LIMIT}"
+        f"{_ENDED_BY_STALL_TIMEOUT}"
     ),
     Gap.TRANSFERS: (
         "uses send and recv of NCCL, which torch does not count exactly. The report of a hang in these calls may not "
         "name a host."
     ),
-    Gap.SEQUENCE_NUMBERS: "uses a backend without sequence numbers, so its collectives cannot be counted. To end "
-    "hangs, report the steps and set stall_timeout.",
+    Gap.SEQUENCE_NUMBERS: (
+        "uses a backend without sequence numbers, so its collectives cannot be counted. To end hangs, report the "
+        "steps and set stall_timeout."
+    ),
 }
 
 
@@ -74,153 +84,224 @@ class Hangs(Watcher):
 
     def begin(self, _round: Round, /) -> Iterable[Action]:
         self._reported: Standstill | None = None
-        self._looked_at = self._reported_at = NEVER
-        self._ends: list[float] = []
+        self._reported_at = NEVER
+        self._looked_at = NEVER
+        self._end_times: list[float] = []
         return ()
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
         if not self._timeout:
             return
-        # The leader must hear that the workers have ended before it hears that they are done.
-        ends = [signs.ended for signs in scene.workers.values()]
-        if scene.now < self._looked_at + INTERVAL and (scene.at_work or ends == self._ends):
+
+        # New samples come only once in each interval. But the end of the last worker cannot wait: the leader must hear
+        # that the workers have ended before it hears that they are done.
+        end_times = [signs.ended for signs in scene.workers.values()]
+        have_all_just_ended = not scene.at_work and end_times != self._end_times
+        if scene.now < self._looked_at + INTERVAL and not have_all_just_ended:
             return
-        self._looked_at, self._ends = scene.now, ends
+        self._looked_at = scene.now
+        self._end_times = end_times
+
         self._has_had_steps |= any(signs.reports_steps for signs in scene.workers.values())
-        yield from self._warn_of_blindness(scene)
-        new = self._describe(scene) if self._stands_still(scene) else None
-        is_old = scene.now >= self._reported_at + min(self._timeout, REPORT_SECONDS)
-        if _essence(new) != _essence(self._reported) or (new is not None and is_old and scene.at_work):
-            self._reported, self._reported_at = new, scene.now
-            yield WorkersCounted(new)
+        yield from self._warn_of_blind_spots(scene)
+
+        standstill = self._describe(scene) if self._stands_still(scene) else None
+        if self._is_report_due(standstill, scene):
+            self._reported = standstill
+            self._reported_at = scene.now
+            yield WorkersCounted(standstill)
 
     def needs_stacks(self, scene: Scene, /) -> bool:
         return self._reported is not None and scene.restart is Restart.STALL
 
     def explain(self, scene: Scene, places: Mapping[int, Place], /) -> Iterator[Action]:
-        has_counts = all(signs.has_joined and not signs.blindness for signs in scene.at_work.values())
-        if self._reported is None and not has_counts:
-            return
         if self._reported is not None:
             yield from _say_why(self._reported, self._timeout)
-        standstill, where = self._describe(scene), {rank: place.where for rank, place in places.items()}
-        positions = tuple(replace(p, where=where.get(p.rank) or p.where) for p in standstill.positions)
+        elif not all(signs.has_joined and not signs.blindness for signs in scene.at_work.values()):
+            return  # counts name the suspect of a stall of steps too, but only if those of all workers are known
+
+        # The stacks that were just taken replace the places from the samples.
+        standstill = self._describe(scene)
+        where = {rank: place.where for rank, place in places.items()}
+        positions = tuple(
+            replace(position, where=where.get(position.rank) or position.where) for position in standstill.positions
+        )
         yield WorkersCounted(replace(standstill, positions=positions), is_last=True)
 
+    def _is_report_due(self, standstill: Standstill | None, scene: Scene) -> bool:
+        if _deciding_facts(standstill) != _deciding_facts(self._reported):
+            return True
+        if standstill is None or not scene.at_work:
+            return False  # there are no times and places to update
+        return scene.now >= self._reported_at + min(self._timeout, REPORT_SECONDS)
+
     def _stands_still(self, scene: Scene) -> bool:
+        """Whether the leader needs a report: all workers have ended, or some have not moved for too long."""
         if not scene.at_work or self._is_overdue(scene):
             return bool(scene.workers)
-        proof = AGAINST_HANG if scene.round.world == 1 else MOVE  # one worker alone has no collectives
+
+        # A single worker has no collectives, so any sign of work counts for it.
+        proof = AGAINST_HANG if scene.round.world == 1 else MOVE
         return any(_quiet_seconds(signs, proof, scene) >= self._timeout for signs in scene.at_work.values())
 
     def _is_overdue(self, scene: Scene) -> bool:
-        """A node without a program at work says so in any case, since it cannot know whether others report steps."""
-        limit = math.inf if self._has_had_steps and scene.at_work else limit_without_steps(self.options, scene)
-        moved = max(scene.round.began, scene.timers_reset, *(s.last(AGAINST_LIMIT) for s in scene.workers.values()))
+        """Whether no worker has moved for ``stall_timeout``. Signs of work do not extend this limit; a pause does."""
+        # Reported steps have their own limit, in stalls.py. A node whose programs have all ended applies this one in
+        # any case, since it cannot know whether the other nodes report steps.
+        is_limited_by_steps = self._has_had_steps and bool(scene.at_work)
+        limit = math.inf if is_limited_by_steps else limit_without_steps(self.options, scene)
+
+        last_moves = [signs.last(AGAINST_LIMIT) for signs in scene.workers.values()]
+        counts_from = max(scene.round.began, scene.timers_reset, *last_moves)
         pause_end = max((signs.pause_end(AGAINST_LIMIT) for signs in scene.at_work.values()), default=NEVER)
-        return scene.now >= max(moved + limit, pause_end)
+        return scene.now >= max(counts_from + limit, pause_end)
 
     def _describe(self, scene: Scene) -> Standstill:
         positions = tuple(self._position(rank, signs, scene) for rank, signs in scene.workers.items())
-        still = {rank: _quiet_seconds(signs, MOVE, scene) for rank, signs in scene.workers.items()}
-        waiting = [position.rank for position in positions if position.waits] or scene.at_work or still
-        seconds, moves = max(still[rank] for rank in waiting), min(still.values()) < self._timeout
-        overdue = self._is_overdue(scene)
-        if self._timeout and not overdue and not any(position.waits or position.works for position in positions):
+        since_move = {rank: _quiet_seconds(signs, MOVE, scene) for rank, signs in scene.workers.items()}
+
+        # The length of a standstill is that of the longest wait. If nobody waits, any worker may give it.
+        timed_ranks = [position.rank for position in positions if position.waits]
+        if not timed_ranks:
+            timed_ranks = list(scene.at_work or scene.workers)
+        seconds = max(since_move[rank] for rank in timed_ranks)
+
+        is_overdue = self._is_overdue(scene)
+        are_all_idle = not any(position.waits or position.works for position in positions)
+        if self._timeout and are_all_idle and not is_overdue:
             # The work after the last collective was no standstill, and may be all that the job does.
             seconds = min(_quiet_seconds(signs, AGAINST_HANG, scene) for signs in scene.workers.values())
-        return Standstill(seconds=seconds, positions=positions, moves=moves, overdue=overdue)
+
+        some_move = min(since_move.values()) < self._timeout
+        return Standstill(seconds=seconds, positions=positions, moves=some_move, overdue=is_overdue)
 
     def _position(self, rank: int, signs: Signs, scene: Scene) -> Position:
         works = _quiet_seconds(signs, AGAINST_HANG, scene) < self._timeout
-        sign = _name_sign(signs, scene.now - self._timeout) if works else ""
-        begun = {} if signs.blindness else dict(signs.begun) if signs.has_joined else {FIRST_GROUP: 0}
-        if scene.round.world == 1 and signs.ran > signs.counted + UNCOUNTED_SECONDS:
-            begun = {}
+        sign = _describe_work(signs, since=scene.now - self._timeout) if works else ""
+
         if not signs.is_at_work:
-            return Position(rank=rank, works=works, sign=sign, begun=begun, exited=True)
+            return Position(rank=rank, works=works, sign=sign, begun=_usable_counts(signs, scene), exited=True)
         if signs.is_mute:
+            # The thread that takes its samples needs the GIL, so its counts and its stack are out of date.
             return Position(rank=rank, where="a call that holds the GIL", works=works, sign=sign, mute=True)
-        if waits := signs.awaited is Awaited.PEERS:
-            begun = {group: signs.begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
+
+        waits = signs.awaited is Awaited.PEERS
         loads = signs.awaited is Awaited.LOADER
+        if waits:
+            # The suspect is a rank that is behind in a group in which this one waits. Other groups do not matter.
+            begun = {group: signs.begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
+        else:
+            begun = _usable_counts(signs, scene)
         where = describe_place(signs.stack, loads=loads)
         return Position(
             rank=rank, where=where, waits=waits, loads=loads, works=works, sign=sign, state=signs.state, begun=begun
         )
 
-    def _warn_of_blindness(self, scene: Scene) -> Iterator[Action]:
-        """Say each thing once that the option cannot see."""
+    def _warn_of_blind_spots(self, scene: Scene) -> Iterator[Action]:
+        """Warn once of each thing that ``hang_timeout`` cannot see, or would take for a hang."""
         has_started = scene.now - scene.round.began > max(self._timeout, START_SECONDS)
         for rank, signs in scene.at_work.items():
             for gap in sorted(signs.gaps):
-                yield from self._once(gap, WARNING, f"is limited in this job: rank {rank} {_GAPS[gap]}")
+                yield from self._say_once(gap, WARNING, f"is limited in this job: rank {rank} {_GAP_TEXTS[gap]}")
+
             if signs.raised_timeout > self._timeout:
                 text = (
                     f"is {show_duration(self._timeout)}, but the script has raised the timeout of its process group "
                     f"to {show_duration(signs.raised_timeout)}. If ranks may wait this long for an idle rank, raise "
                     "hang_timeout too, or call worker.progress(pause=SECONDS)."
                 )
-                yield from self._once("timeout", WARNING, text)
-            if signs.sampling_error:
-                if has_started:
-                    text = (
-                        f"has no effect while rank {rank} cannot be watched: {mask_secrets(signs.sampling_error)}. "
-                        "If this lasts, only stall_timeout with reported steps ends a hang."
-                    )
-                    yield from self._once("sampling error", WARNING, text)
-            elif signs.blindness == "no counters" and Gap.SEQUENCE_NUMBERS not in signs.gaps:
-                text = (
-                    f"cannot work: the torch of rank {rank} does not tell which collectives are complete. Its "
-                    "flight recorder is off, or this backend has one only in a newer torch. stall_timeout still "
-                    "limits the time between two collectives, or between two steps if you report them."
-                )
-                yield from self._once(signs.blindness, ERROR, text)
-            elif signs.blindness == "no sample" and has_started:
-                text = (
-                    f"has no effect so far: the launcher does not see the program of rank {rank}. A wrapper may have "
-                    "replaced PYTHONPATH, or is itself written in Python. Then import rdzv_core.worker in the program."
-                )
-                yield from self._once(signs.blindness, WARNING, text)
+                yield from self._say_once("timeout", WARNING, text)
 
-    def _once(self, about: object, level: int, text: str) -> Iterator[Action]:
-        if about not in self._warned:
-            self._warned.add(about)
+            yield from self._warn_of_missing_counts(rank, signs, has_started=has_started)
+
+    def _warn_of_missing_counts(self, rank: int, signs: Signs, *, has_started: bool) -> Iterator[Action]:
+        has_other_warning = Gap.SEQUENCE_NUMBERS in signs.gaps  # it already says why there are no counters
+        if signs.sampling_error:
+            if has_started:  # before that, a half-imported module may cause an error that passes
+                text = (
+                    f"has no effect while rank {rank} cannot be watched: {mask_secrets(signs.sampling_error)}. "
+                    "If this lasts, only stall_timeout with reported steps ends a hang."
+                )
+                yield from self._say_once("sampling error", WARNING, text)
+        elif signs.blindness == "no counters" and not has_other_warning:
+            text = (
+                f"cannot work: the torch of rank {rank} does not tell which collectives are complete. Its "
+                "flight recorder is off, or this backend has one only in a newer torch. stall_timeout still "
+                "limits the time between two collectives, or between two steps if you report them."
+            )
+            yield from self._say_once(signs.blindness, ERROR, text)
+        elif signs.blindness == "no sample" and has_started:
+            text = (
+                f"has no effect so far: the launcher does not see the program of rank {rank}. A wrapper may have "
+                "replaced PYTHONPATH, or is itself written in Python. Then import rdzv_core.worker in the program."
+            )
+            yield from self._say_once(signs.blindness, WARNING, text)
+
+    def _say_once(self, topic: object, level: int, text: str) -> Iterator[Action]:
+        if topic not in self._warned:
+            self._warned.add(topic)
             yield Say(level, f"Option 'hang_timeout' {text}")
 
 
 def limit_without_steps(options: Mapping[str, Any], scene: Scene) -> float:
     """Return the seconds for which a program that reports no steps may stand still, whatever it does."""
     limit = options["stall_timeout"]
-    return float(limit) if options["hang_timeout"] and limit and limit != "auto" and scene.round.world > 1 else math.inf
+    if not limit or limit == "auto":  # "auto" learns its time from reported steps
+        return math.inf
+
+    # The limit counts from the last collective. Only hang_timeout lets us see those, and a single worker has none.
+    sees_collectives = options["hang_timeout"] and scene.round.world > 1
+    return float(limit) if sees_collectives else math.inf
 
 
 def _quiet_seconds(signs: Signs, proof: Proof, scene: Scene) -> float:
+    """Return for how long the worker has shown none of these signs. The time of a suspension does not count."""
     return scene.now - max(signs.quiet_since(proof), scene.round.began, scene.timers_reset)
 
 
-def _name_sign(signs: Signs, since: float) -> str:
-    """Of the signs after ``since``, say the first in the table."""
-    name = next((name for name in _SIGNS if getattr(signs, name) > since), None)
-    name = "unknown" if name == "unmeasured" and signs.blindness else name
-    return _SIGNS[name].format(signs.doers.get(name, "it")) if name else "its timeout has just started"
+def _usable_counts(signs: Signs, scene: Scene) -> dict[str, int]:
+    """Return how many collectives the worker has begun, by group; nothing if that does not show how far it is."""
+    if signs.blindness:
+        return {}
+    if scene.round.world == 1 and signs.ran > signs.counted + UNCOUNTED_SECONDS:
+        return {}
+    if not signs.has_joined:
+        return {FIRST_GROUP: 0}
+    return dict(signs.begun)
 
 
-def _essence(standstill: Standstill | None) -> object:
-    """What the leader decides by."""
+def _describe_work(signs: Signs, since: float) -> str:
+    """Say why the worker counts as working, by a sign that it has shown after ``since``."""
+    name = next((name for name in _SIGN_TEXTS if getattr(signs, name) > since), None)
+    if name is None:
+        return "its timeout has just started"
+
+    if name == "unmeasured" and signs.blindness:
+        name = "unknown"  # what is missing is its counts, and not its I/O
+    process = signs.doers.get(name, "it")
+    return _SIGN_TEXTS[name].format(process)
+
+
+def _deciding_facts(standstill: Standstill | None) -> object:
+    """Return the part of a report that the leader decides by. A change in it is reported at once."""
     if standstill is None:
         return None
-    kinds = [
-        (p.rank, p.waits, p.loads, p.exited, p.mute, p.works, None if p.works else p.begun)
-        for p in standstill.positions
-    ]
-    return standstill.moves, standstill.overdue, kinds
+
+    workers = []
+    for position in standstill.positions:
+        # A working rank prevents the restart whatever its counts are.
+        counts = None if position.works else position.begun
+        workers.append(
+            (position.rank, position.waits, position.loads, position.exited, position.mute, position.works, counts)
+        )
+    return standstill.moves, standstill.overdue, workers
 
 
 def _say_why(standstill: Standstill, timeout: float) -> Iterator[Action]:
-    still = f"No collective of this node has begun or ended for {standstill.seconds:.0f} s"
+    """If this node has reached a timeout, name the option that would allow a longer pause."""
+    fact = f"No collective of this node has begun or ended for {standstill.seconds:.0f} s"
     if standstill.overdue:
         remedy = "raise stall_timeout, or announce it with worker.progress(pause=SECONDS)"
-        yield Say(INFO, f"{still}, which is the limit of stall_timeout. If this pause was expected, {remedy}.")
+        yield Say(INFO, f"{fact}, which is the limit of stall_timeout. If this pause was expected, {remedy}.")
     elif standstill.seconds >= timeout and not any(position.works for position in standstill.positions):
-        yield Say(INFO, f"{still}, and all ranks are idle. If this pause was expected, raise hang_timeout.")
+        yield Say(INFO, f"{fact}, and all ranks are idle. If this pause was expected, raise hang_timeout.")

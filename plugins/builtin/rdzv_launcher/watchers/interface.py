@@ -1,4 +1,9 @@
-"""What a watcher sees, and what it can ask for."""
+"""What a watcher sees, and what it can ask for.
+
+A *look* is one of the launcher's periodic checks of its workers. The *signs* of a worker say when it last did each
+thing, such as a step, a collective or a write. A *notice* is the warning that workers get before a planned restart or
+a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +82,7 @@ class Watcher:
         return ()
 
     def look(self, _scene: Scene, /) -> Iterable[Action]:
-        """Called again and again until they are stopped, also after they have ended by themselves."""
+        """Called periodically until the workers are stopped, also after they have ended by themselves."""
         return ()
 
     def needs_stacks(self, _scene: Scene, /) -> bool:
@@ -85,7 +90,7 @@ class Watcher:
         return False
 
     def explain(self, _scene: Scene, _places: Mapping[int, Place], /) -> Iterable[Action]:
-        """Some watcher has needed the stacks, and the workers that are at work are in these places."""
+        """Some watcher has needed the stacks. They show the running workers in these places, by rank."""
         return ()
 
     def end(self, _scene: Scene, /) -> Iterable[Action]:

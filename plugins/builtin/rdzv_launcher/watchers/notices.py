@@ -1,4 +1,9 @@
-"""Passes a notice on to the workers, and tells the leader that they would save, and when they have."""
+"""Passes a notice on to the workers, and tells the leader that they would save, and when they have.
+
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. It is *soft*
+if nothing forces the restart: then workers that are still saving get more time. The *signs* of a worker say when it
+last did each thing.
+"""
 
 from __future__ import annotations
 
@@ -17,45 +22,66 @@ EARLY_SAVE_SECONDS = 1.0
 class Notices(Watcher):
     """Have the workers saved, or are they still saving?"""
 
-    _has_begun = _has_saved = _would_save = _is_out_of_time = False
+    _has_explained_sigterm = False
+
+    # What the leader has been told in this round.
+    _would_save = False
+    _has_saved = False
+    _is_out_of_time = False
+
     _saves_count_from = 0.0
+    """A save before this time was not for the present notice."""
     _saving_at = NEVER
     """When a worker last wrote, or was in a pause, during a soft notice."""
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
-        self._has_saved = self._would_save = self._is_out_of_time = False
+        self._would_save = False
+        self._has_saved = False
+        self._is_out_of_time = False
         self._saves_count_from = 0.0
         self._saving_at = NEVER
-        if (seconds := self.options["leave_notice"]) and not self._has_begun:
-            self._has_begun = True
+
+        seconds = self.options["leave_notice"]
+        if seconds and not self._has_explained_sigterm:
+            self._has_explained_sigterm = True
             yield Say(INFO, f"From now on, SIGTERM gives the workers {seconds:g} s to save their work.")
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
-        seconds = self.options["leave_notice"]
-        if seconds and not self._would_save and any(signs.asks_for_notices for signs in scene.workers.values()):
-            self._would_save = True
-            yield WorkersSaved(would_within=seconds)
+        yield from self._report_would_save(scene)
 
         if scene.notice is None:
             self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
             return
-        yield scene.notice
-        if not self._has_saved:
-            yield from self._tell_saved(scene)
-        if scene.has_soft_notice:
-            yield from self._tell_out_of_time(scene, scene.notice)
 
-    def _tell_saved(self, scene: Scene) -> Iterator[Action]:
-        if all(signs.has_exited for signs in scene.workers.values()):
+        yield scene.notice  # this passes it on to the workers
+        if not self._has_saved:
+            yield from self._report_saved(scene)
+        if scene.has_soft_notice:  # the leader alone ends a hard notice
+            yield from self._report_out_of_time(scene, scene.notice)
+
+    def _report_would_save(self, scene: Scene) -> Iterator[Action]:
+        """Tell the leader once that the workers ask for notices, so that they get one before a planned restart."""
+        seconds = self.options["leave_notice"]
+        if not seconds or self._would_save:
+            return
+        if any(signs.asks_for_notices for signs in scene.workers.values()):
+            self._would_save = True
+            yield WorkersSaved(would_within=seconds)
+
+    def _report_saved(self, scene: Scene) -> Iterator[Action]:
+        living = [signs for signs in scene.workers.values() if not signs.has_exited]
+        if not living:
             return  # they may have finished the job, so the supervisor reports on them
-        may_save = [signs for signs in scene.workers.values() if not signs.has_exited and signs.raised == NEVER]
+
+        # A worker that has raised an uncaught exception will not save, so nobody waits for it.
+        may_save = [signs for signs in living if signs.raised == NEVER]
         if all(signs.saved > self._saves_count_from for signs in may_save):
             self._has_saved = True
             if may_save:
                 yield Say(INFO, "The workers of this node have saved their work.")
             yield WorkersSaved()
 
-    def _tell_out_of_time(self, scene: Scene, notice: Notice) -> Iterator[Action]:
+    def _report_out_of_time(self, scene: Scene, notice: Notice) -> Iterator[Action]:
         """The leader ends a soft notice when all members are out of time. A worker that begins to save takes it back.
 
         This goes on after the workers have saved: those of another node may have waited for their turn.

@@ -1,4 +1,8 @@
-"""Tells the leader how long this node's own work in a step takes, so that it can find a slow host."""
+"""Tells the leader how long this node's own work in a step takes, so that it can find a slow host.
+
+That time is the node's *pace*. The *signs* of a worker say when it last did each thing, and a *call* is one of
+``progress()``.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,16 @@ from rdzv_launcher.watchers.interface import Action, Round, Scene, Watcher
 from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, time_between
 
 FEWEST_SAMPLES = 10
+"""A worker with fewer samples has no pace yet."""
 
 LEAST_WORK = 0.1
 """Less work counts as this part of its step: it delays nobody, and its differences are noise."""
 
-PACE_SECONDS, PACE_CHANGE = 60.0, 0.2
-"""A pace costs a write to the store. So a new one is due only after this time, and if it differs by this part."""
+PACE_SECONDS = 60.0
+"""A pace costs a write to the store. So a new one is due only after this time."""
+
+PACE_CHANGE = 0.2
+"""A new pace must also differ from the last one by this part."""
 
 
 class Pace(Watcher):
@@ -26,30 +34,45 @@ class Pace(Watcher):
 
     def begin(self, _round: Round, /) -> Iterable[Action]:
         self._before: Mapping[int, Signs] = {}
-        self._work: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
-        self._says_work = False
-        self._pace, self._due = 0.0, 0.0
+        self._samples: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
+        """By rank: the seconds of its last steps."""
+        self._has_work_times = False
+        """A worker has called ``progress(work=...)``. Until then, the samples are the times of whole steps."""
+        self._reported_pace = 0.0
+        self._next_report_at = 0.0
         return ()
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
         for rank, signs in scene.workers.items():
             self._sample(rank, self._before.get(rank, NOT_STARTED), signs, scene.timers_reset)
         self._before = scene.workers
-        if scene.now < self._due or not self._work:
+
+        if scene.now < self._next_report_at or not self._samples:
             return
-        pace = max((median(work) for work in self._work.values() if len(work) >= FEWEST_SAMPLES), default=0.0)
-        if abs(pace - self._pace) > PACE_CHANGE * self._pace:
-            self._pace, self._due = pace, scene.now + PACE_SECONDS
+        paces = [median(samples) for samples in self._samples.values() if len(samples) >= FEWEST_SAMPLES]
+        pace = max(paces, default=0.0)
+        if abs(pace - self._reported_pace) > PACE_CHANGE * self._reported_pace:
+            self._reported_pace = pace
+            self._next_report_at = scene.now + PACE_SECONDS
             yield WorkersPaced(pace)
 
     def _sample(self, rank: int, before: Signs, signs: Signs, timers_reset: float) -> None:
-        if not signs.calls > before.calls > 1 or (seconds := time_between(before, signs, timers_reset)) is None:
+        new_calls = signs.calls - before.calls
+        if new_calls <= 0 or before.calls <= 1:  # the first step may include a warm-up
             return
-        interval = seconds / (signs.calls - before.calls)
+        seconds = time_between(before, signs, timers_reset)
+        if seconds is None:
+            return
+        interval = seconds / new_calls
+
         if 0 < signs.work < math.inf:
-            if not self._says_work:
-                self._work.clear()
-            self._says_work = True
-            self._work[rank].append(max(signs.work, LEAST_WORK * interval))
-        elif not self._says_work and (signs.step is None or signs.step != before.step):  # else it may evaluate alone
-            self._work[rank].append(interval)
+            if not self._has_work_times:
+                self._samples.clear()  # whole steps include the wait for other workers, so the two kinds must not mix
+            self._has_work_times = True
+            self._samples[rank].append(max(signs.work, LEAST_WORK * interval))
+            return
+
+        # A worker that reports the same step again may be evaluating alone. It must not seem slow.
+        repeats_step = signs.step is not None and signs.step == before.step
+        if not self._has_work_times and not repeats_step:
+            self._samples[rank].append(interval)

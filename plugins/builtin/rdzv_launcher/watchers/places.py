@@ -6,10 +6,10 @@ import re
 from typing import NamedTuple
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_PYTHON = re.compile(r"^<|/lib(64)?/python3[^/]*/(?!(site|dist)-packages/)")
+_STANDARD_LIBRARY = re.compile(r"^<|/lib(64)?/python3[^/]*/(?!(site|dist)-packages/)")
 _PACKAGE = re.compile(r"/((site|dist)-packages|torch|rdzv_core|rdzv_engine|rdzv_launcher)/")
 _OUR_THREAD = re.compile(r'/rdzv_launcher/worker/(watch|sigterm)\.py"')
-_HELPER = re.compile(r"_[^_]")
+_PRIVATE_NAME = re.compile(r"_[^_]")
 
 # With NCCL a collective returns at once, and the worker waits where it next needs a result of the GPU.
 _WAITING_FILE = re.compile(r"/torch/(distributed/|nn/parallel/|autograd/|cuda/|accelerator/|_tensor|_ops\.py)")
@@ -25,9 +25,9 @@ class Frame(NamedTuple):
 
 
 def main_thread(stacks: str) -> list[Frame]:
-    """Return its frames, from the innermost outwards."""
-    found = _FRAME.findall(stacks.rpartition("(most recent call first):")[2])
-    return [Frame(file, int(line), function) for file, line, function in found]
+    """Return the frames of the main thread, from the innermost outwards. ``faulthandler`` writes that thread last."""
+    _, _, last_stack = stacks.rpartition("(most recent call first):")
+    return [Frame(file, int(line), function) for file, line, function in _FRAME.findall(last_stack)]
 
 
 def for_reading(stacks: str) -> str:
@@ -39,18 +39,28 @@ def for_reading(stacks: str) -> str:
 def describe_place(stacks: str, *, loads: bool = False, loader: str = "") -> str:
     """Name the innermost public function of the main thread, and the program's own line that has led there.
 
-    If it ``loads``, ``loader`` may be what :func:`describe_fetch` has found in a process of its DataLoader.
+    Args:
+        stacks: Those of a worker.
+        loads: Whether the worker waits for a DataLoader.
+        loader: What :func:`describe_fetch` has found in a process of that DataLoader, if anything.
     """
     where = _describe(main_thread(stacks))
-    return f"{where}, waiting for a DataLoader{loader and f' in {loader}'}" if where and loads else where
+    if not where or not loads:
+        return where
+    if loader:
+        return f"{where}, waiting for a DataLoader in {loader}"
+    return f"{where}, waiting for a DataLoader"
 
 
 def describe_fetch(stacks: str) -> str:
-    """Say where a process of a DataLoader is; empty if it only waits for its next order."""
+    """Say where a process of a DataLoader is; empty if it only waits for its next task."""
+    # A fork has the frames of its parent too. Its own begin at torch's _worker_loop.
     frames = main_thread(stacks)
-    loop = next((index for index, frame in enumerate(frames) if frame.function == "_worker_loop"), 0)
-    inner = frames[:loop]  # a fork has the frames of its parent too
-    return _describe(inner) if any(not _PYTHON.search(frame.file) for frame in inner) else ""
+    loop_index = next((index for index, frame in enumerate(frames) if frame.function == "_worker_loop"), 0)
+    inside_loop = frames[:loop_index]
+
+    is_idle = all(_STANDARD_LIBRARY.search(frame.file) for frame in inside_loop)
+    return "" if is_idle else _describe(inside_loop)
 
 
 def may_wait(innermost: Frame, source: str | None) -> bool:
@@ -59,11 +69,23 @@ def may_wait(innermost: Frame, source: str | None) -> bool:
 
 
 def _describe(frames: list[Frame]) -> str:
+    """Return a place such as ``all_reduce (train.py:18)``: a function that the user knows, and the user's own line."""
     if not frames:
         return ""
-    innermost = frames[0]
-    frames = [frame for frame in frames if not _PYTHON.search(frame.file)] or frames
-    own = next((frame for frame in frames if not _PACKAGE.search(frame.file)), None)
-    named = next((frame for frame in frames if frame is own or not _HELPER.match(frame.function)), innermost)
-    file, line, _ = own or named
-    return f"{named.function} ({file.rpartition('/')[2]}:{line})"
+
+    # Leave out the standard library, unless the stack has nothing else.
+    candidates = [frame for frame in frames if not _STANDARD_LIBRARY.search(frame.file)]
+    if not candidates:
+        candidates = frames
+
+    # The function is the innermost public one. A function of the program itself may have any name.
+    program_frame = next((frame for frame in candidates if not _PACKAGE.search(frame.file)), None)
+    named_frame = frames[0]
+    for frame in candidates:
+        if frame is program_frame or not _PRIVATE_NAME.match(frame.function):
+            named_frame = frame
+            break
+
+    line_frame = program_frame or named_frame
+    file_name = line_frame.file.rpartition("/")[2]
+    return f"{named_frame.function} ({file_name}:{line_frame.line})"

@@ -20,7 +20,8 @@ class RestartWarning(Watcher):
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
         self._starts += 1
-        if self._starts == 2 and not self._has_steps:
+        is_first_restart = self._starts == 2
+        if is_first_restart and not self._has_steps:  # with reported steps, resumes.py checks the resume
             text = (
                 "The workers start again from the first line of the script. They report no steps, so the launcher "
                 "cannot check that they resume. If they do not load their last checkpoint, they may overwrite or "

@@ -1,4 +1,8 @@
-"""Remembers how far a job has got, and says if a restart has spoilt its training."""
+"""Remembers how far a job has got, and warns if a restart has damaged its training.
+
+The *signs* of a worker say when it last did each thing. A *call* is one of ``progress()``, and the *stride* is the
+number of steps between two calls. A worker *recounts* if its steps go down within a round, as in each epoch.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from rdzv_core.events import StartedOver, TrainingChanged
 from rdzv_engine.for_launcher import WorkersEnded
 from rdzv_launcher.rules.signs import Signs, furthest_step
 from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
+from rdzv_launcher.watchers.steps import steps_advanced
 from rdzv_launcher.worker.notes import ResumeWarning
 
 FAR = 20
@@ -42,74 +47,101 @@ class Resumes(Watcher):
     _run_id = ""
 
     def begin(self, this: Round, /) -> Iterable[Action]:
-        self._run_id, self._has_judged_start = this.run_id, False
+        self._run_id = this.run_id
+        self._has_judged_start = False
         self._warning: ResumeWarning | None = None
         return ()
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
         if not self._has_judged_start:
             yield from self._judge_start(scene)
-        if (warning := scene.resume_warning) is not None and warning != self._warning:
-            self._warning, self._left_out = warning, warning.left_out
+
+        warning = scene.resume_warning
+        if warning is not None and warning != self._warning:
+            self._warning = warning
+            self._left_out = warning.left_out
             facts = {"rank": scene.round.node_rank, "reason": warning.text, "left_out": warning.left_out}
             yield Emit(TrainingChanged, facts)
-        elif self._left_out and self._warning is None and any(signs.calls for signs in scene.workers.values()):
-            self._left_out = 0  # this resume may be the right one
+
+        # If this round trains without the warning of an earlier one, its resume may be the correct one.
+        has_only_old_warning = self._left_out != 0 and self._warning is None
+        if has_only_old_warning and any(signs.calls for signs in scene.workers.values()):
+            self._left_out = 0
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
         yield from self.look(scene)
+
         workers = scene.workers.values()
         for signs in workers:
-            self._note_furthest(signs, scene.round.number)
-        first = min((signs.first_step for signs in workers if signs.first_step is not None), default=None)
-        has_moved_on = None not in (first, self._last_first_step) and first != self._last_first_step
-        self._last_first_step = self._last_first_step if first is None else first
-        yield WorkersEnded(furthest_step(workers), advanced=has_moved_on or any(signs.recounts for signs in workers))
+            self._update_furthest(signs, scene.round.number)
+
+        # Whatever its last step is, a job has advanced if it has resumed from another checkpoint, or begun a new epoch.
+        has_advanced = any(signs.recounts for signs in workers)
+        first_steps = [signs.first_step for signs in workers if signs.first_step is not None]
+        if first_steps:
+            first_step = min(first_steps)
+            if self._last_first_step is not None and first_step != self._last_first_step:
+                has_advanced = True
+            self._last_first_step = first_step
+        yield WorkersEnded(furthest_step(workers), advanced=has_advanced)
 
     def close(self) -> Iterator[Action]:
-        samples, self._left_out = self._left_out, 0
-        if samples:  # the status does not show it, so the end of the log must
+        samples = self._left_out
+        self._left_out = 0
+        if samples:  # the exit status does not show it, so the end of the log must
             text = f"The training of run '{self._run_id}' has skipped about {samples:,} samples after a restart."
             yield Say(WARNING, f"{text} See docs/resumable.md.")
 
     def offer(self, store: Any, /) -> None:
-        held, mine = "", " ".join(map(str, self.furthest))
-        while _read(held) < self.furthest:
-            before, held = held, bytes(store.compare_set(KEY, held, mine)).decode()
-            if held == before:
-                return
+        """Raise the value in the store to ours. Other members do so at the same time, and the greatest value stays."""
+        ours = " ".join(map(str, self.furthest))
+        stored = ""
+        while _parse_furthest(stored) < self.furthest:
+            expected = stored
+            stored = bytes(store.compare_set(KEY, expected, ours)).decode()  # returns what the store holds afterwards
+            if stored == expected:
+                return  # another attempt would get the same answer
 
     def learn(self, store: Any, /) -> None:
         if store.check([KEY]):
-            self.furthest = max(self.furthest, _read(bytes(store.get(KEY)).decode()))
+            stored = bytes(store.get(KEY)).decode()
+            self.furthest = max(self.furthest, _parse_furthest(stored))
 
     def _judge_start(self, scene: Scene) -> Iterator[Action]:
-        """The second step decides: a program may say step 0 before it loads its checkpoint."""
-        stepping = [signs for signs in scene.workers.values() if signs.recounts or signs.step != signs.first_step]
-        if not stepping:
+        """Warn if the workers have started over, although an earlier round had got far."""
+        # The second step decides: a program may report step 0 before it loads its checkpoint.
+        past_first_step = [
+            signs for signs in scene.workers.values() if signs.recounts or signs.step != signs.first_step
+        ]
+        if not past_first_step:
             return
-        signs, far = max(stepping, key=lambda signs: signs.step or 0), self.furthest
         self._has_judged_start = True
-        has_jumped = _distance(signs) > far.stride * max(1, signs.calls)
-        if far.step >= FAR and not far.recounts and signs.first_step in (0, 1) and not has_jumped:
-            facts = {"step": signs.first_step, "last_round": far.round, "reached": far.step}
+
+        furthest = self.furthest
+        if furthest.step < FAR or furthest.recounts:
+            return
+
+        foremost = max(past_first_step, key=lambda signs: signs.step or 0)
+        # More steps than its calls explain are the jump to a checkpoint.
+        has_loaded_checkpoint = steps_advanced(foremost) > furthest.stride * max(1, foremost.calls)
+        if foremost.first_step in (0, 1) and not has_loaded_checkpoint:
+            facts = {"step": foremost.first_step, "last_round": furthest.round, "reached": furthest.step}
             yield Emit(StartedOver, {"rank": scene.round.node_rank, **facts})
 
-    def _note_furthest(self, signs: Signs, number: int) -> None:
+    def _update_furthest(self, signs: Signs, round_number: int) -> None:
         if signs.step is None:
             return
-        stride = math.ceil(_distance(signs) / max(1, signs.calls - 1))
-        if self.furthest.step:  # a resume jumps many steps at once, so keep the smaller distance
+
+        stride = math.ceil(steps_advanced(signs) / max(1, signs.calls - 1))
+        if self.furthest.step:  # a resume jumps many steps at once, so keep the smaller stride
             stride = min(stride, self.furthest.stride)
-        self.furthest = max(self.furthest, Furthest(int(signs.recounts), signs.step, number, max(1, stride)))
+        reached = Furthest(recounts=int(signs.recounts), step=signs.step, round=round_number, stride=max(1, stride))
+        self.furthest = max(self.furthest, reached)
 
 
-def _distance(signs: Signs) -> int:
-    return (signs.step or 0) - (signs.first_step or 0)
-
-
-def _read(text: str) -> Furthest:
-    """A later release may append numbers."""
+def _parse_furthest(text: str) -> Furthest:
+    """Read the value of :data:`KEY`. Any other text counts as no progress."""
+    known_numbers = text.split()[: len(Furthest._fields)]  # a later release may append more
     with suppress(ValueError):
-        return Furthest(*map(int, text.split()[: len(Furthest._fields)]))
+        return Furthest(*map(int, known_numbers))
     return Furthest()

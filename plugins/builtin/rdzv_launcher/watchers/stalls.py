@@ -1,4 +1,10 @@
-"""Follows ``stall_timeout`` for workers that report their steps. ``hangs`` does so for those that report none."""
+"""Applies ``stall_timeout`` to workers that report their steps. ``hangs.py`` does so for those that report none.
+
+- The *signs* of a worker say when it last did each thing. The launcher reads them in each *look*, its periodic check.
+- A *call* is one of ``progress()``. ``Signs.stepped`` is the time of the last one, also if it only announced a pause.
+- A worker is *at work* until its program ends, even if it is idle.
+- A node is *silent* if its steps cannot show a stall. It then neither causes a restart nor prevents one.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +22,11 @@ from rdzv_launcher.watchers.hangs import START_SECONDS, limit_without_steps
 from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
 from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, announced_pause, time_between
 
-AUTO_STEPS, AUTO_SHORTEST = 10, 30.0
-"""``stall_timeout=auto`` is so many usual steps, but at least so many seconds, and twice the longest step so far."""
+AUTO_STEPS = 10
+"""``stall_timeout=auto`` is the time of so many usual steps, but at least twice the longest step so far."""
+
+AUTO_SHORTEST = 30.0
+"""``stall_timeout=auto`` is never less than so many seconds."""
 
 _HEALTHY = WorkersStalled(None)
 
@@ -27,7 +36,8 @@ class Stalls(Watcher):
 
     _first_steps_timeout = 0.0
     """Seconds that are enough for each of the first steps of a round; 0 until a round has got beyond them."""
-    _has_checked_use = _has_had_steps = False
+    _has_checked_use = False
+    _has_had_steps = False
 
     def begin(self, this: Round, /) -> Iterable[Action]:
         self._times = StepTimes(self.options["stall_timeout"], this.check_interval)
@@ -38,66 +48,104 @@ class Stalls(Watcher):
     def look(self, scene: Scene, /) -> Iterator[Action]:
         if not self.options["stall_timeout"]:
             return
+
         self._times.see(scene)
         for signs in scene.workers.values():
-            self._last_pause = announced_pause(signs) or self._last_pause
+            if pause := announced_pause(signs):
+                self._last_pause = pause
             self._has_had_steps |= signs.reports_steps
-        news, before = self._judge(scene), self._reported
-        if _essence(news) != _essence(before):
+
+        previous = self._reported
+        news = self._judge(scene)
+        if _deciding_facts(news) != _deciding_facts(previous):
             self._reported = news
             yield news
-        if news.stall and not before.stall:
+
+        if news.stall and not previous.stall:
             yield Say(WARNING, _describe(news.stall))
-        elif before.stall and not news.stall:
+        elif previous.stall and not news.stall:
             yield Say(INFO, "The workers of this node no longer count as stalled.")
+
         if news.silent and scene.now - scene.round.began > START_SECONDS:
-            yield from self._check_use(scene)
+            yield from self._warn_if_unused(scene)
 
     def needs_stacks(self, scene: Scene, /) -> bool:
-        return self._reported.stall is not None or (self._reported.silent and scene.restart is Restart.STALL)
+        if self._reported.stall is not None:
+            return True
+        # Other nodes have stalled. They may be waiting for a worker of this one.
+        return self._reported.silent and scene.restart is Restart.STALL
 
     def explain(self, scene: Scene, places: Mapping[int, Place], /) -> Iterator[Action]:
-        stall = replace(_hindmost(scene), places=tuple(places.values()))
-        if self._reported.stall is None and not any(signs.reports_steps for signs in scene.workers.values()):
+        stall = replace(_find_suspect(scene), places=tuple(places.values()))
+        reports_steps = any(signs.reports_steps for signs in scene.workers.values())
+        if self._reported.stall is None and not reports_steps:
             stall = replace(stall, seconds=0.0)  # it may have trained for days since it announced a pause
         yield WorkersStalled(stall)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
         self._first_steps_timeout = max(self._first_steps_timeout, self._times.first_steps_timeout)
-        # Workers that were stopped may not have got to their first call.
-        if _has_calls(scene) or (scene.workers and not scene.at_work and scene.restart is None):
-            yield from self._check_use(scene)
+
+        # A short job gets the warning at its end. But workers that were stopped may not have got to their first call.
+        have_all_ended = bool(scene.workers) and not scene.at_work
+        have_ended_by_themselves = have_all_ended and scene.restart is None
+        if _has_calls(scene) or have_ended_by_themselves:
+            yield from self._warn_if_unused(scene)
 
     def _judge(self, scene: Scene) -> WorkersStalled:
-        timeout, at_work = self._times.timeout, scene.at_work.values()
+        """Decide what the leader should know. The node has stalled only if the time of each worker is over."""
+        timeout = self._times.timeout
         allowed = timeout or AUTO_SHORTEST
+        at_work = scene.at_work.values()
+
         if any(scene.now <= signs.ended + allowed for signs in scene.workers.values()):
             return WorkersStalled(None, just_ended=True)  # the others may have waited for this worker until now
         if any(scene.now <= signs.debugged + allowed for signs in at_work):
-            return _HEALTHY
-        pauses = [self._pause(signs, timeout) for signs in at_work]
-        if not any(pauses) and not any(_counts(signs, timeout) for signs in at_work):
+            return _HEALTHY  # the time in a debugger counts as a pause
+
+        pauses = [self._allowed_pause(signs, timeout) for signs in at_work]
+        has_any_limit = any(pauses) or any(_is_timed(signs, timeout) for signs in at_work)
+        if not has_any_limit:
+            # The workers get one timeout to start, before the leader stops waiting for their steps.
             return WorkersStalled(None, silent=scene.now - scene.round.began > allowed)
+
         for signs, pause in zip(at_work, pauses, strict=True):
             seconds = scene.now - max(signs.last(AGAINST_STALL), scene.timers_reset)
-            if signs.stepped > NEVER and seconds <= max(allowed, pause):
+            has_called = signs.stepped > NEVER
+            if has_called and seconds <= max(allowed, pause):
                 return _HEALTHY
+
         if not self._has_had_steps and limit_without_steps(self.options, scene) < math.inf:
             return WorkersStalled(None, silent=True)  # it has only announced pauses, so its collectives decide
-        return WorkersStalled(_hindmost(scene))
+        return WorkersStalled(_find_suspect(scene))
 
-    def _pause(self, signs: Signs, timeout: float | None) -> float:
-        """After a restart, limit the first steps by the pause announced at the start: a bad host may hang in them."""
-        if (pause := announced_pause(signs)) or signs.stepped == NEVER or _counts(signs, timeout):
+    def _allowed_pause(self, signs: Signs, timeout: float | None) -> float:
+        """Return the seconds that may pass after the worker's last call, apart from the timeout; 0 for none."""
+        if pause := announced_pause(signs):
             return pause
-        return max(self._last_pause, self._first_steps_timeout) if self._last_pause and self._first_steps_timeout else 0
 
-    def _check_use(self, scene: Scene) -> Iterator[Action]:
-        """Say once if the option has no effect."""
-        is_due, self._has_checked_use = self.options["stall_timeout"] and not self._has_checked_use, True
-        if not is_due or _has_calls(scene) or limit_without_steps(self.options, scene) < math.inf:
+        is_in_first_steps = signs.stepped != NEVER and not _is_timed(signs, timeout)
+        if not is_in_first_steps:
+            return 0.0
+
+        # The timeout does not apply yet, but a bad host may hang in the first steps. So the pause that was announced at
+        # the start limits them too, once an earlier round has shown how long they take.
+        if self._last_pause and self._first_steps_timeout:
+            return max(self._last_pause, self._first_steps_timeout)
+        return 0.0
+
+    def _warn_if_unused(self, scene: Scene) -> Iterator[Action]:
+        """Warn if ``stall_timeout`` has no effect. A launcher checks that only once."""
+        if self._has_checked_use:
             return
-        if scene.round.world == 1:
+        self._has_checked_use = True
+
+        if not self.options["stall_timeout"]:
+            return
+        has_effect = _has_calls(scene) or limit_without_steps(self.options, scene) < math.inf
+        if has_effect:
+            return
+
+        if scene.round.world == 1:  # it has no collectives that could stand in for the calls
             remedy = "A job of one worker needs such calls."
         elif self.options["stall_timeout"] == "auto":
             remedy = "For a program without such calls, give it a time such as 1h, and set hang_timeout too."
@@ -111,44 +159,61 @@ class StepTimes:
     """Learns the timeout from the steps of one round, which a look sees every ``check_interval`` seconds."""
 
     def __init__(self, option: float | Literal["auto"] | None, check_interval: float) -> None:
-        self._option, self._check_interval = option, check_interval
+        self._option = option
+        self._check_interval = check_interval
         self._before: Mapping[int, Signs] = {}
         self._intervals: deque[float] = deque(maxlen=SAMPLES)
-        self._longest = self._first = 0.0
+        """Recent samples of the seconds between two calls, without the first step."""
+        self._first_step_seconds = 0.0
+        self._longest_step_seconds = 0.0
 
     @property
     def timeout(self) -> float | None:
-        """None while ``auto`` has seen no whole step."""
+        """The seconds that a step may take; None while ``auto`` has seen no whole step."""
         if self._option != "auto":
             return self._option or math.inf
         if not self._intervals:
             return None
-        first = self._first if len(self._intervals) < SAMPLES else 0.0  # it may have compiled the model
-        return max(AUTO_SHORTEST, AUTO_STEPS * median(self._intervals), 2 * self._longest, 2 * first)
+
+        # The first step may have compiled the model. So it is forgotten when there are enough others.
+        first = self._first_step_seconds if len(self._intervals) < SAMPLES else 0.0
+        return max(AUTO_SHORTEST, AUTO_STEPS * median(self._intervals), 2 * self._longest_step_seconds, 2 * first)
 
     @property
     def first_steps_timeout(self) -> float:
         """Seconds that would have been enough for each of the first steps; 0 until the round has got beyond them."""
-        return max(2 * self._first, self.timeout or 0.0) if self._intervals else 0.0
+        if not self._intervals:
+            return 0.0
+        return max(2 * self._first_step_seconds, self.timeout or 0.0)
 
     def see(self, scene: Scene) -> None:
         """Take in the steps since the last look."""
         for rank, signs in scene.workers.items():
-            before = self._before.get(rank, NOT_STARTED)
-            seconds = time_between(before, signs, scene.timers_reset)
-            if seconds is not None and before.calls == 1:
-                self._first = max(self._first, seconds)
-            elif seconds is not None:  # no mean: short steps may have followed a long one since the last look
-                self._longest = max(self._longest, seconds)
-            if seconds is not None and signs.calls > before.calls > 1:
-                self._intervals.append(seconds / (signs.calls - before.calls))
-            elif signs.calls > 2 > before.calls:  # whole steps since the last look, which took at most so long
-                self._intervals.append(self._check_interval / (signs.calls - 2))
+            self._see_worker(self._before.get(rank, NOT_STARTED), signs, scene.timers_reset)
         self._before = scene.workers
 
+    def _see_worker(self, before: Signs, signs: Signs, timers_reset: float) -> None:
+        seconds = time_between(before, signs, timers_reset)
+        if seconds is not None:
+            # These two take the whole time, and no mean: short steps may have followed a long one since the last look.
+            if before.calls == 1:
+                self._first_step_seconds = max(self._first_step_seconds, seconds)
+            else:
+                self._longest_step_seconds = max(self._longest_step_seconds, seconds)
 
-def _counts(signs: Signs, timeout: float | None) -> bool:
-    """Whether a worker's time counts. Its first call may come before its first step, and ``auto`` must learn first."""
+        new_calls = signs.calls - before.calls
+        was_past_first_step = before.calls >= 2
+        if was_past_first_step:
+            if seconds is not None and new_calls > 0:
+                self._intervals.append(seconds / new_calls)
+        elif signs.calls > 2:
+            # All steps after the first fell between two looks, so they took at most this long. Without a sample,
+            # "auto" would never end a hang that began before the next look.
+            self._intervals.append(self._check_interval / (signs.calls - 2))
+
+
+def _is_timed(signs: Signs, timeout: float | None) -> bool:
+    """Whether the timeout applies to a worker. Its first call may precede its first step, and ``auto`` must learn."""
     return signs.calls >= 2 and timeout is not None
 
 
@@ -156,24 +221,35 @@ def _has_calls(scene: Scene) -> bool:
     return any(signs.stepped > NEVER for signs in scene.workers.values())
 
 
-def _hindmost(scene: Scene) -> Stall:
-    """Describe a worker in an odd state; else the one that has stopped first. One must be at work."""
-    last = max(signs.stepped for signs in scene.at_work.values())
-    stalls = []
+def _find_suspect(scene: Scene) -> Stall:
+    """Describe the worker that has most likely caused the stall. At least one must be at work."""
+    last_call_of_any = max(signs.stepped for signs in scene.at_work.values())
+
+    candidates = []
     for rank, signs in scene.at_work.items():
-        if signs.state or signs.stepped > NEVER or last == NEVER:
-            since = next((at for at in (signs.stepped, last) if at > NEVER), scene.now)
-            stalls.append(Stall(rank=rank, step=signs.step or 0, seconds=scene.now - since, state=signs.state))
-    return min(stalls, key=lambda stall: (not stall.state, stall.step, -stall.seconds))
+        if signs.stepped > NEVER:
+            since = signs.stepped
+        elif last_call_of_any == NEVER:
+            since = scene.now
+        elif signs.state:
+            since = last_call_of_any
+        else:
+            continue  # only other workers report steps, and nothing is odd about this one
+        candidates.append(Stall(rank=rank, step=signs.step or 0, seconds=scene.now - since, state=signs.state))
+
+    # Prefer a process in an odd state, such as a stopped one; then the lowest step; then the oldest call.
+    return min(candidates, key=lambda stall: (not stall.state, stall.step, -stall.seconds))
 
 
-def _essence(news: WorkersStalled) -> object:
+def _deciding_facts(news: WorkersStalled) -> object:
+    """Return the part of a report that the leader decides by. Only a change in it is worth a write to the store."""
     return news.stall is not None, news.silent, news.just_ended
 
 
 def _describe(stall: Stall) -> str:
+    state = f" ({stall.state})" if stall.state else ""
     return (
         f"No worker of this node progresses: rank {stall.rank} has been at step {stall.step:,} for "
-        f"{stall.seconds:.0f} s{stall.state and f' ({stall.state})'}. The job restarts if no node progresses. If this "
-        "pause is expected, raise stall_timeout, or call worker.progress(pause=SECONDS) before it."
+        f"{stall.seconds:.0f} s{state}. The job restarts if no node progresses. If this pause is expected, raise "
+        "stall_timeout, or call worker.progress(pause=SECONDS) before it."
     )

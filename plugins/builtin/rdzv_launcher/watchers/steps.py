@@ -1,4 +1,8 @@
-"""What two looks at a worker show about the length of its steps."""
+"""What the signs of a worker show about its steps.
+
+The *signs* of a worker say when it last did each thing. The launcher reads them in each *look*, its periodic check.
+A *call* is one of ``progress()``.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,17 @@ NOT_STARTED = Signs()
 
 
 def time_between(before: Signs, after: Signs, timers_reset: float) -> float | None:
-    """Return the seconds between the last calls of two looks; None if there was no new call, or a pause."""
-    is_timed = after.stepped > before.stepped > timers_reset and not announced_pause(before)
-    return after.stepped - before.stepped if is_timed else None
+    """Return the seconds between the last calls of two looks; None if that is not the time of ordinary steps."""
+    has_new_call = after.stepped > before.stepped
+    began_after_reset = before.stepped > timers_reset  # else the time includes a suspension or a notice
+    if has_new_call and began_after_reset and not announced_pause(before):
+        return after.stepped - before.stepped
+    return None
+
+
+def steps_advanced(signs: Signs) -> int:
+    """Return by how much the worker's step has grown since the first one that it reported."""
+    return (signs.step or 0) - (signs.first_step or 0)
 
 
 def announced_pause(signs: Signs) -> float:
