@@ -22,6 +22,8 @@ SLOW = 1.5
 """A loader is slow if it takes so many times as long as the others."""
 
 _waited = threading.local()
+"""Its attribute ``seconds`` is how long this thread has waited for batches in all."""
+
 _last_batch = memoryview(mmap.mmap(-1, 8)).cast("d")
 """The seconds for making the last batch, divided by the loader's processes. These write it if they are forks."""
 
@@ -33,6 +35,7 @@ class Loading:
         self._waits: deque[float] = deque(maxlen=SAMPLES)
         self._batches: deque[float] = deque(maxlen=SAMPLES)
         self._waited_before: float | None = None
+        """The total wait when the loading for this step began; None if this step does not count."""
         self.delay = 0.0
         """Seconds by which a slow loader delays each step; 0 if it is not slow."""
 
@@ -50,16 +53,22 @@ class Loading:
             self._waits.append(_seconds_waited() - self._waited_before)
             self._batches.append(_last_batch[0])
         self.skip()
+
+        # The times for making a batch, in whole microseconds. add_up() is a collective, so each worker must call it.
         own = round(1e6 * _mean(self._batches))
-        others = add_up(own) - own
-        self.delay = _mean(self._waits) if own * (workers - 1) >= SLOW * others > 0 else 0.0
+        sum_of_others = add_up(own) - own
+
+        # Compare with the mean of the others. If they have measured nothing, there is no evidence.
+        is_slow = sum_of_others > 0 and own * (workers - 1) >= SLOW * sum_of_others
+        self.delay = _mean(self._waits) if is_slow else 0.0
 
 
 @cache  # once is enough
 def time_loaders(data: Any) -> None:
     """Time the DataLoaders that start from now on. ``data`` is the module ``torch.utils.data``."""
-    with suppress(AttributeError):
-        iterator, fetchers = data.dataloader._BaseDataLoaderIter, data._utils.fetch
+    with suppress(AttributeError):  # another torch may lack these private classes
+        iterator = data.dataloader._BaseDataLoaderIter
+        fetchers = data._utils.fetch
         iterator.__next__ = _timing_wait(iterator.__next__)
         for fetcher in (fetchers._MapDatasetFetcher, fetchers._IterableDatasetFetcher):
             fetcher.fetch = _timing_batch(fetcher.fetch, data.get_worker_info)
@@ -68,7 +77,8 @@ def time_loaders(data: Any) -> None:
 def _timing_wait(get_batch: Callable[[Any], Any]) -> Callable[[Any], Any]:
     @wraps(get_batch)
     def _timed(iterator: Any) -> Any:
-        before, began = _seconds_waited(), monotonic()
+        before = _seconds_waited()
+        began = monotonic()
         batch = get_batch(iterator)
         _waited.seconds = before + monotonic() - began  # a loader inside a loader counts once
         return batch
@@ -81,7 +91,9 @@ def _timing_batch(make_batch: Callable[..., Any], process_info: Callable[[], Any
     def _timed(*args: Any, **kwargs: Any) -> Any:
         began = monotonic()
         batch = make_batch(*args, **kwargs)
-        _last_batch[0] = (monotonic() - began) / getattr(process_info(), "num_workers", 1)
+        seconds = monotonic() - began
+        processes = getattr(process_info(), "num_workers", 1)  # there is no info in a loader without processes
+        _last_batch[0] = seconds / processes
         return batch
 
     return _timed

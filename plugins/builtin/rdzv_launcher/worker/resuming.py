@@ -38,8 +38,14 @@ class Feed:
         """Read what :meth:`stored` has returned, also in a later release. Anything else is unknown."""
         if not isinstance(stored, dict):
             return cls()
-        names = (one.name for one in fields(cls))
-        return cls(**{name: stored[name] for name in names if type(stored.get(name)) is type(getattr(cls(), name))})
+
+        defaults = cls()
+        values = {}
+        for name in (known.name for known in fields(cls)):
+            has_expected_type = type(stored.get(name)) is type(getattr(defaults, name))
+            if has_expected_type:
+                values[name] = stored[name]
+        return cls(**values)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,16 +62,23 @@ class Change:
 
     def describe(self) -> str:
         """Return what has changed, with the numbers and the remedy; empty if nothing has."""
-        said = []
-        if self.batch_before and self.batch and self.batch_before != self.batch:
-            said.append(f"The global batch was {self.batch_before:,} samples, and is {self.batch:,} now.")
-        counts = {"repeats": self.repeated, "leaves out": self.left_out}
-        if effects := [f"{verb} about {count:,} samples" for verb, count in counts.items() if count > 0]:
-            said += [self.why, f"So it {' and '.join(effects)}."]
-        if not said:
+        sentences = []
+        knows_both_batches = self.batch_before != 0 and self.batch != 0
+        if knows_both_batches and self.batch_before != self.batch:
+            sentences.append(f"The global batch was {self.batch_before:,} samples, and is {self.batch:,} now.")
+
+        effects = []
+        if self.repeated > 0:
+            effects.append(f"repeats about {self.repeated:,} samples")
+        if self.left_out > 0:
+            effects.append(f"leaves out about {self.left_out:,} samples")
+        if effects:
+            sentences += [self.why, f"So it {' and '.join(effects)}."]
+
+        if not sentences:
             return ""
         return (
-            f"The resume after step {self.step:,} changes the training. {' '.join(said)} Keep the global batch "
+            f"The resume after step {self.step:,} changes the training. {' '.join(sentences)} Keep the global batch "
             "constant, and compute the data loader position from the step: see docs/resumable.md."
         )
 
@@ -75,8 +88,9 @@ def announce(text: str, left_out: dict[str, int]) -> None:
     total = sum(left_out.values())
     if text:
         warn(text)
-    if text or total:
-        post(ResumeWarning(text or f"Earlier resumes of this training have skipped about {total:,} samples.", total))
+        post(ResumeWarning(text, total))
+    elif total:  # the launcher reports skipped samples at its end, however many correct resumes follow
+        post(ResumeWarning(f"Earlier resumes of this training have skipped about {total:,} samples.", total))
 
 
 def warn(text: str) -> None:

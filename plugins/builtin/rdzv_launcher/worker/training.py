@@ -1,7 +1,10 @@
 """What the callbacks for trainers share.
 
-They follow one rule: at a notice, the trainer finishes what is due, saves, and waits before its next step. So they ask
-for a notice only where a checkpoint holds all that the next step needs, and never inside an evaluation.
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. The
+callbacks follow one rule: at a notice, the trainer finishes what is due, saves, and waits before its next step. So they
+ask for a notice only where a checkpoint holds all that the next step needs, and never inside an evaluation.
+
+A *pause* tells the launcher that the next step may take longer than ``stall_timeout``.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ PAUSE = 1800.0
 """The default seconds for a checkpoint, a batch of an evaluation, the start of an epoch, or the first steps."""
 
 _trainings = itertools.count()
+"""Numbers the training loops of this process, so that each has its own keys in the store."""
 
 
 class Stopwatch:
@@ -43,16 +47,20 @@ class Stopwatch:
 
     def stop(self, *_: Any) -> None:
         """End the measurement, if one runs. It can be the hook of a module."""
-        if not torch.compiler.is_compiling() and len(self._marks) == 1:
+        if torch.compiler.is_compiling():
+            return
+        if len(self._marks) == 1:
             self._marks.append(self._mark())
 
     def read(self) -> float:
         """Return the seconds of the last measurement that the device has finished; 0 before the first."""
         match self._marks:
-            case [float(start), float(end)]:
-                self._seconds, self._marks = end - start, []
-            case [start, end] if end.query():
-                self._seconds, self._marks = start.elapsed_time(end) / 1000, []
+            case [float(start), float(end)]:  # times of a CPU
+                self._seconds = end - start
+                self._marks = []
+            case [start, end] if end.query():  # CUDA events, and the GPU has reached the second
+                self._seconds = start.elapsed_time(end) / 1000
+                self._marks = []
         return self._seconds
 
     def _mark(self) -> Any:
@@ -78,16 +86,22 @@ class Training:
     This worker must do the same, or their collectives would not match.
     """
     _checked_step = 0
-    _listens = _has_warned_of_evaluation = False
+    """The step of the last check for a notice."""
+    _listens = False
+    """The launcher knows that this worker saves at a notice."""
+    _has_warned_of_evaluation = False
 
     def __init__(self, pause: float, notice_every: int) -> None:
         if not (pause > 0 and notice_every >= 0):
             raise ValueError(f"pause must be above 0 and notice_every at least 0, not {pause} and {notice_every}.")
         worker._expect_steps()
+
         self._pause = pause
         self._notice_every = notice_every
         self._is_running = False
+        """The loop has finished its first batch, and has not ended."""
         self._key = ""
+        """In the workers' store: how many of them have this callback."""
         self._loading = Loading()
         self.forward = Stopwatch()
         """Times the forward pass. Whole steps are equally long on all nodes, since each waits for the slowest."""
@@ -98,6 +112,7 @@ class Training:
         if worker._slot() is not None:  # the first call lets a fork of the launcher offer its stacks
             worker._expect_steps()
             time_loaders(torch.utils.data)
+
         if store := _store():
             number = next(_trainings)
             self._key = f"rdzv/callbacks/{number}/0.1.16"
@@ -110,7 +125,11 @@ class Training:
     def look_for_older_peers(self) -> None:
         """Set :attr:`has_older_peers`. A collective must have followed :meth:`prepare`, so that all are counted."""
         store = _store()
-        self.has_older_peers = store is not None and store.add(self._key, 0) != dist.get_world_size()
+        if store is None:
+            self.has_older_peers = False
+            return
+        workers_with_callback = store.add(self._key, 0)  # adding 0 reads the count
+        self.has_older_peers = workers_with_callback != dist.get_world_size()
 
     def begin_forward(self, step: int, device: Any) -> None:
         """Start the first forward pass of a step together with all workers, and time it.
@@ -118,9 +137,13 @@ class Training:
         It may have collectives, such as DDP's broadcast of buffers. A worker would wait in them for one that has loaded
         its batch late, and seem slow itself.
         """
-        if not self._is_running:  # another worker may hang before its first batch
-            worker._pause_steps(self._pause)
-        elif not self.has_older_peers and self._is_due(step):
+        if not self._is_running:
+            worker._pause_steps(self._pause)  # limit the first step: another worker may hang before its first batch
+            return
+        if self.has_older_peers:
+            return  # they would not take part in the all-reduce
+
+        if self._is_due(step):
             workers = dist.get_world_size() if _has_peers() else 1
             self._loading.end(workers, lambda number: _sum_of_all(number, device))
             self.forward.start(device)
@@ -130,9 +153,11 @@ class Training:
         if not self._is_running:
             self._is_running = True
             self._checked_step = 0
-            self.look_for_older_peers()
-        forward = self.forward.read()
-        _public().progress(step, work=forward and forward + self._loading.delay)
+            self.look_for_older_peers()  # after a common step, all workers have counted themselves
+
+        forward_seconds = self.forward.read()
+        work = forward_seconds + self._loading.delay if forward_seconds else 0.0  # 0 stands for unknown
+        _public().progress(step, work=work)
         self._loading.begin()
 
     def listen(self) -> None:
@@ -151,7 +176,10 @@ class Training:
         """An evaluation begins, or goes on. If a notice has come, say why the save must wait."""
         self.pause()
         would_save = self._is_running and self._listens
-        if would_save and not self._has_warned_of_evaluation and worker._peek_notice() is not None:
+        if not would_save or self._has_warned_of_evaluation:
+            return
+
+        if worker._peek_notice() is not None:
             self._has_warned_of_evaluation = True
             warn(
                 "There is a notice, but the trainer must finish its evaluation before it can save. If the workers are "
@@ -165,8 +193,9 @@ class Training:
 
     def must_save(self, step: int, device: Any) -> bool:
         """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""
-        if not (self._is_running and self._owes_check(step)):
+        if not self._is_running or not self._owes_check(step):
             return False
+
         self._checked_step = step
         has_notice = _public().notice() is not None
         return _sum_of_all(int(has_notice), device) > 0
@@ -179,9 +208,13 @@ class Training:
         return self._notice_every > 0 and step % self._notice_every == 0
 
     def _owes_check(self, step: int) -> bool:
-        """A callback may pass over a step after which it cannot save. That check is made up for at the next call."""
-        if self.has_older_peers or not self._notice_every:
-            return self._is_due(step)
+        """Whether a check for a notice is due after this step, or is overdue."""
+        if not self._notice_every:
+            return False
+        if self.has_older_peers:
+            return self._is_due(step)  # they check in exactly these steps
+
+        # A callback may pass over a step after which it cannot save. That check is made up for at the next call.
         return step // self._notice_every > self._checked_step // self._notice_every
 
 
@@ -190,8 +223,11 @@ def begins_each_epoch_anew(loader: Any, workers: int) -> bool:
     data = torch.utils.data
     if type(loader) is not data.DataLoader or type(loader.batch_sampler) is not data.BatchSampler:
         return False
-    samplers = (data.DistributedSampler, *((data.SequentialSampler, data.RandomSampler) if workers == 1 else ()))
-    return type(loader.batch_sampler.sampler) in samplers
+
+    known_samplers: list[type] = [data.DistributedSampler]
+    if workers == 1:  # these do not divide the samples among workers
+        known_samplers += [data.SequentialSampler, data.RandomSampler]
+    return type(loader.batch_sampler.sampler) in known_samplers
 
 
 def _public() -> ModuleType:
@@ -205,8 +241,10 @@ def _has_peers() -> bool:
 
 def _store() -> Any:
     """The store of the workers; None without one. Not every version of torch has a public way to it."""
-    find = getattr(dist.distributed_c10d, "_get_default_store", None) if _has_peers() else None
-    return find and find()
+    if not _has_peers():
+        return None
+    get_store = getattr(dist.distributed_c10d, "_get_default_store", None)
+    return None if get_store is None else get_store()
 
 
 def _sum_of_all(number: int, device: Any) -> int:
