@@ -1,4 +1,14 @@
-"""The launcher's part in each worker. Programs import these functions from :mod:`rdzv_core.worker`."""
+"""The launcher's part in each worker. Programs import these functions from :mod:`rdzv_core.worker`.
+
+A worker and its launcher talk through shared memory:
+
+- The *board* has the notice, and a *slot* of numbers for each worker, in which that worker reports its progress.
+- A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+- A worker's *note* is a second slot, for what does not fit on the board.
+- Its *samples* show its collectives. A thread takes them if the launcher watches for hangs.
+
+A process has no slot unless a launcher of ours has started it. The public functions then do nothing.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +59,21 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
     slot = _slot()
     if slot is None:
         return
-    slot[AT] = now = monotonic()  # first: the launcher must not see the end of a pause with the time of its start
-    _note()[notes.PAUSED_UNTIL] = pause and now + pause
+
+    now = monotonic()
+    slot[AT] = now  # first: the launcher must not see the end of a pause with the time of its start
+    _note()[notes.PAUSED_UNTIL] = now + pause if pause else 0.0
     slot[PAUSE] = pause
+
     if step is not None:
-        if not 0 <= slot[STEP] <= step:
-            slot[FIRST] = step if slot[STEP] < 0 else RECOUNTED
+        last_step = slot[STEP]
+        if last_step < 0:  # none was reported yet
+            slot[FIRST] = step
+        elif not last_step <= step:  # the steps have gone down: the program counts anew, as in each epoch
+            slot[FIRST] = RECOUNTED
         slot[STEP] = step
-    if not pause:
+
+    if not pause:  # the announcement of a pause is no step
         slot[WORK] = work
         slot[CALLS] += 1.0
 
@@ -80,15 +97,19 @@ def notice() -> Notice | None:
     The workers of a job may first see a notice in different steps. With ``leave_notice``, the first call starts a
     thread, which lets this worker survive a SIGTERM that is sent to all processes.
     """
-    if _slot() is not None:  # a worker that only asks for notices offers its stacks too
+    # _slot() also sets the process up, so a worker that only asks for notices offers its stacks too.
+    if _slot() is not None:
         _note()[notes.ASKS] = 1.0
+
     board = _board()
     if board is None:
         return None
     defer_sigterm(board)
-    if (given := board.notice()) is not None and _slot() is not None:
+
+    current = board.notice()
+    if current is not None and _slot() is not None:
         _note()[notes.GOT_NOTICE] = 1.0
-    return given
+    return current
 
 
 def _peek_notice() -> Notice | None:
@@ -107,22 +128,30 @@ def saved(*, wait: bool = False) -> None:
     slot = _slot()
     if slot is None:
         return
-    given = _await_notice() if wait else None
-    if given is not None and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a trainer's handler only sets a flag for its next step
+
+    # Without a notice no restart is coming, so there is nothing to wait for.
+    current = _await_notice() if wait else None
+    if current is not None and threading.current_thread() is threading.main_thread():  # no other may set a handler
+        # The launcher's SIGTERM must end the wait. A trainer's handler only sets a flag for its next step.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
     slot[SAVED] = monotonic()
-    while given is not None:
-        sleep(given.seconds_left + _STOP_SECONDS)
-        latest = notice()  # a hard notice may have replaced a soft one, and may end later
-        given = latest if latest != given else None
+
+    while current is not None:
+        sleep(current.seconds_left + _STOP_SECONDS)
+        latest = notice()  # that of a preemption may have replaced that of a planned restart, and may end later
+        if latest == current:
+            return  # a living launcher would have ended this process by now
+        current = latest
 
 
 def _await_notice() -> Notice | None:
     """A worker may hear of a notice from other workers before its own launcher has passed it on."""
     deadline = monotonic() + _SPREAD_SECONDS
-    while (given := notice()) is None and monotonic() < deadline:
+    while True:
+        current = notice()
+        if current is not None or monotonic() >= deadline:
+            return current
         sleep(0.01)
-    return given
 
 
 @cache
@@ -139,25 +168,38 @@ def _note() -> memoryview[float]:
 
 def attach() -> None:
     """Find the launcher now, because a worker may fail or hang before its first call."""
-    if _slot() is None:  # that may be from before this process became a worker
-        _forget_launcher()
-        if _slot() is None:
-            _forget_launcher()  # it may still become one
+    if _slot() is not None:
+        return
+
+    _forget_launcher()  # the cached answer may be from before this process became a worker
+    if _slot() is None:
+        _forget_launcher()  # it may still become one
 
 
 @cache
 def _slot() -> memoryview[float] | None:
-    board, rank = _board(), os.environ.get("RANK", "")
+    """Return this worker's slot; None without a launcher. The first call also installs our hooks and thread."""
+    board = _board()
+    rank = os.environ.get("RANK", "")
     if board is None or not rank.isdecimal():
         return None
-    slot, samples = board.slot(int(rank)), find_samples()
+
+    slot = board.slot(int(rank))
+    samples = find_samples()
     evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
-    # A shell wrapper may start other Pythons too. The one that trains is the one that joins a process group.
-    may_only_help = samples is not None and samples.request.enters_workers and not _is_first(samples.request.launcher)
-    if not may_only_help and not os.path.exists(f"/proc/{slot[PID]:.0f}"):  # else this is a child of the worker
+
+    # With hang_timeout, each Python imports this module, and a shell wrapper may start some that only help. The one
+    # that trains joins a process group, and claims the slot then.
+    may_be_helper = False
+    if samples is not None and samples.request.enters_workers:
+        may_be_helper = not _is_started_by(samples.request.launcher)
+
+    # If a living process has claimed the slot, this one is a child of the worker.
+    if not may_be_helper and not os.path.exists(f"/proc/{slot[PID]:.0f}"):
         _claim(slot)
+
     if samples is not None:
-        from rdzv_launcher.worker import execs, watch  # not before: one imports ctypes
+        from rdzv_launcher.worker import execs, watch  # only when needed: watch imports ctypes
 
         if samples.request.enters_workers:
             execs.follow_execs(slot)
@@ -165,15 +207,18 @@ def _slot() -> memoryview[float] | None:
     return slot
 
 
-def _is_first(launcher: int) -> bool:
-    """Whether the launcher has started this process itself. It is also the parent of the workers' orphans."""
-    return os.getppid() == launcher and os.getsid(0) in (os.getpid(), os.getsid(launcher))
+def _is_started_by(launcher: int) -> bool:
+    """Whether the launcher has started this process itself."""
+    if os.getppid() != launcher:
+        return False
+    # The launcher is also the parent of the workers' orphans. If a worker has its own session, they are still in it.
+    return os.getsid(0) in (os.getpid(), os.getsid(launcher))
 
 
 def _claim(slot: memoryview[float]) -> None:
     """Tell the launcher that this process is the one that trains."""
     if slot[PID] != os.getpid():
-        slot[PAUSE] = max(slot[PAUSE], 0.0)  # a shell may have run another program before, which has raised
+        slot[PAUSE] = max(slot[PAUSE], 0.0)  # clears RAISED: a shell may have run another program before
         slot[PID] = os.getpid()
         evidence.record_uncaught_exceptions(partial(_note_raised, slot))
         evidence.offer_stacks()

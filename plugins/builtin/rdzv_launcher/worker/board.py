@@ -1,7 +1,8 @@
-"""The memory that a launcher shares with the workers of one round.
+"""The *board*: the memory that a launcher shares with the workers of one round.
 
-It begins with the notice, which the launcher writes. Then each worker has a slot of numbers, which only it writes. So
-nobody needs a lock. The memory is a file without a name: nothing stays behind when a launcher is killed.
+It begins with the *notice*: the warning that workers get before a planned restart or a preemption, so that they can
+save. The launcher writes that. Then each worker has a *slot* of numbers, which only it writes. So nobody needs a lock.
+The memory is a file without a name: nothing stays behind when a launcher is killed.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ VARIABLE = "RDZV_WORKER_BOARD"
 """Tells the workers where the memory is, as ``PATH:INODE:RUN_ID``."""
 
 PAUSE, AT, STEP, CALLS, WORK, SAVED, PID, FIRST = range(8)
-"""The places in a slot; see :class:`Slot`."""
+"""The indexes in a slot; see :class:`Slot`."""
 
 RAISED = -math.inf
 """Stands for the pause of a worker that ends with an uncaught exception."""
@@ -27,10 +28,12 @@ RAISED = -math.inf
 RECOUNTED = -2.0
 """Stands for the first step of a worker whose steps have gone down: it counts them anew, as in each epoch."""
 
-_NUMBER, _SLOT, _NOTICE = 8, 64, 1024
-"""Sizes in bytes. A slot fills a cache line, so that workers do not slow each other down."""
-_SIGTERM = _NOTICE - 1
-"""The place of the byte for :class:`Sigterm`."""
+# The layout, in bytes. The header has the deadline of the notice, its reason, and one byte for Sigterm. Slots follow.
+_HEADER_SIZE = 1024
+_REASON_OFFSET = 8
+_SIGTERM_OFFSET = _HEADER_SIZE - 1
+_SLOT_SIZE = 64
+"""A slot fills a cache line, so that workers do not slow each other down."""
 
 
 class Slot(NamedTuple):
@@ -72,7 +75,9 @@ class Sigterm(IntEnum):
 
     ENDS = 0
     MAY_BE_NOTICE = 1
+    """It is a notice if the launcher gets the signal too."""
     IS_NOTICE = 2
+    """The launcher has got it, and stops the workers later."""
 
 
 class Board:
@@ -80,36 +85,39 @@ class Board:
 
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memoryview(memory)
-        self._deadline = self._memory[:_NUMBER].cast("d")
+        self._deadline = self._memory[:_REASON_OFFSET].cast("d")
 
     @property
     def sigterm(self) -> int:
         """A value of :class:`Sigterm`. The launcher sets it."""
-        return self._memory[_SIGTERM]
+        return self._memory[_SIGTERM_OFFSET]
 
     @sigterm.setter
     def sigterm(self, meaning: int) -> None:
-        self._memory[_SIGTERM] = meaning
+        self._memory[_SIGTERM_OFFSET] = meaning
 
     def slot(self, rank: int) -> memoryview[float]:
         """The numbers of a worker. The ranks of one node are consecutive, so each gets another slot."""
-        start = _NOTICE + rank * _SLOT % (len(self._memory) - _NOTICE)
-        return self._memory[start : start + _SLOT].cast("d")
+        size_of_all_slots = len(self._memory) - _HEADER_SIZE
+        start = _HEADER_SIZE + (rank * _SLOT_SIZE) % size_of_all_slots
+        return self._memory[start : start + _SLOT_SIZE].cast("d")
 
     def read(self, rank: int) -> Slot:
         """Copy what a worker has said."""
         return Slot(*self.slot(rank)[: len(Slot._fields)])
 
     def notice(self) -> Notice | None:
-        """Read the notice."""
+        """Read the notice; None if there is none."""
         if not self._deadline[0]:
             return None
-        return Notice(bytes(self._memory[_NUMBER:_SIGTERM]).rstrip(b"\0").decode(errors="ignore"), self._deadline[0])
+        padded = bytes(self._memory[_REASON_OFFSET:_SIGTERM_OFFSET])
+        reason = padded.rstrip(b"\0").decode(errors="ignore")  # a long one may be cut inside a character
+        return Notice(reason, self._deadline[0])
 
     def post(self, notice: Notice) -> None:
         """Write the notice. The deadline comes last: it shows that the reason is complete."""
-        room = _SIGTERM - _NUMBER
-        self._memory[_NUMBER:_SIGTERM] = notice.reason.encode()[:room].ljust(room, b"\0")
+        room = _SIGTERM_OFFSET - _REASON_OFFSET
+        self._memory[_REASON_OFFSET:_SIGTERM_OFFSET] = notice.reason.encode()[:room].ljust(room, b"\0")
         self._deadline[0] = notice.deadline
 
 
@@ -121,10 +129,10 @@ class LauncherBoard(Board):
     """
 
     def __init__(self, run_id: str, workers: int) -> None:
-        self._descriptor = share_memory(VARIABLE, run_id, _NOTICE + workers * _SLOT)
+        self._descriptor = share_memory(VARIABLE, run_id, _HEADER_SIZE + workers * _SLOT_SIZE)
         super().__init__(mmap.mmap(self._descriptor, 0))
         for rank in range(workers):
-            self.slot(rank)[STEP] = Slot().step
+            self.slot(rank)[STEP] = Slot().step  # the only default that is not 0
 
     def close(self) -> None:
         """Let no more workers find it. It can still be read."""
@@ -139,10 +147,13 @@ def find_board() -> Board | None:
 
 
 def share_memory(variable: str, run_id: str, size: int) -> int:
-    """Return the descriptor of new memory, and name it in a variable for :func:`find_memory`."""
-    descriptor = _nameless_file()
+    """Return the descriptor of new memory, and name it in an environment variable for :func:`find_memory`."""
+    descriptor = _open_nameless_file()
     os.write(descriptor, bytes(size))
-    os.environ[variable] = f"/proc/{os.getpid()}/fd/{descriptor}:{os.fstat(descriptor).st_ino}:{run_id}"
+
+    path = f"/proc/{os.getpid()}/fd/{descriptor}"
+    inode = os.fstat(descriptor).st_ino
+    os.environ[variable] = f"{path}:{inode}:{run_id}"
     return descriptor
 
 
@@ -157,7 +168,7 @@ def find_memory(variable: str) -> mmap.mmap | None:
     return None
 
 
-def _nameless_file() -> int:
+def _open_nameless_file() -> int:
     with suppress(AttributeError, OSError):  # not every build of Python has it, and not every sandbox allows it
         return os.memfd_create("rdzv-workers")
     with tempfile.TemporaryFile() as file:

@@ -1,5 +1,9 @@
 """Reads torch's counters of collectives in a worker. They are private: see ``private_torch/assumptions.py``.
 
+A *counter* says how many collectives a process group has begun. A *status* comes from torch's flight recorder, and has
+the numbers of the last collective that was enqueued and of the last that has completed. A *transfer* is a ``send`` or a
+``recv``. torch has two backends for NCCL: the older one is called ``nccl``, and the newer one ``nccl2``.
+
 This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the card, and would
 spoil the capture of a CUDA graph.
 """
@@ -15,11 +19,15 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
-PYTHON_MODULE, NATIVE_MODULE = "torch.distributed.distributed_c10d", "torch._C._distributed_c10d"
-DUMP, DUMP_NCCL = "_dump_fr_trace_json", "_dump_nccl_trace_json"
-"""The functions that read the flight recorders. The second is for the older NCCL backend, which is called nccl."""
-
+PYTHON_MODULE = "torch.distributed.distributed_c10d"
+NATIVE_MODULE = "torch._C._distributed_c10d"
 GRAPHS_MODULE = "torch.cuda.graphs"
+
+DUMP = "_dump_fr_trace_json"
+"""The function that reads a flight recorder. Its arguments say: with the entries? Only with the active ones?"""
+
+DUMP_NCCL = "_dump_nccl_trace_json"
+"""The same for the older NCCL backend."""
 
 BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 """They switch NCCL's watchdog off. The first that is set counts."""
@@ -34,6 +42,7 @@ _FAKE = "fake"
 """A backend that sends nothing. A device mesh may have it for unused dimensions."""
 
 _LONGEST_NAME = 8
+"""A longer name of a group is replaced by its checksum, which has at most so many characters."""
 
 
 class Counter(NamedTuple):
@@ -60,16 +69,33 @@ class Status(NamedTuple):
 
 def read_counters() -> list[Counter]:
     """Return the counters of this process; none until it has joined a process group. This takes microseconds."""
-    world: Any = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
-    found = {}
-    for group, name in world.pg_names.copy().items() if world else ():
-        for backend, begun in [_count(group, device) for device in group._device_types] or [("", UNCOUNTED)]:
-            found[name, backend or world.pg_map.get(group, [_FAKE])[0]] = begun  # a group may end just now
-    counters = [Counter(*key, begun) for key, begun in found.items()]
-    return [counter for counter in counters if counter.backend != _FAKE] or counters
+    world = _find_world()
+    if not world:
+        return []
+
+    # The main thread may create or destroy a group meanwhile. Several devices of a group may share one backend.
+    begun_by_key = {}
+    for group, group_name in world.pg_names.copy().items():
+        counts = [_read_count(group, device) for device in group._device_types]
+        if not counts:
+            counts = [("", UNCOUNTED)]
+        for backend, begun in counts:
+            if not backend:  # look its name up. A group that has just ended is ignored, like a fake one
+                backend = world.pg_map.get(group, [_FAKE])[0]
+            begun_by_key[group_name, backend] = begun
+
+    counters = [Counter(group_name, backend, begun) for (group_name, backend), begun in begun_by_key.items()]
+    real_counters = [counter for counter in counters if counter.backend != _FAKE]
+    return real_counters if real_counters else counters  # an empty list would say that it has joined no group
 
 
-def _count(group: Any, device: Any) -> tuple[str, int]:
+def _find_world() -> Any:
+    """Return torch's registry of process groups; None until the program has imported it."""
+    return getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
+
+
+def _read_count(group: Any, device: Any) -> tuple[str, int]:
+    """Return the name of the group's backend for a device, and its count; no name if it has no sequence numbers."""
     with suppress(RuntimeError):
         backend = group._get_backend(device)
         return backend.name(), backend._get_sequence_number_for_group()
@@ -88,8 +114,11 @@ def read_raised_timeout() -> float:
 
 def has_given_up() -> bool:
     """Return whether the watchdog of a backend has found a timeout or an error."""
-    world: Any = getattr(sys.modules.get(PYTHON_MODULE), "_world", None)
-    for group in world.pg_names.copy() if world else ():
+    world = _find_world()
+    if not world:
+        return False
+
+    for group in world.pg_names.copy():
         for device in group._device_types:
             with suppress(AttributeError, RuntimeError):  # gloo does not tell, nor does an older torch
                 if group._get_backend(device).get_error().name != "SUCCESS":
@@ -99,20 +128,28 @@ def has_given_up() -> bool:
 
 def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
     """Return what the flight recorders know of the groups in use; None if there are none, or if they are off."""
-    backends = sorted({counter.backend for counter in counters})
-    dumps = {backend: json.loads(dump(False, False)) for backend in backends if (dump := _recorder(backend))}
-    if not any(dump.get("pg_config") or dump.get("pg_status") for dump in dumps.values()):
+    dumps = {}
+    for backend in sorted({counter.backend for counter in counters}):
+        if dump_recorder := _find_recorder(backend):
+            dumps[backend] = json.loads(dump_recorder(False, False))  # without the entries
+
+    is_recording = any(dump.get("pg_config") or dump.get("pg_status") for dump in dumps.values())
+    if not is_recording:
         return None
-    return [
-        Status(backend, int(status["last_enqueued_collective"]), int(status["last_completed_collective"]))
-        for backend, dump in dumps.items()
-        for status in (dump.get("pg_status") or {}).values()
-    ]
+
+    statuses = []
+    for backend, dump in dumps.items():
+        status_by_group = dump.get("pg_status") or {}
+        for status in status_by_group.values():
+            enqueued = int(status["last_enqueued_collective"])
+            completed = int(status["last_completed_collective"])
+            statuses.append(Status(backend, enqueued, completed))
+    return statuses
 
 
 def lacks_recorder(counters: Iterable[Counter]) -> bool:
     """Return whether nccl2 is in use, in a torch that has no recorder for it. It counts nothing while it connects."""
-    return any(counter.backend == "nccl2" and _recorder(counter.backend) is None for counter in counters)
+    return any(counter.backend == "nccl2" and _find_recorder(counter.backend) is None for counter in counters)
 
 
 def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
@@ -121,26 +158,32 @@ def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly
     Collectives may complete out of order, which a status shows as pending too. With ``exactly``, this goes through the
     recorder's entries where that is safe. That may take a tenth of a second.
     """
-    unequal = [status for status in statuses if status.enqueued != status.completed]
+    incomplete = [status for status in statuses if status.enqueued != status.completed]
     pending = []
-    for backend in sorted({status.backend for status in unequal}):
-        own = [counter for counter in counters if counter.backend == backend]
-        if backend == "nccl":  # its entries would ask the GPU
-            numbers = {status.enqueued for status in unequal if status.backend == backend}
-            own = [counter for counter in own if counter.begun in numbers]
-        elif exactly and (dump := _recorder(backend)):
-            entries = json.loads(dump(True, True)).get("entries", ())
+    for backend in sorted({status.backend for status in incomplete}):
+        # A status has no name of a group, so any group of its backend may be the one.
+        candidates = [counter for counter in counters if counter.backend == backend]
+        if backend == "nccl":
+            # Reading its entries would ask the GPU. So find the group by the number of its last collective.
+            numbers = {status.enqueued for status in incomplete if status.backend == backend}
+            candidates = [counter for counter in candidates if counter.begun in numbers]
+        elif exactly and (dump_recorder := _find_recorder(backend)):
+            entries = json.loads(dump_recorder(True, True)).get("entries", ())  # only the active ones
             groups = {entry["process_group"][0] for entry in entries if not entry["retired"]}
-            own = [counter for counter in own if counter.group in groups]
-        pending += own
+            candidates = [counter for counter in candidates if counter.group in groups]
+        pending += candidates
     return pending
 
 
 def find_connecting(counters: list[Counter], statuses: Iterable[Status]) -> list[Counter]:
     """Return the counters whose first collective a working recorder has not seen: NCCL connects in between."""
+    if has_statuses_off(counters):
+        return []  # a missing status then proves nothing
+
     used = [counter for counter in counters if counter.backend == "nccl" and counter.begun]
-    if has_statuses_off(counters) or len(used) <= sum(status.backend == "nccl" for status in statuses):
-        return []
+    recorded = [status for status in statuses if status.backend == "nccl"]
+    if len(recorded) >= len(used):
+        return []  # each group in use has its status
     return [counter for counter in used if counter.begun == 1]
 
 
@@ -150,14 +193,14 @@ def has_open_transfer(counters: Iterable[Counter], statuses: Iterable[Status]) -
     Transfers often complete out of order, which looks the same.
     """
     numbers = {counter.begun for counter in counters if counter.backend == "nccl"}
-    unequal = (status for status in statuses if status.backend == "nccl" and status.enqueued != status.completed)
-    return any(status.enqueued not in numbers for status in unequal)
+    incomplete = (status for status in statuses if status.backend == "nccl" and status.enqueued != status.completed)
+    return any(status.enqueued not in numbers for status in incomplete)
 
 
 def waits_blocking(counters: Iterable[Counter]) -> bool:
     """Return whether NCCL is in use without its watchdog, which is what keeps the statuses."""
-    value = _read_variable(BLOCKING_VARIABLES)
-    return value.lower() in ("1", "y", "yes", "t", "true") and any(counter.backend == "nccl" for counter in counters)
+    is_set = _read_variable(BLOCKING_VARIABLES).lower() in ("1", "y", "yes", "t", "true")
+    return is_set and any(counter.backend == "nccl" for counter in counters)
 
 
 def has_statuses_off(counters: Iterable[Counter]) -> bool:
@@ -166,22 +209,30 @@ def has_statuses_off(counters: Iterable[Counter]) -> bool:
 
 
 def _read_variable(names: Iterable[str]) -> str:
-    return next((os.environ[name] for name in names if name in os.environ), "")
+    """Return the value of the first of these environment variables that is set; empty if none is."""
+    for name in names:
+        if name in os.environ:
+            return os.environ[name]
+    return ""
 
 
 class Calls:
     """Counts the calls of some methods of a class of torch, where torch's own counters do not show them."""
 
-    def __init__(self, module: str, kind: str, *methods: str) -> None:
-        self._module, self._kind, self._unwrapped = module, kind, [*methods]
+    def __init__(self, module: str, class_name: str, *methods: str) -> None:
+        self._module = module
+        self._class_name = class_name
+        self._unwrapped = list(methods)
         self.count = 0
 
     def begin(self) -> None:
-        """Count from now on, if the class is imported."""
-        kind = getattr(sys.modules.get(self._module), self._kind, None)
-        while kind is not None and self._unwrapped:
+        """Count from now on, if the class is imported. No method is wrapped twice."""
+        torch_class = getattr(sys.modules.get(self._module), self._class_name, None)
+        if torch_class is None:
+            return
+        while self._unwrapped:
             name = self._unwrapped.pop()
-            setattr(kind, name, self._counting(getattr(kind, name)))
+            setattr(torch_class, name, self._counting(getattr(torch_class, name)))
 
     def _counting(self, method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)
@@ -192,10 +243,13 @@ class Calls:
         return _count_call
 
 
-def _recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
+def _find_recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
+    """Return the function that dumps the flight recorder of a backend; None if this torch has none for it."""
     native: Any = sys.modules[NATIVE_MODULE]
     dump = getattr(native, DUMP_NCCL if backend == "nccl" else DUMP, None)
-    if backend in ("nccl", "gloo"):
+    if dump is None or backend in ("nccl", "gloo"):
         return dump
+
     # In torch 2.16 each other backend has a recorder too. In 2.14, the newer NCCL backend, nccl2, has none.
-    return partial(dump, backend=backend) if dump and "backend" in (dump.__doc__ or "") else None
+    takes_backend = "backend" in (dump.__doc__ or "")  # a native function has its signature in its docstring
+    return partial(dump, backend=backend) if takes_backend else None

@@ -45,7 +45,9 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     That includes one that another ``sys.excepthook`` prints, as rich's does, and one whose ``except`` block calls
     ``sys.exit()``, as Hydra's does. ``then`` is called when an uncaught exception has been printed.
     """
-    pid, previous_hook, previous_exit = os.getpid(), sys.excepthook, sys.exit
+    worker_pid = os.getpid()
+    previous_hook = sys.excepthook
+    previous_exit = sys.exit
     cause_of_exit: BaseException | None = None
 
     def record(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -57,34 +59,45 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     @wraps(previous_exit)
     def note_exit(status: Any = None, /) -> Any:
         nonlocal cause_of_exit
-        if threading.current_thread() is threading.main_thread():
+        if threading.current_thread() is threading.main_thread():  # elsewhere, sys.exit() ends only its thread
             is_success = status is None or (isinstance(status, int) and status == 0)
             cause_of_exit = None if is_success else sys.exc_info()[1]
         previous_exit(status)
 
     def record_at_shutdown() -> None:
-        if os.getpid() != pid:
+        if os.getpid() != worker_pid:  # the exception of a fork does not end the worker
             return
-        if (error := _uncaught()) is not None:
-            _write_error(error)
-            then()
-        elif isinstance(error := _behind_exits(cause_of_exit), Exception):
-            _write_error(error, EXIT_SUFFIX)
 
-    sys.excepthook, sys.exit = record, note_exit
+        uncaught = _uncaught()
+        if uncaught is not None:  # the program may have replaced our hook
+            _write_error(uncaught)
+            then()
+            return
+
+        cause = _skip_exit_requests(cause_of_exit)
+        if isinstance(cause, Exception):  # a KeyboardInterrupt or a SystemExit is no error
+            _write_error(cause, EXIT_SUFFIX)
+
+    sys.excepthook = record
+    sys.exit = note_exit
+
+    # threading's list runs before Python waits for other threads, and before the functions of atexit. Both may hang.
+    register = getattr(threading, "_register_atexit", atexit.register)
     with suppress(RuntimeError):  # the shutdown has begun
-        # This list runs before Python waits for other threads, and before the functions of atexit. Both may hang.
-        getattr(threading, "_register_atexit", atexit.register)(record_at_shutdown)
+        register(record_at_shutdown)
 
 
 def _uncaught() -> BaseException | None:
-    """Return the exception that has ended the program. pytest and consoles set ``last_value`` too, and go on."""
+    """Return the exception that has ended the program; None if there is none."""
     error: BaseException | None = getattr(sys, "last_value", None)
     trace = getattr(sys, "last_traceback", None)
-    return error if trace is None or trace.tb_frame.f_back is None else None
+
+    # pytest and consoles set these too, and go on. Their traceback does not reach the outermost frame.
+    was_caught = trace is not None and trace.tb_frame.f_back is not None
+    return None if was_caught else error
 
 
-def _behind_exits(error: BaseException | None) -> BaseException | None:
+def _skip_exit_requests(error: BaseException | None) -> BaseException | None:
     """An exception with an exit code, as Click and Typer raise, only asks for the exit. Return what has led to it."""
     while error is not None and hasattr(error, "exit_code"):
         error = error.__context__
@@ -92,22 +105,27 @@ def _behind_exits(error: BaseException | None) -> BaseException | None:
 
 
 def _write_error(error: BaseException, suffix: str = "") -> None:
+    """Write torchrun's error file, with a suffix after its name. The program's own error must still be printed."""
     path = os.environ.get("TORCHELASTIC_ERROR_FILE")
     if not path or path == os.devnull:
         return
     with suppress(OSError):  # a cleaner may have emptied the temporary folder
         Path(path).parent.mkdir(parents=True, exist_ok=True)
+
+    # An exception after the watchdog's timeout may only be its result. The launcher then does not blame this worker.
     with suppress(Exception):
         from rdzv_launcher.worker.collectives import has_given_up
 
         if has_given_up():
             Path(path + LATE_SUFFIX).touch()
-    if os.path.exists(path):
+
+    if os.path.exists(path):  # torch's @record, or an earlier call, has written it
         return
-    with suppress(Exception):  # the program's own error must be printed in any case
-        more = {"py_callstack": "".join(traceback.format_exception(error)), "timestamp": str(int(time.time()))}
+    with suppress(Exception):
+        details = {"py_callstack": "".join(traceback.format_exception(error)), "timestamp": str(int(time.time()))}
+        content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": details}}
         draft = Path(f"{path}.{os.getpid()}")  # torchrun fails if it reads half a file
-        draft.write_text(json.dumps({"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": more}}))
+        draft.write_text(json.dumps(content))
         draft.replace(path + suffix)
 
 
@@ -118,7 +136,8 @@ class _Recording:
     """Stands in for the program's handler of SIGTERM."""
 
     def __init__(self, handler: Callable[[int, FrameType | None], Any], record: Callable[[], None]) -> None:
-        self.handler, self._record = handler, record
+        self.handler = handler
+        self._record = record
 
     def __call__(self, number: int, frame: FrameType | None) -> Any:
         self._record()
@@ -130,18 +149,28 @@ def record_sigterm(record: Callable[[], None]) -> None:
 
     A trainer's handler may end all ranks with status 0. The module ``signal`` still returns the program's own handlers.
     """
-    native: Any = sys.modules["_signal"]
-    set_handler, get_handler = native.signal, native.getsignal
+    native: Any = sys.modules["_signal"]  # the functions of the module signal call those of this one
+    set_handler = native.signal
+    get_handler = native.getsignal
 
-    def own(handler: object) -> object:
+    def unwrap(handler: object) -> object:
         return handler.handler if isinstance(handler, _Recording) else handler
 
     def set_recording(number: int, handler: Any, /) -> object:
-        is_recorded = number == signal.SIGTERM and callable(handler)
-        return own(set_handler(number, _Recording(handler, record) if is_recorded else handler))
+        if number == signal.SIGTERM and callable(handler):  # SIG_DFL and SIG_IGN stay as they are
+            handler = _Recording(handler, record)
+        previous = set_handler(number, handler)
+        return unwrap(previous)
 
-    native.signal, native.getsignal = set_recording, lambda number, /: own(get_handler(number))
-    if callable(present := signal.getsignal(signal.SIGTERM)):
+    def get_unwrapped(number: int, /) -> object:
+        return unwrap(get_handler(number))
+
+    native.signal = set_recording
+    native.getsignal = get_unwrapped
+
+    # Set the present handler again, so that it is wrapped too.
+    present = signal.getsignal(signal.SIGTERM)
+    if callable(present):
         with suppress(ValueError):  # only the main thread may set a handler
             signal.signal(signal.SIGTERM, present)
 
@@ -151,21 +180,32 @@ def record_sigterm(record: Callable[[], None]) -> None:
 
 def offer_stacks() -> None:
     """Let two real-time signals that have no handler write the stacks to files. That needs no thread and no GIL."""
-    with suppress(OSError, StopIteration):
-        masks = re.findall(rb"Sig(?:Blk|Ign|Cgt):\s*(\w+)", Path("/proc/self/status").read_bytes())
-        numbers = range(signal.SIGRTMAX - 5, signal.SIGRTMIN, -1)  # programs take theirs from either end
-        free = (number for number in numbers if not any(int(mask, 16) >> (number - 1) & 1 for mask in masks))
+    with suppress(OSError, StopIteration):  # no /proc, or no signal is left
+        unused_signals = iter(_find_unused_signals())
         for name, all_threads in ((STACKS_FILE, True), (MAIN_STACK_FILE, False)):
-            number = next(free)
+            number = next(unused_signals)
             file = _open_hidden(name.format(pid=os.getpid(), signal=number))
             faulthandler.register(number, file, all_threads=all_threads)
 
 
+def _find_unused_signals() -> list[int]:
+    """Return the real-time signals that this process does not block, ignore or catch."""
+    status = Path("/proc/self/status").read_bytes()
+    used = 0  # bit 0 stands for signal 1
+    for mask in re.findall(rb"Sig(?:Blk|Ign|Cgt):\s*(\w+)", status):
+        used |= int(mask, 16)
+
+    numbers = range(signal.SIGRTMAX - 5, signal.SIGRTMIN, -1)  # programs take theirs from either end
+    return [number for number in numbers if not used & (1 << (number - 1))]
+
+
 def _open_hidden(name: str) -> int:
     """Open a new file that is in no folder. ``tempfile`` would remember its folder before the program sets TMPDIR."""
-    with suppress(AttributeError, OSError):
+    with suppress(AttributeError, OSError):  # not every build of Python has it, and not every sandbox allows it
         return os.memfd_create(f"/{name}")
-    path = os.path.join(os.environ.get("TMPDIR") or "/tmp", name + os.urandom(8).hex())  # noqa: S108 - created anew
+
+    folder = os.environ.get("TMPDIR") or "/tmp"  # noqa: S108 - the file is created anew
+    path = os.path.join(folder, name + os.urandom(8).hex())
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     os.unlink(path)
     return descriptor

@@ -1,4 +1,8 @@
-"""Lets the next Python import our module too, if a worker replaces its program with ``os.execv`` or the like."""
+"""Lets the next Python import our module too, if a worker replaces its program with ``os.execv`` or the like.
+
+For that, the folder ``site`` with our ``sitecustomize.py`` goes back on ``PYTHONPATH``. A worker's *slot* is its part
+of the memory that it shares with its launcher. The process that trains *claims* it, by writing its process id there.
+"""
 
 from __future__ import annotations
 
@@ -14,34 +18,41 @@ _PATH = "PYTHONPATH"
 
 
 def follow_execs(slot: memoryview[float]) -> None:
-    """Wrap the two functions that all others of that kind call. The worker's children get nothing of this."""
-    pid, execv, execve = os.getpid(), os.execv, os.execve
+    """Wrap ``os.execv`` and ``os.execve``, which all other ``os.exec*`` functions call."""
+    worker_pid = os.getpid()
+    execv = os.execv
+    execve = os.execve
 
     @wraps(execv)
     def _execv(path: Any, argv: Any, /) -> Any:
-        if os.getpid() != pid:
+        if os.getpid() != worker_pid:  # a fork: the worker's children are not watched
             return execv(path, argv)
         with _released(slot), _path_with_site():
             return execv(path, argv)
 
     @wraps(execve)
     def _execve(path: Any, argv: Any, env: Any) -> Any:
-        if os.getpid() != pid:
+        if os.getpid() != worker_pid:
             return execve(path, argv, env)
-        variables = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}
+        variables = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}  # they may be bytes
         with _released(slot):
-            return execve(path, argv, variables | {_PATH: _with_site(variables)})
+            return execve(path, argv, variables | {_PATH: _prepend_site(variables)})
 
-    vars(os).update(execv=_execv, execve=_execve)
+    os.execv = _execv
+    os.execve = _execve
 
 
-def _with_site(variables: Mapping[str, str]) -> str:
-    return os.pathsep.join(filter(None, [os.path.join(os.path.dirname(__file__), "site"), variables.get(_PATH)]))
+def _prepend_site(variables: Mapping[str, str]) -> str:
+    """Return the ``PYTHONPATH`` of these variables, with our folder first."""
+    site = os.path.join(os.path.dirname(__file__), "site")
+    path = variables.get(_PATH)
+    return f"{site}{os.pathsep}{path}" if path else site
 
 
 @contextmanager
 def _path_with_site() -> Iterator[None]:
-    os.putenv(_PATH, _with_site(os.environ))
+    """Set the variable for the next program. ``os.environ`` keeps the old value, which comes back if the exec fails."""
+    os.putenv(_PATH, _prepend_site(os.environ))
     try:
         yield
     finally:
@@ -54,10 +65,11 @@ def _path_with_site() -> Iterator[None]:
 @contextmanager
 def _released(slot: memoryview[float]) -> Iterator[None]:
     """The next program has the same process id, and must claim the slot anew."""
-    if is_own := slot[PID] == os.getpid():
+    has_claimed = slot[PID] == os.getpid()
+    if has_claimed:
         slot[PID] = 0
     try:
         yield
-    finally:
-        if is_own:
+    finally:  # only reached if the exec has failed, so this program goes on
+        if has_claimed:
             slot[PID] = os.getpid()

@@ -14,10 +14,10 @@ from types import CodeType, FrameType
 
 from rdzv_launcher.worker.samples import Awaited
 
-_OF_PEERS = ("torch.distributed.distributed_c10d.", "torch.distributed.rendezvous.")
-_OF_LOADERS = ("torch.utils.data.dataloader.", "torchdata.")
-_OF_TASKS = ("subprocess.", "concurrent.futures.", "multiprocessing.pool.", "multiprocessing.process.")
-"""Modules, and the packages above them."""
+_PEER_MODULES = ("torch.distributed.distributed_c10d.", "torch.distributed.rendezvous.")
+_LOADER_MODULES = ("torch.utils.data.dataloader.", "torchdata.")
+_TASK_MODULES = ("subprocess.", "concurrent.futures.", "multiprocessing.pool.", "multiprocessing.process.")
+"""Names of modules or packages, for :func:`is_in`."""
 
 _PEER_CALLS = frozenset({"wait", "barrier", "monitored_barrier"})
 """Native methods of torch's ``Work``, ``Store`` and ``ProcessGroup``. They have no frame."""
@@ -33,16 +33,22 @@ _FLAG_BITS = {
 
 def find_awaited(frames: Sequence[FrameType]) -> Awaited:
     """Say whom the thread waits for, if it waits."""
-    library, own = _split(frames)
-    if not own:
+    stdlib_frames, callers = _split_off_stdlib(frames)
+    if not callers:
         return Awaited.UNKNOWN
-    names = frozenset() if library else _names_in_line(own[0])
-    calls_torch = names & _PEER_CALLS and names.isdisjoint(("sleep", "os"))
-    if is_in(own[0], _OF_PEERS) or calls_torch:
+
+    # A native method has no frame, so only the names in the innermost line show it.
+    names = frozenset() if stdlib_frames else _names_in_line(callers[0])
+    is_other_wait = "sleep" in names or "os" in names  # as in time.sleep(wait) or os.wait()
+    calls_native_wait = not names.isdisjoint(_PEER_CALLS) and not is_other_wait
+    if is_in(callers[0], _PEER_MODULES) or calls_native_wait:
         return Awaited.PEERS
-    if any(is_in(frame, _OF_LOADERS) for frame in own):
+
+    if any(is_in(frame, _LOADER_MODULES) for frame in callers):
         return Awaited.LOADER
-    if any(is_in(frame, _OF_TASKS) or frame.f_code.co_name == "join" for frame in library):
+
+    # The method join() waits for a thread, a process or a queue.
+    if any(is_in(frame, _TASK_MODULES) or frame.f_code.co_name == "join" for frame in stdlib_frames):
         return Awaited.TASK
     return Awaited.UNKNOWN
 
@@ -52,9 +58,9 @@ def find_wait_for_batch(frames: Sequence[FrameType]) -> FrameType | None:
 
     A loader without processes runs the code of its dataset in this thread. That is no wait.
     """
-    _, own = _split(frames)
-    for frame in own:
-        if not is_in(frame, _OF_LOADERS):
+    _, callers = _split_off_stdlib(frames)
+    for frame in callers:
+        if not is_in(frame, _LOADER_MODULES):
             return None
         if frame.f_code.co_name == "__next__":
             return frame
@@ -62,8 +68,11 @@ def find_wait_for_batch(frames: Sequence[FrameType]) -> FrameType | None:
 
 
 def may_wait_for_gpu(frames: Sequence[FrameType]) -> bool:
-    """Whether the thread is in a native call that is no sleep, and not in Python's library."""
-    return bool(frames) and not _is_of_python(frames[0]) and "sleep" not in _names_in_line(frames[0])
+    """Whether the thread may be in a native call that is no sleep, and not in the standard library."""
+    if not frames:
+        return False
+    innermost = frames[0]
+    return not _is_in_stdlib(innermost) and "sleep" not in _names_in_line(innermost)
 
 
 def is_in_debugger(frames: Sequence[FrameType]) -> bool:
@@ -76,14 +85,17 @@ def is_in(frame: FrameType, modules: tuple[str, ...]) -> bool:
     return f"{frame.f_globals.get('__name__')}.".startswith(modules)
 
 
-def _split(frames: Sequence[FrameType]) -> tuple[Sequence[FrameType], Sequence[FrameType]]:
-    """Return the innermost frames that are of Python's library, and all others."""
-    count = next((index for index, frame in enumerate(frames) if not _is_of_python(frame)), len(frames))
-    return frames[:count], frames[count:]
+def _split_off_stdlib(frames: Sequence[FrameType]) -> tuple[Sequence[FrameType], Sequence[FrameType]]:
+    """Return the innermost frames that are in the standard library, and all others."""
+    for index, frame in enumerate(frames):
+        if not _is_in_stdlib(frame):
+            return frames[:index], frames[index:]
+    return frames, []
 
 
-def _is_of_python(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] in sys.stdlib_module_names
+def _is_in_stdlib(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    return module.partition(".")[0] in sys.stdlib_module_names
 
 
 def _names_in_line(frame: FrameType) -> set[str]:
@@ -91,14 +103,18 @@ def _names_in_line(frame: FrameType) -> set[str]:
 
     ``dis`` would decode the whole function, and one that ``torch.compile`` generates has thousands of lines.
     """
-    code, names = frame.f_code, set()
+    code = frame.f_code
+    names = set()
     for part in _bytecode_by_line(code).get(frame.f_lineno, ()):
+        # An instruction has two bytes: its operation and its argument.
         argument = 0
         for operation, byte in zip(part[::2], part[1::2], strict=True):
-            argument = argument << 8 | byte
+            argument = (argument << 8) | byte
             if operation == dis.EXTENDED_ARG:
-                continue
-            if (flag_bits := _FLAG_BITS.get(dis.opname[operation])) is not None:
+                continue  # it holds a higher byte of the next instruction's argument
+
+            flag_bits = _FLAG_BITS.get(dis.opname[operation])
+            if flag_bits is not None:  # it loads a name
                 names.add(code.co_names[argument >> flag_bits])
             argument = 0
     return names
@@ -106,6 +122,7 @@ def _names_in_line(frame: FrameType) -> set[str]:
 
 @lru_cache(maxsize=64)
 def _bytecode_by_line(code: CodeType) -> dict[int | None, list[bytes]]:
+    """Return the bytecode of each line of a function. That of one line may be in several parts."""
     bytecode = code.co_code
     parts: dict[int | None, list[bytes]] = {}
     for start, end, line in code.co_lines():

@@ -30,7 +30,9 @@ class MainThreadProbe:
     def frames(self) -> list[FrameType]:
         """Return its frames, from the innermost outwards."""
         innermost = sys._current_frames().get(self._thread)
-        return [frame for frame, _ in itertools.islice(walk_stack(innermost), MOST_FRAMES)] if innermost else []
+        if innermost is None:
+            return []
+        return [frame for frame, _ in itertools.islice(walk_stack(innermost), MOST_FRAMES)]
 
     def has_moved(self, frames: Sequence[FrameType]) -> bool:
         """Return whether it has moved since the last call. It has these ``frames`` now.
@@ -38,7 +40,10 @@ class MainThreadProbe:
         A DataLoader wakes up every few seconds while it waits for a batch. That is no move, but the next batch is.
         """
         has_run = self._pending_call.has_run()
-        before, self._wait_for_batch = self._wait_for_batch, find_wait_for_batch(frames)
+
+        # Each wait for a batch is a new call of the loader, and so has a new frame.
+        before = self._wait_for_batch
+        self._wait_for_batch = find_wait_for_batch(frames)
         awaits_same_batch = before is not None and before is self._wait_for_batch
         return has_run and not awaits_same_batch
 
@@ -60,12 +65,17 @@ class _PendingCall:
         self._libc = ctypes.PyDLL(None)
         self._libc.malloc.restype = ctypes.c_void_p
         self._semaphore = ctypes.c_void_p(self._libc.malloc(64))  # never freed: the call may come at the very end
-        self._libc.sem_init(self._semaphore, 0, 1)
+        self._libc.sem_init(self._semaphore, 0, 1)  # already posted, so that has_run() queues the first call
         self._add_pending_call = ctypes.pythonapi["Py_AddPendingCall"]
 
     def has_run(self) -> bool:
-        if self._libc.sem_trywait(self._semaphore):
+        """Return whether the main thread has run Python code since the last call. If so, ask it again."""
+        # Both C functions return 0 for success.
+        is_posted = self._libc.sem_trywait(self._semaphore) == 0
+        if not is_posted:
             return False
-        if self._add_pending_call(self._libc.sem_post, self._semaphore):  # the queue is full: assume that it runs
+
+        is_queued = self._add_pending_call(self._libc.sem_post, self._semaphore) == 0
+        if not is_queued:  # the interpreter's queue is full: assume that the thread runs
             self._libc.sem_post(self._semaphore)
         return True

@@ -1,6 +1,8 @@
-"""The memory for what does not fit on the board, whose layout the workers of earlier releases rely on.
+"""The *notes*: memory that a launcher shares with its workers, for what does not fit on the board.
 
-It begins with a warning of the callbacks. Then each worker has a slot of numbers, which only it writes.
+The *board* is the shared memory of ``board.py``. It cannot grow, because workers of earlier releases rely on its
+layout. The notes begin with a warning of the callbacks. Then each worker has a *slot* of numbers, which only it writes.
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 """
 
 from __future__ import annotations
@@ -14,12 +16,14 @@ from typing import NamedTuple
 from rdzv_launcher.worker.board import find_memory, share_memory
 
 VARIABLE = "RDZV_WORKER_REMARK"
+"""Tells the workers where the memory is, as the board's variable does."""
 
 IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK, ASKS, GOT_NOTICE = range(6)
-"""The places in a slot; see :class:`Note`."""
+"""The indexes in a slot; see :class:`Note`."""
 
-_WARNING, _SLOT = 2048, 64
-"""Sizes in bytes."""
+# The layout, in bytes. The warning is JSON, padded with zeros.
+_WARNING_SIZE = 2048
+_SLOT_SIZE = 64
 
 
 class Note(NamedTuple):
@@ -50,16 +54,19 @@ class ResumeWarning(NamedTuple):
 def find_slot(rank: int) -> memoryview[float]:
     """In a worker: return its slot. If the launcher has none, nobody reads what is returned."""
     memory = find_memory(VARIABLE)
-    if memory is None or len(memory) <= _WARNING:
-        return memoryview(bytearray(_SLOT)).cast("d")
+    if memory is None or len(memory) <= _WARNING_SIZE:
+        return memoryview(bytearray(_SLOT_SIZE)).cast("d")
     return _slot(memory, rank)
 
 
 def post(warning: ResumeWarning) -> None:
     """In a worker: leave a warning for the launcher, if there is one."""
-    if (memory := find_memory(VARIABLE)) is not None:
-        with memory:
-            memory[:_WARNING] = json.dumps(warning).encode().ljust(_WARNING, b"\0")[:_WARNING]
+    memory = find_memory(VARIABLE)
+    if memory is None:
+        return
+    with memory:
+        data = json.dumps(warning).encode()
+        memory[:_WARNING_SIZE] = data[:_WARNING_SIZE].ljust(_WARNING_SIZE, b"\0")
 
 
 class LauncherNotes:
@@ -70,7 +77,7 @@ class LauncherNotes:
     """
 
     def __init__(self, run_id: str, workers: int) -> None:
-        self._descriptor = share_memory(VARIABLE, run_id, _WARNING + workers * _SLOT)
+        self._descriptor = share_memory(VARIABLE, run_id, _WARNING_SIZE + workers * _SLOT_SIZE)
         self._memory = mmap.mmap(self._descriptor, 0)
 
     def slot(self, rank: int) -> memoryview[float]:
@@ -79,10 +86,11 @@ class LauncherNotes:
 
     def read_warning(self) -> ResumeWarning | None:
         """Return the last warning; None if there is none, or while a worker writes it."""
-        if self._memory[0]:
-            with suppress(ValueError, TypeError):
-                text, left_out, *_ = json.loads(self._memory[:_WARNING].rstrip(b"\0"))
-                return ResumeWarning(str(text), int(left_out))
+        if self._memory[0] == 0:
+            return None
+        with suppress(ValueError, TypeError):
+            text, left_out, *_ = json.loads(self._memory[:_WARNING_SIZE].rstrip(b"\0"))
+            return ResumeWarning(str(text), int(left_out))
         return None
 
     def close(self) -> None:
@@ -92,5 +100,7 @@ class LauncherNotes:
 
 
 def _slot(memory: mmap.mmap, rank: int) -> memoryview[float]:
-    start = _WARNING + rank * _SLOT % (len(memory) - _WARNING)
-    return memoryview(memory)[start : start + _SLOT].cast("d")
+    """The ranks of one node are consecutive, so each gets another slot."""
+    size_of_all_slots = len(memory) - _WARNING_SIZE
+    start = _WARNING_SIZE + (rank * _SLOT_SIZE) % size_of_all_slots
+    return memoryview(memory)[start : start + _SLOT_SIZE].cast("d")

@@ -1,7 +1,8 @@
-"""The memory in which each worker leaves its last sample for the launcher: its counts of collectives, and more.
+"""The memory in which each worker leaves its last *sample* for the launcher: its counts of collectives, and more.
 
-It is apart from the board, whose size workers of earlier releases rely on. It begins with the launcher's
-:class:`Request`. A sample is JSON with a checksum, so nobody needs a lock.
+It is apart from the *board* of ``board.py``, whose size workers of earlier releases rely on. It begins with the
+launcher's :class:`Request`. Then each worker has a *slot* for its sample. That is JSON with a checksum, so nobody needs
+a lock.
 """
 
 from __future__ import annotations
@@ -24,8 +25,12 @@ VARIABLE = "RDZV_WORKER_SAMPLES"
 INTERVAL = 0.5
 """Seconds between two samples."""
 
-_REQUEST, _HEAD = struct.Struct("=di?"), struct.Struct("=II")
-_START, _SLOT = 64, 64 * 1024
+# The layout, with sizes in bytes.
+_REQUEST = struct.Struct("=di?")
+_REQUEST_SIZE = 64
+_SLOT_SIZE = 64 * 1024
+_SLOT_HEADER = struct.Struct("=II")
+"""The length of the JSON that follows, and its checksum."""
 
 
 class Request(NamedTuple):
@@ -123,22 +128,35 @@ class Samples:
         return Request(*_REQUEST.unpack_from(self._memory))
 
     def write(self, rank: int, sample: Sample) -> None:
-        """Replace the sample of a worker."""
-        for shorter in (sample, sample._replace(stack=""), Sample(*sample[:4], {}, [], is_readable=False)):
-            if len(data := json.dumps(shorter).encode()) <= _SLOT - _HEAD.size:
-                start, data = self._start(rank), _HEAD.pack(len(data), zlib.crc32(data)) + data
-                self._memory[start : start + len(data)] = data
+        """Replace the sample of a worker. One that is too long for its slot loses its stack, and then its counts."""
+        without_stack = sample._replace(stack="")
+        without_counts = Sample(
+            sample.pid, sample.at, sample.counted_at, sample.moved_at, begun={}, pending=[], is_readable=False
+        )
+        for candidate in (sample, without_stack, without_counts):
+            data = json.dumps(candidate).encode()
+            if _SLOT_HEADER.size + len(data) <= _SLOT_SIZE:
+                start = self._slot_offset(rank)
+                content = _SLOT_HEADER.pack(len(data), zlib.crc32(data)) + data
+                self._memory[start : start + len(content)] = content
                 return
 
     def read(self, rank: int) -> Sample | None:
         """Return the sample of a worker; None if it has written none, or is writing one."""
-        start = self._start(rank) + _HEAD.size
-        size, checksum = _HEAD.unpack_from(self._memory, start - _HEAD.size)
+        offset = self._slot_offset(rank)
+        size, checksum = _SLOT_HEADER.unpack_from(self._memory, offset)
+        start = offset + _SLOT_HEADER.size
         data = self._memory[start : start + size]
-        return Sample(*json.loads(data)[: len(Sample._fields)]) if size and zlib.crc32(data) == checksum else None
+        if not size or zlib.crc32(data) != checksum:
+            return None
 
-    def _start(self, rank: int) -> int:
-        return _START + rank * _SLOT % (len(self._memory) - _START)
+        known_fields = json.loads(data)[: len(Sample._fields)]  # a worker of a later release may write more
+        return Sample(*known_fields)
+
+    def _slot_offset(self, rank: int) -> int:
+        """The ranks of one node are consecutive, so each gets another slot."""
+        size_of_all_slots = len(self._memory) - _REQUEST_SIZE
+        return _REQUEST_SIZE + (rank * _SLOT_SIZE) % size_of_all_slots
 
 
 class LauncherSamples(Samples):
@@ -149,9 +167,10 @@ class LauncherSamples(Samples):
     """
 
     def __init__(self, run_id: str, workers: int, request: Request) -> None:
-        self._descriptor = share_memory(VARIABLE, run_id, _START + workers * _SLOT)
+        self._descriptor = share_memory(VARIABLE, run_id, _REQUEST_SIZE + workers * _SLOT_SIZE)
         super().__init__(mmap.mmap(self._descriptor, 0))
         _REQUEST.pack_into(self._memory, 0, *request)
+
         self.file_name = ""
         """As ``/proc`` shows it among the open files of a worker."""
         with suppress(OSError):

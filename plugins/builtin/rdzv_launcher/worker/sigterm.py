@@ -1,5 +1,8 @@
 """Lets a worker outlive a SIGTERM that has reached its launcher too: Slurm sends it to all processes of a job.
 
+The launcher takes that signal as a *notice*: the warning that workers get before a preemption, so that they can save.
+It says so on the *board*, the memory that it shares with its workers.
+
 A handler in Python would not run while the worker hangs in a collective, so the launcher could not stop it. Instead,
 faulthandler's handler writes to a pipe, and a thread reads that. A handler that the program sets later replaces it.
 """
@@ -17,6 +20,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from time import monotonic, sleep
 from types import FrameType
+from typing import Any
 
 from rdzv_launcher.worker.board import Board, Sigterm, find_board
 
@@ -29,13 +33,22 @@ _deferring: set[int] = set()
 
 @cache  # once is enough
 def defer_sigterm(board: Board, is_released: Callable[[], bool] = lambda: False) -> None:
-    """From now on, SIGTERM ends this process only when the launcher does not take it as a notice."""
-    if board.sigterm == Sigterm.ENDS or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL or os.getpid() in _deferring:
+    """From now on, SIGTERM ends this process only when the launcher does not take it as a notice.
+
+    In a process of a DataLoader, ``is_released`` says whether its parent exits. The signal then ends it in any case.
+    """
+    if board.sigterm == Sigterm.ENDS:
+        return
+    has_own_handler = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+    if has_own_handler or os.getpid() in _deferring:
         return
     _deferring.add(os.getpid())
+
+    # faulthandler writes a stack to the pipe. The thread reads only one byte, and a full pipe must not block the rest.
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     faulthandler.register(signal.SIGTERM, writer, all_threads=False)
+
     os.register_at_fork(after_in_child=_restore)  # a child lacks the thread, and so does a process that ends
     atexit.register(_restore)
     threading.Thread(target=_deliver, args=(board, reader, is_released), name="rdzv-sigterm", daemon=True).start()
@@ -43,15 +56,18 @@ def defer_sigterm(board: Board, is_released: Callable[[], bool] = lambda: False)
 
 def withhold_from_handler() -> None:
     """Let the present handler of SIGTERM miss a signal that is a notice. A trainer's would stop without saving."""
-    board, handler = find_board(), signal.getsignal(signal.SIGTERM)
-    if board is None or board.sigterm == Sigterm.ENDS or not callable(handler):
-        return
+    board = find_board()
+    handler = signal.getsignal(signal.SIGTERM)
+    if board is None or board.sigterm == Sigterm.ENDS:
+        return  # no signal is a notice
+    if not callable(handler):
+        return  # the trainer has set no handler
 
     def unless_notice(number: int, frame: FrameType | None) -> None:
         if not _is_notice(board):
             handler(number, frame)
 
-    if threading.current_thread() is threading.main_thread():
+    if threading.current_thread() is threading.main_thread():  # no other may set a handler
         signal.signal(signal.SIGTERM, unless_notice)
 
 
@@ -66,34 +82,44 @@ def protect_loaders() -> None:
 
 @cache  # once for each process
 def _protect_loaders_of(_pid: int) -> None:
-    board, handling = find_board(), sys.modules["torch.utils.data._utils.signal_handling"]
+    """Wrap the function with which each process of a DataLoader sets its signal handlers."""
+    board = find_board()
+    handling: Any = sys.modules["torch.utils.data._utils.signal_handling"]
     set_handlers = getattr(handling, "_set_worker_signal_handlers", None)
-    if board is None or board.sigterm == Sigterm.ENDS or set_handlers is None:
-        return
-    parent_exits = mmap.mmap(-1, 1)
+    if board is None or board.sigterm == Sigterm.ENDS:
+        return  # no signal is a notice
+    if set_handlers is None:
+        return  # it is private, so another torch may lack it
+
+    parent_exits = mmap.mmap(-1, 1)  # a flag that the forks share with this process
 
     def set_handlers_and_defer() -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # defer_sigterm() would give way to an inherited handler
         set_handlers()
         defer_sigterm(board, lambda: bool(parent_exits[0]))
 
     # At exit, multiprocessing runs this, sends SIGTERM to the processes that are left, and waits for them.
     sys.modules["multiprocessing.util"].Finalize(None, partial(parent_exits.write_byte, 1), exitpriority=0)
-    vars(handling)["_set_worker_signal_handlers"] = set_handlers_and_defer
+    handling._set_worker_signal_handlers = set_handlers_and_defer
 
 
 def _is_notice(board: Board, is_released: Callable[[], bool] = lambda: False) -> bool:
+    """After a SIGTERM: whether this process should live on. The launcher may get its own signal a little later."""
     deadline = monotonic() + PATIENCE
     while board.sigterm == Sigterm.MAY_BE_NOTICE and monotonic() < deadline and not is_released():
         sleep(0.01)
-    # A killed launcher stops no worker.
-    return board.sigterm == Sigterm.IS_NOTICE and not is_released() and find_board() is not None
+
+    if board.sigterm != Sigterm.IS_NOTICE or is_released():
+        return False
+    return find_board() is not None  # else the launcher was killed, and would never stop this worker
 
 
 def _deliver(board: Board, reader: int, is_released: Callable[[], bool]) -> None:
+    """In the thread: wait for a SIGTERM, hold it back while it is a notice, and then end the process."""
     os.read(reader, 1)
     while _is_notice(board, is_released):
         sleep(0.05)
+
     if is_released():
         os._exit(0)  # as torch's handler does: the parent takes any other end for an error
     _restore()
@@ -101,5 +127,6 @@ def _deliver(board: Board, reader: int, is_released: Callable[[], bool]) -> None
 
 
 def _restore() -> None:
+    """Remove faulthandler's handler, unless the program has set its own since. ``getsignal()`` shows only that one."""
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         faulthandler.unregister(signal.SIGTERM)

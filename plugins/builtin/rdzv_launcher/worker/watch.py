@@ -1,4 +1,10 @@
-"""The thread that takes samples in a worker, if its launcher wants them."""
+"""The thread that takes samples in a worker, if its launcher wants them.
+
+A *sample* tells the launcher how many collectives the worker has begun, and whom it waits for. A *counter* is torch's
+count for one process group, and a *status* is what torch's flight recorder says about their completion. A *transfer* is
+a ``send`` or a ``recv``. A worker may have several Python processes, such as a wrapper and the script. Their *stage*
+says how far each has got towards a process group, and only the furthest one writes samples.
+"""
 
 from __future__ import annotations
 
@@ -19,88 +25,144 @@ from rdzv_launcher.worker.main_thread import MainThreadProbe, describe
 from rdzv_launcher.worker.samples import INTERVAL, Awaited, Gap, Sample, Samples, Stage
 
 FIRST_INTERVAL = 0.05
-"""Seconds between two looks for the first process group."""
+"""Seconds between two checks for the first process group."""
+
+_LONGEST_ERROR = 1000
+"""Of an exception with more characters, a sample has only the name."""
 
 
 class Sampler:
-    """Takes the samples of this process. While it begins collectives, each costs only a look at the counters."""
+    """Takes the samples of this process. While it begins collectives, each costs only a read of the counters."""
 
     def __init__(self, main_thread: MainThreadProbe, patience: float) -> None:
-        self._main_thread, self._patience = main_thread, patience
+        self._main_thread = main_thread
+        self._patience = patience
+        """Seconds for which the counts must stand still before the costly search for pending collectives."""
         self._replays = collectives.Calls(collectives.GRAPHS_MODULE, "CUDAGraph", "replay")
         self._transfers = collectives.Calls(collectives.NATIVE_MODULE, "ProcessGroup", "send", "recv")
         self._counts: tuple[list[collectives.Counter], int] | None = None
+        """At the last sample: torch's counters, and the number of replays and transfers."""
         self._statuses: list[collectives.Status] | None = None
-        self._pending: list[collectives.Counter] | None = None
-        """Once it was found exactly."""
-        self._counted_at = self._moved_at = 0.0
+        self._exact_pending: list[collectives.Counter] | None = None
+        """The result of the costly search. It holds until the statuses change."""
+        self._counted_at = 0.0
+        self._moved_at = 0.0
         self._gaps: set[Gap] = set()
         self._raised_timeout: float | None = None
 
     def take(self, now: float, stage: Stage) -> Sample:
         """Return a new sample."""
         counters = collectives.read_counters()
-        self._replays.begin()
-        before, self._counts = self._counts, (counters, self._replays.count + self._transfers.count)
+        self._replays.begin()  # each time, since the program may import the class at any time
+        counts_before = self._counts
+        self._counts = (counters, self._replays.count + self._transfers.count)
+
+        # Collect what limits hang_timeout in this program. The launcher warns of each.
         if self._replays.count:
             self._gaps.add(Gap.CUDA_GRAPHS)
         if collectives.waits_blocking(counters):
             self._gaps.add(Gap.BLOCKING_WAIT)
         if counters and self._raised_timeout is None:
             self._raised_timeout = collectives.read_raised_timeout()
-        begun = {counter.name: counter.begun for counter in counters if counter.begun != collectives.UNCOUNTED}
-        if is_blind := any(counter.begun == collectives.UNCOUNTED for counter in counters):
+        has_uncounted_group = any(counter.begun == collectives.UNCOUNTED for counter in counters)
+        if has_uncounted_group:
             self._gaps.add(Gap.SEQUENCE_NUMBERS)
-        sample = Sample(os.getpid(), now, now, now, begun, [], stage=stage, gaps=sorted(self._gaps))
-        sample = sample._replace(is_readable=not is_blind, raised_timeout=self._raised_timeout or 0.0)
-        if self._counts == before:
-            return self._look_closer(sample, [] if is_blind else counters, now)
-        self._statuses, self._counted_at = None, now
+
+        # This is the sample of a worker that has just moved.
+        sample = Sample(
+            pid=os.getpid(),
+            at=now,
+            counted_at=now,
+            moved_at=now,
+            begun={counter.name: counter.begun for counter in counters if counter.begun != collectives.UNCOUNTED},
+            pending=[],
+            is_readable=not has_uncounted_group,
+            stage=stage,
+            gaps=sorted(self._gaps),
+            raised_timeout=self._raised_timeout or 0.0,
+        )
+        if self._counts == counts_before:
+            usable_counters = [] if has_uncounted_group else counters
+            return self._look_closer(sample, usable_counters, now)
+
+        self._statuses = None
+        self._counted_at = now
         self._main_thread.forget()
         return sample
 
     def _look_closer(self, sample: Sample, counters: list[collectives.Counter], now: float) -> Sample:
-        found = collectives.read_statuses(counters)
-        if (statuses := found or []) != self._statuses:
-            self._statuses, self._pending, self._counted_at = statuses, None, now
-        if self._pending is None and now - self._counted_at >= self._patience:
-            self._pending = collectives.find_pending(counters, statuses, exactly=True)
-        if (pending := self._pending) is None:
-            pending = collectives.find_pending(counters, statuses, exactly=False)
+        """The counts have not changed. Add what the flight recorder and the main thread's stack show."""
+        recorded = collectives.read_statuses(counters)
+        statuses = [] if recorded is None else recorded
+        if statuses != self._statuses:  # a collective or a transfer has completed, or this is the first closer look
+            self._statuses = statuses
+            self._exact_pending = None
+            self._counted_at = now
+
+        pending = self._find_pending(counters, statuses, now)
         frames = self._main_thread.frames()
-        # NCCL's recorder begins when it has connected.
-        pending = pending or collectives.find_connecting(counters, statuses)
+        if not pending:  # NCCL's recorder begins only when it has connected
+            pending = collectives.find_connecting(counters, statuses)
+
+        # Missing statuses are no defect while NCCL may still connect, in the first collective. With a blocking wait,
+        # the frames show the wait instead.
         may_connect = sum(sample.begun.values()) < 2 and not collectives.lacks_recorder(counters)
-        has_statuses = found is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
-        if counters and (not has_statuses or collectives.has_statuses_off(counters)):
-            self._transfers.begin()  # only statuses show them, and a pipeline may train without collectives
+        can_see_waits = recorded is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
+        if counters and (not can_see_waits or collectives.has_statuses_off(counters)):
+            # Only statuses show transfers, and a pipeline may train without collectives. So count the calls.
+            self._transfers.begin()
+
         sample = sample._replace(
             counted_at=self._counted_at,
             pending=[counter.name for counter in pending],
-            is_readable=sample.is_readable and has_statuses,
+            is_readable=sample.is_readable and can_see_waits,
             stack=describe(frames),
             threads=[thread.native_id for thread in threading.enumerate() if thread.native_id],
             is_in_debugger=is_in_debugger(frames),
         )
-        if has_transfer := collectives.has_open_transfer(counters, statuses):
+
+        has_transfer = collectives.has_open_transfer(counters, statuses)
+        if has_transfer:
             self._gaps.add(Gap.TRANSFERS)
-        is_exact = self._pending is not None or all(counter.backend.startswith("nccl") for counter in pending)
+
+        # With a backend other than NCCL, only the costly search makes it certain that a collective is pending.
+        is_all_nccl = all(counter.backend.startswith("nccl") for counter in pending)
+        is_exact = self._exact_pending is not None or is_all_nccl
         try:
             return self._add_guesses(sample, frames, is_exact=is_exact, has_transfer=has_transfer)
         except Exception:  # another Python may raise anything. The worker then seems to work, and its counts stay
             return sample
 
+    def _find_pending(
+        self, counters: list[collectives.Counter], statuses: list[collectives.Status], now: float
+    ) -> list[collectives.Counter]:
+        """Return the counters that may have a pending collective. Search exactly only once in a long standstill."""
+        if self._exact_pending is None and now - self._counted_at >= self._patience:
+            self._exact_pending = collectives.find_pending(counters, statuses, exactly=True)
+        if self._exact_pending is not None:
+            return self._exact_pending
+        return collectives.find_pending(counters, statuses, exactly=False)
+
     def _add_guesses(
         self, sample: Sample, frames: Sequence[FrameType], *, is_exact: bool, has_transfer: bool
     ) -> Sample:
         """Add what the frames say: whom the main thread waits for, and whether it works."""
-        awaited, pending, is_native = find_awaited(frames), sample.pending, may_wait_for_gpu(frames)
-        is_blocked = is_native and (awaited is Awaited.PEERS or (bool(pending) and is_exact))
-        if pending or awaited is Awaited.PEERS:
-            # No recorder shows recv() of gloo, or that NCCL connects.
-            awaited, pending = Awaited.PEERS, pending or list(sample.begun)
-        elif has_transfer and awaited is Awaited.UNKNOWN and is_native:
+        awaited = find_awaited(frames)
+        is_in_native_call = may_wait_for_gpu(frames)
+        pending = sample.pending
+
+        # An open transfer is never certain: one that has completed out of order looks the same.
+        is_wait_certain = awaited is Awaited.PEERS or (bool(pending) and is_exact)
+        is_blocked = is_in_native_call and is_wait_certain
+
+        if pending:
             awaited = Awaited.PEERS
+        elif awaited is Awaited.PEERS:
+            # No recorder shows recv() of gloo, or that NCCL connects. So it may wait in any of its groups.
+            pending = list(sample.begun)
+        elif has_transfer and awaited is Awaited.UNKNOWN and is_in_native_call:
+            awaited = Awaited.PEERS  # NCCL returns at once, and the worker waits where it next needs the GPU
+
         if self._main_thread.has_moved(frames):
             self._moved_at = sample.at
         return sample._replace(moved_at=self._moved_at, pending=pending, awaited=awaited, is_blocked=is_blocked)
@@ -119,8 +181,10 @@ def start(samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
 def _stage_of_another(samples: Samples, rank: int) -> int:
     """Return the stage of the living process that has written the last sample; -1 if there is none but this one."""
     sample = samples.read(rank)
-    is_of_another = sample is not None and sample.pid != os.getpid() and os.path.exists(f"/proc/{sample.pid}")
-    return sample.stage if sample is not None and is_of_another else -1
+    if sample is None or sample.pid == os.getpid():
+        return -1
+    is_alive = os.path.exists(f"/proc/{sample.pid}")
+    return sample.stage if is_alive else -1
 
 
 def _own_stage() -> Stage:
@@ -130,68 +194,98 @@ def _own_stage() -> Stage:
 
 
 class _Watch:
+    """Starts the thread, and ends it when Python exits."""
+
     def __init__(self, samples: Samples, rank: int, on_join: Callable[[], None]) -> None:
-        self._samples, self._rank, self._on_join = samples, rank, on_join
-        self._pid, self._stage = os.getpid(), Stage.STARTED
+        self._samples = samples
+        self._rank = rank
+        self._on_join = on_join
+        self._pid = os.getpid()
+        self._stage = Stage.STARTED
         self._sampler: Sampler | None = None
-        self._may_end, self._has_ended = _thread.allocate_lock(), _thread.allocate_lock()
+
+        # These two locks serve as events: each is held until its event happens.
+        self._may_end = _thread.allocate_lock()
+        self._has_ended = _thread.allocate_lock()
         self._may_end.acquire()
         self._has_ended.acquire()
+
         atexit.register(self._end)
         _thread.start_new_thread(self._run, ())
 
     def _end(self) -> None:
         """A thread that is inside torch when the interpreter ends would abort the process."""
-        if self._pid == os.getpid():
+        if self._pid == os.getpid():  # a fork has no such thread
             self._may_end.release()
             self._has_ended.acquire(timeout=5)
 
     def _run(self) -> None:
+        """Take samples, and begin again after each error."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the program's threads
         try:
             while True:
                 try:
-                    self._sample()
+                    self._take_samples()
                     return
                 except Exception as error:  # another torch may raise anything, and so may a half-imported module
-                    self._report(error)
+                    self._report_error(error)
                 if self._ends_within(INTERVAL):
                     return
         finally:
             self._has_ended.release()
 
-    def _sample(self) -> None:
-        # Only one, because it wraps methods of torch.
-        sampler = self._sampler = self._sampler or Sampler(MainThreadProbe(), self._samples.request.patience)
-        due = 0.0
-        while (stage := _own_stage()) is not Stage.JOINED:
-            self._stage = stage
-            if (now := monotonic()) >= due and self._is_furthest():
-                self._write(sampler.take(now, stage))
-                due = now + INTERVAL
-            if self._ends_within(FIRST_INTERVAL):
-                return
-        self._stage = stage
-        if not self._is_furthest():
+    def _take_samples(self) -> None:
+        """Take samples until Python exits, or until it is clear that another process is the one that trains."""
+        if self._sampler is None:  # only one, also after an error, because it wraps methods of torch
+            self._sampler = Sampler(MainThreadProbe(), self._samples.request.patience)
+        sampler = self._sampler
+
+        has_joined = self._sample_until_joined(sampler)
+        if not has_joined or not self._is_furthest():
             return
         self._on_join()
-        self._write(sampler.take(monotonic(), stage))
-        while not self._ends_within(INTERVAL):
-            self._write(sampler.take(monotonic(), stage))
-        self._write(sampler.take(monotonic(), stage)._replace(stack="", awaited=Awaited.EXIT))
 
-    def _report(self, error: Exception) -> None:
-        """The silence of this thread would look like a hang."""
+        self._write(sampler.take(monotonic(), Stage.JOINED))
+        while not self._ends_within(INTERVAL):
+            self._write(sampler.take(monotonic(), Stage.JOINED))
+
+        # The worker may still hang while it shuts its groups down, and this thread is gone by then.
+        last_sample = sampler.take(monotonic(), Stage.JOINED)
+        self._write(last_sample._replace(stack="", awaited=Awaited.EXIT))
+
+    def _sample_until_joined(self, sampler: Sampler) -> bool:
+        """Return True when this process has joined a process group; False if Python exits first."""
+        next_sample_at = 0.0
+        while True:
+            self._stage = _own_stage()
+            if self._stage is Stage.JOINED:
+                return True
+
+            now = monotonic()
+            if now >= next_sample_at and self._is_furthest():
+                self._write(sampler.take(now, self._stage))
+                next_sample_at = now + INTERVAL
+            if self._ends_within(FIRST_INTERVAL):
+                return False
+
+    def _report_error(self, error: Exception) -> None:
+        """Write a sample that says that nothing is known. The silence of this thread would look like a hang."""
         with suppress(Exception):
-            if self._is_furthest():
-                unknown = Sample(self._pid, 0.0, 0.0, 0.0, {}, [], is_readable=False, stage=self._stage)
-                text = repr(error)  # never cut: the launcher could not mask a part of a secret
-                self._write(unknown._replace(error=text if len(text) <= 1000 else type(error).__name__))
+            if not self._is_furthest():
+                return
+
+            text = repr(error)
+            if len(text) > _LONGEST_ERROR:
+                text = type(error).__name__  # never cut it: the launcher could not mask a part of a secret
+            unknown = Sample(self._pid, at=0.0, counted_at=0.0, moved_at=0.0, begun={}, pending=[])
+            self._write(unknown._replace(is_readable=False, stage=self._stage, error=text))
 
     def _ends_within(self, seconds: float) -> bool:
-        if ends := self._may_end.acquire(timeout=seconds):
-            self._may_end.release()
-        return ends
+        """Sleep for so many seconds. Return True at once when Python exits."""
+        must_end = self._may_end.acquire(timeout=seconds)
+        if must_end:
+            self._may_end.release()  # so that later calls see it too
+        return must_end
 
     def _is_furthest(self) -> bool:
         return _stage_of_another(self._samples, self._rank) < self._stage

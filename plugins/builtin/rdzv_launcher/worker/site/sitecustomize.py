@@ -6,9 +6,12 @@ import sys
 
 
 def _restore_paths() -> None:
+    """Take this folder off both paths, so that the worker's children do not run this file."""
     folder = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if entry != folder]
-    others = [entry for entry in os.environ.pop("PYTHONPATH", folder).split(os.pathsep) if entry != folder]
+
+    entries = os.environ.pop("PYTHONPATH", folder).split(os.pathsep)
+    others = [entry for entry in entries if entry != folder]
     if others:
         os.environ["PYTHONPATH"] = os.pathsep.join(others)
 
