@@ -3,7 +3,7 @@
 torch's agents exchange data through that store as soon as they have a round, and a launcher fails if one agent does not
 answer. So one member that died, or cannot reach the store, would end the job for all. With this wait all members return
 to their agents, or all give the round up: the last one to arrive or the first one to give up decides, by
-compare-and-set.
+compare-and-set. That decision is the *verdict*.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Any, Protocol
 
@@ -19,8 +20,13 @@ import torch.distributed as dist
 from rdzv_core.kit.store_call import call_store
 from rdzv_core.kit.tcp_store import await_keys
 
-COUNT, VERDICT = "rdzv/arrived", "rdzv/verdict"
-ALL_CAME, GIVEN_UP = b"all came", b"given up"
+# The keys in the store:
+COUNT = "rdzv/arrived"
+VERDICT = "rdzv/verdict"
+
+# The two verdicts:
+ALL_CAME = b"all came"
+GIVEN_UP = b"given up"
 
 VERDICT_SECONDS = 10.0
 """Timeout for the final answer of the store, after a member has given up."""
@@ -51,34 +57,48 @@ def all_arrive(
     Returns:
         Whether all have arrived. If not, all members give the round up and join the next one.
     """
-
-    def arrive(stop: threading.Event) -> bool:
-        if store.add(COUNT, 1) == world:
-            return _verdict(store, ALL_CAME)
-        if await_keys(store, [VERDICT], stop.wait):
-            return bytes(store.get(VERDICT)) == ALL_CAME
-        return _verdict(store, GIVEN_UP)
-
-    def share_and_arrive(stop: threading.Event) -> bool:
-        for one in shared:
-            one.offer(store)
-        if not arrive(stop):
-            return False
-        with suppress(dist.DistError):  # the verdict holds for all members
-            for one in shared:
-                one.learn(store)
-        return True
-
     deadline = monotonic() + timeout
+
+    def should_wait() -> bool:
+        return is_current() and monotonic() < deadline
+
+    # A call to a frozen host never returns. So it runs in a thread, and the main thread stays free for signals.
     try:
-        came = call_store(share_and_arrive, lambda: is_current() and monotonic() < deadline, grace=VERDICT_SECONDS)
+        have_all_arrived = call_store(
+            partial(_share_and_arrive, store, world, shared), should_wait, grace=VERDICT_SECONDS
+        )
     except dist.DistError:
         return False  # rank 0 has ended, and its store with it
-    return bool(came)
+    return bool(have_all_arrived)  # None if the store has not answered
 
 
-def _verdict(store: Any, mine: bytes) -> bool:
-    """Write the decision unless there is one. Return whether it is that all have arrived."""
-    verdict = bytes(store.compare_set(VERDICT, "", mine.decode()))
+def _share_and_arrive(store: Any, world: int, shared: Sequence[Shared], stop: threading.Event) -> bool:
+    for part in shared:
+        part.offer(store)
+
+    if not _arrive(store, world, stop):
+        return False
+
+    with suppress(dist.DistError):  # the verdict holds for all members, even if this one cannot read any more
+        for part in shared:
+            part.learn(store)
+    return True
+
+
+def _arrive(store: Any, world: int, stop: threading.Event) -> bool:
+    """Count this member, and wait for the verdict until ``stop`` is set. Return whether all have arrived."""
+    is_last = store.add(COUNT, 1) == world
+    if is_last:
+        return _propose_verdict(store, ALL_CAME)
+
+    has_verdict = await_keys(store, [VERDICT], stop.wait)
+    if has_verdict:
+        return bytes(store.get(VERDICT)) == ALL_CAME
+    return _propose_verdict(store, GIVEN_UP)
+
+
+def _propose_verdict(store: Any, proposal: bytes) -> bool:
+    """Write the verdict unless there is one. Return whether it is that all have arrived."""
+    verdict = bytes(store.compare_set(VERDICT, "", proposal.decode()))
     store.set(VERDICT, verdict.decode())  # a TCPStore without libuv wakes nobody for compare_set
     return verdict == ALL_CAME

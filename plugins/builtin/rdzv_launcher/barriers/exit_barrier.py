@@ -15,7 +15,14 @@ import torch.distributed as dist
 from rdzv_core.kit.store_call import END_SECONDS, await_count
 from rdzv_core.kit.tcp_store import await_keys
 
-FINISHED, ALL_FINISHED, PASSED = "rdzv/finished", "rdzv/all finished", "rdzv/passed"
+FINISHED = "rdzv/finished"
+"""The key that counts the members whose workers have finished."""
+
+ALL_FINISHED = "rdzv/all finished"
+"""The key that the last of them sets, and for which the others wait."""
+
+PASSED = "rdzv/passed"
+"""The key that counts the members that need the store no more."""
 
 PASS_SECONDS = 3.0
 """Seconds that rank 0 waits for the others to pass: many times as long as they need, unless one has died."""
@@ -34,7 +41,8 @@ class Tally:
 
     def _count(self, when_complete: Callable[[], None]) -> None:
         with suppress(dist.DistError):  # rank 0 has died
-            if self._store.add(FINISHED, 1) == self._world:
+            is_last = self._store.add(FINISHED, 1) == self._world
+            if is_last:
                 self._store.set(ALL_FINISHED, "yes")
             if await_keys(self._store, [ALL_FINISHED], self._stop.wait):
                 when_complete()
@@ -47,5 +55,8 @@ class Tally:
         """
         self._stop.set()
         self._thread.join(END_SECONDS)
+
+        # If the thread is still in its call, the store does not answer, and another call would hang too.
         if has_succeeded and not self._thread.is_alive():
-            await_count(self._store, PASSED, self._world if self._rank == 0 else 0, lambda: True, PASS_SECONDS)
+            members_to_await = self._world if self._rank == 0 else 0
+            await_count(self._store, PASSED, members_to_await, lambda: True, PASS_SECONDS)

@@ -22,8 +22,12 @@ class Joining:
     """The joins of one node. All tries of a join share one ``join_timeout``."""
 
     def __init__(self, handler: DynamicRendezvousHandler, clock: Callable[[], float]) -> None:
-        self._handler, self._clock = handler, clock
-        was_spare = self._was_spare = threading.Event()
+        self._handler = handler
+        self._clock = clock
+
+        # The observer does not refer to self, which would make a reference cycle with the handler.
+        was_spare = threading.Event()
+        self._was_spare = was_spare
 
         def note_spare(event: Event) -> None:
             if isinstance(event, NodeSpare):
@@ -39,32 +43,49 @@ class Joining:
         """
         handler = self._handler
         # A member that cannot reach the store gives up within one bootstrap_timeout.
-        patience = 2 * handler.options["bootstrap_timeout"]
-        limit = handler.settings.timeout.join.total_seconds()
-        deadline = self._clock() + limit
+        longest_arrival = 2 * handler.options["bootstrap_timeout"]
+        join_timeout = handler.settings.timeout.join.total_seconds()
+        deadline = self._clock() + join_timeout
+
+        # For the error. A member that cannot connect ends up as lost, which says less: so UNREACHABLE is kept.
         cause = "a member did not connect. Check the firewall between the nodes, and their logs"
-        kind: Restart | None = None
+        kind_of_cause: Restart | None = None
+
         info = handler.next_rendezvous()
         while True:
-            if self._was_spare.is_set():  # a spare waits without a limit
+            if self._was_spare.is_set():  # a spare waits without a limit, so that time does not count
                 self._was_spare.clear()
-                deadline = self._clock() + limit
-            seconds, world = min(patience, max(LAST_ARRIVAL_SECONDS, deadline - self._clock())), info.world_size
-            if world == 1 or all_arrive(info.store, world, lambda: handler.round_is_current, seconds, shared()):
+                deadline = self._clock() + join_timeout
+
+            time_left = deadline - self._clock()
+            arrival_timeout = min(longest_arrival, max(LAST_ARRIVAL_SECONDS, time_left))
+            if info.world_size == 1:
                 return info
-            # A member that cannot connect ends up as lost, which says less.
-            if kind is not Restart.UNREACHABLE and handler.trouble.text:
-                cause, kind = handler.trouble
-            if (left := deadline - self._clock()) <= 0:
+            if all_arrive(info.store, info.world_size, lambda: handler.round_is_current, arrival_timeout, shared()):
+                return info
+
+            if kind_of_cause is not Restart.UNREACHABLE and handler.trouble.text:
+                cause, kind_of_cause = handler.trouble
+
+            time_left = deadline - self._clock()
+            if time_left <= 0:
                 break
             logger.warning("Not all members reached the TCPStore of the round: joining the next one.")
             try:
-                info = handler.next_rendezvous(left)
+                info = handler.next_rendezvous(time_left)
             except RendezvousTimeoutError as error:
-                cause = cause if kind is Restart.UNREACHABLE else error.message
+                if kind_of_cause is not Restart.UNREACHABLE:
+                    cause = error.message
                 break
-        raise RendezvousTimeoutError(
-            f"In {limit:.0f} s, run '{handler.get_run_id()}' had no round in which all members reached the TCPStore of "
-            f"rank 0: {cause.removesuffix(see('It waits')).rstrip('. ')}. {see('It waits')}",
-            story=handler.story,
+
+        raise self._create_timeout_error(join_timeout, cause)
+
+    def _create_timeout_error(self, join_timeout: float, cause: str) -> RendezvousTimeoutError:
+        # A cause that comes from another timeout already ends with this link to the manual.
+        link = see("It waits")
+        cause = cause.removesuffix(link).rstrip(". ")
+        return RendezvousTimeoutError(
+            f"In {join_timeout:.0f} s, run '{self._handler.get_run_id()}' had no round in which all members reached "
+            f"the TCPStore of rank 0: {cause}. {link}",
+            story=self._handler.story,
         )

@@ -7,6 +7,9 @@ round restarts, and stops them again.
 
 An agent whose workers have succeeded waits for all other agents, for up to five minutes. It adds to one key and waits
 for another. This store lets the supervisor wait for the outcome of the job instead.
+
+The prefix of a key tells what it is for: ``ROLE`` and ``RANKS`` the exchange of roles, and ``TERMINAL`` the exit
+barrier. ``ROLES.holds`` means that the installed torch understands the answers that this store makes up.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
         """False if the exchange of roles ended without an answer, so the workers have ranks that are only assumed."""
 
     def set(self, key: str, value: Any) -> None:
-        """Write a value."""
+        """Write a value, except in the exit barrier. Keep this node's role, to answer for a lost member."""
         if key.startswith(ROLE):
             self._role = value
             with suppress(dist.DistError):  # rank 0 has died: the next call finds out
@@ -56,43 +59,54 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Read values. If a member is lost in the exchange of roles, all count as having this node's role."""
-        if not (all(key.startswith(ROLE) for key in keys) and ROLES.holds):
+        can_answer_for_lost = all(key.startswith(ROLE) for key in keys) and ROLES.holds
+        if not can_answer_for_lost:
             return self._store.multi_get(keys)  # type: ignore[no-any-return]
-        return self._exchange(keys) or [self._role] * len(keys)
+
+        if roles := self._read_in_exchange(keys):
+            return roles
+        return [self._role] * len(keys)
 
     def get(self, key: str) -> bytes:
         """Read a value. If a member is lost in the exchange of roles, return the ranks for members that are alike."""
-        if not (key.startswith(RANKS) and ROLES.holds):
+        can_answer_for_lost = key.startswith(RANKS) and ROLES.holds
+        if not can_answer_for_lost:
             return self._store.get(key)  # type: ignore[no-any-return]
-        if ranks := self._exchange([key]):
+
+        if ranks := self._read_in_exchange([key]):
             return ranks[0]
         return ranks_among_equals(self._role, self.rank, self.world)
 
-    def _exchange(self, keys: list[str]) -> list[bytes] | None:
+    def _read_in_exchange(self, keys: list[str]) -> list[bytes] | None:
         """Read what others write in the exchange of roles. Return None if the round is over before they have."""
 
         def read(stop: threading.Event) -> list[bytes] | None:
             try:
-                return self._store.multi_get(keys) if await_keys(self._store, keys, stop.wait) else None
+                if await_keys(self._store, keys, stop.wait):
+                    return self._store.multi_get(keys)  # type: ignore[no-any-return]
             except dist.DistError:
                 stop.wait()  # rank 0 has died, and the rendezvous will soon know
-                return None
+            return None
 
-        seconds = self.timeout.total_seconds()
-        deadline, is_over = time.monotonic() + seconds, False
+        timeout = self.timeout.total_seconds()
+        deadline = time.monotonic() + timeout
+        is_round_over = False
 
-        def waits() -> bool:
-            nonlocal is_over
-            is_over = not self._handler.round_is_current  # asked only once: the answer may change back
-            return not is_over and time.monotonic() < deadline
+        def should_wait() -> bool:
+            nonlocal is_round_over
+            is_round_over = not self._handler.round_is_current  # asked only once: the answer may change back
+            return not is_round_over and time.monotonic() < deadline
 
         with torch_errors(self._handler):
-            values = call_store(read, waits)
-        if not values and not is_over:
+            values = call_store(read, should_wait)
+
+        # No member is lost, but one is silent. That ends as it does with torch's own store.
+        if not values and not is_round_over:
             raise dist.DistStoreError(
-                f"Store timeout: other nodes did not answer within {seconds:g} s; missing keys: {', '.join(keys)}"
+                f"Store timeout: other nodes did not answer within {timeout:g} s; missing keys: {', '.join(keys)}"
             )
-        self.has_ranks = self.has_ranks and values is not None
+        if values is None:
+            self.has_ranks = False
         return values
 
     def add(self, key: str, amount: int) -> int:
@@ -103,22 +117,39 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
         """Wait for keys. In the exit barrier, wait for the outcome of the job, whatever the timeout."""
         if any(key.startswith(TERMINAL) for key in keys):
             self._await_outcome()
+        elif timeout is None:
+            self._store.wait(keys)
         else:
-            self._store.wait(keys, *([] if timeout is None else [timeout]))
+            self._store.wait(keys, timeout)
 
     def __getattr__(self, name: str) -> Any:
         """Pass on what only this kind of store has."""
         return getattr(object.__getattribute__(self, "_store"), name)
 
 
-def _pass_on(name: str) -> Callable[..., Any]:
+def _forwarding_method(name: str) -> Callable[..., Any]:
     def call(self: AgentStore, *args: Any, **kwargs: Any) -> Any:
         return getattr(self._store, name)(*args, **kwargs)
 
     return call
 
 
-for _name, _member in vars(dist.Store).items():  # whatever this version of torch has
-    if not _name.startswith("_") and _name not in vars(AgentStore):
-        setattr(AgentStore, _name, _pass_on(_name) if callable(_member) else property(attrgetter(f"_store.{_name}")))
-AgentStore.deleteKey, AgentStore.getNumKeys = AgentStore.delete_key, AgentStore.num_keys  # C++ uses these names
+def _forward_other_members() -> None:
+    """Pass on each public member of ``Store`` that ``AgentStore`` does not define. Most versions of torch add some.
+
+    ``__getattr__`` is not enough, because the base class has these names.
+    """
+    for name, member in vars(dist.Store).items():
+        if name.startswith("_") or name in vars(AgentStore):
+            continue
+        if callable(member):
+            setattr(AgentStore, name, _forwarding_method(name))
+        else:
+            setattr(AgentStore, name, property(attrgetter(f"_store.{name}")))
+
+    # C++ uses these names.
+    AgentStore.deleteKey = AgentStore.delete_key
+    AgentStore.getNumKeys = AgentStore.num_keys
+
+
+_forward_other_members()
