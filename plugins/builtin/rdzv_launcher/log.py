@@ -31,60 +31,101 @@ from rdzv_engine.for_launcher import VERBS, DynamicRendezvousHandler, describe_j
 logger = logging.getLogger("rdzv_core")
 
 _FAULTS = ("loss", "failure", "stall", "unreachable")
+"""The causes of a restart that get a warning. The others are planned."""
 
 
-class Experience:
+class JobSummary:
     """What one node has seen of its job. It needs no store, and knows nothing of the time before the node came."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._first = self._entered = self._rounds = self._measured = 0
-        """This node's first and last round, the job's last one, and how many restarts were timed whole."""
-        self._began = 0.0
-        self._stopped: float | None = None
-        self._lost = self._unconfirmed = 0.0
-        """Seconds until the workers have progressed again; and seconds between rounds since they last did."""
-        self._repeated, self._repeated_seconds = 0, 0.0
+        self._job_rounds = 0
+        """The number of the job's latest round, with or without this node."""
+        self._first_round = 0
+        """The first round with this node; 0 if it has had none."""
+        self._last_round = 0
+        """The latest round with this node."""
+        self._first_round_at = 0.0
+        self._stopped_at: float | None = None
+        """When the workers stopped making progress; None while a round runs."""
 
-    def hear(self, event: Event) -> None:
+        self._measured_restarts = 0
+        """How many restarts have a known cost, which includes that of their repeated steps."""
+        self._measured_seconds = 0.0
+        """The time from the last step before a restart to the first after it, summed over the restarts."""
+        self._estimated_seconds = 0.0
+        """The time between rounds since the last such step. It is a lower bound, for workers that report no step."""
+        self._repeated_steps = 0
+        self._repeated_seconds = 0.0
+
+    def observe(self, event: Event) -> None:
         """Take an event of this node."""
         now = self._clock()
-        self._rounds = max(self._rounds, getattr(event, "round", 0))
+        self._job_rounds = max(self._job_rounds, getattr(event, "round", 0))
+
+        # Of the two events that show the end of a round, the first one counts.
         match event:
             case RunBeginsAnew():  # the rounds so far were those of another job
-                self._rounds = 0
-            case RoundDisturbed() if self._stopped is None:
-                self._stopped = now - event.standstill
-            case NodeJoining() if self._stopped is None and self._first:
-                self._stopped = now
+                self._job_rounds = 0
+            case RoundDisturbed() if self._stopped_at is None:
+                self._stopped_at = now - event.standstill  # a hang began before it was found
+            case NodeJoining() if self._stopped_at is None and self._first_round:  # the first join is no restart
+                self._stopped_at = now
             case RoundCompleted():
-                if not self._first:
-                    self._first, self._rounds, self._began = event.round, event.round, now
-                elif self._stopped is not None and event.round == self._entered + 1:  # else others may have worked
-                    self._unconfirmed += now - self._stopped
-                self._entered, self._stopped = event.round, None
+                self._begin_round(event.round, now)
             case ProgressResumed():
-                self._lost, self._unconfirmed = self._lost + event.outage, 0.0
-                self._repeated += event.repeated or 0
-                self._repeated_seconds += event.repeated_seconds
-                if event.repeated == 0 or event.repeated_seconds:
-                    self._measured += event.round - (event.last_round or event.round - 1)
+                self._add_measured_loss(event)
+
+    def _begin_round(self, number: int, now: float) -> None:
+        # If this node has missed a round, others may have worked in it. That time was not lost.
+        follows_own_round = number == self._last_round + 1
+
+        if not self._first_round:
+            self._first_round = number
+            self._first_round_at = now
+            self._job_rounds = number  # a higher number was that of a killed job in the same run
+        elif self._stopped_at is not None and follows_own_round:
+            self._estimated_seconds += now - self._stopped_at
+
+        self._last_round = number
+        self._stopped_at = None
+
+    def _add_measured_loss(self, event: ProgressResumed) -> None:
+        self._measured_seconds += event.outage
+        self._estimated_seconds = 0.0  # the outage includes it
+        self._repeated_steps += event.repeated or 0
+        self._repeated_seconds += event.repeated_seconds
+
+        is_cost_of_repeated_steps_known = event.repeated == 0 or bool(event.repeated_seconds)
+        if is_cost_of_repeated_steps_known:
+            # One outage covers several restarts if the workers made no step between them.
+            round_of_last_step = event.last_round or event.round - 1
+            self._measured_restarts += event.round - round_of_last_step
 
     def describe(self, verb: str) -> str:
         """Return a sentence that begins with ``verb``, such as ``Succeeded after``; nothing if it has seen no round."""
-        if not self._rounds:
+        if not self._job_rounds:
             return ""
-        if not self._first:
-            return f"{verb} {counted(self._rounds, 'round')}, none of them with this node."
-        seconds, restarts = self._clock() - self._began, self._entered - self._first
-        repeated = self._repeated, self._repeated_seconds
+        if not self._first_round:
+            return f"{verb} {counted(self._job_rounds, 'round')}, none of them with this node."
+
+        seconds = self._clock() - self._first_round_at
+        restarts = self._last_round - self._first_round
         loss = describe_loss(
-            self._lost + self._unconfirmed, restarts, *repeated, is_complete=self._measured >= restarts
+            self._measured_seconds + self._estimated_seconds,
+            restarts,
+            self._repeated_steps,
+            self._repeated_seconds,
+            is_complete=self._measured_restarts >= restarts,
         )
-        if self._first == 1:
-            return describe_job(verb, self._rounds, seconds, loss)
-        part = f"This node took part from round {self._first} on, for {show_duration(seconds)}{loss and f'; {loss}'}"
-        return f"{verb} {counted(self._rounds, 'round')}. {part}."
+        if self._first_round == 1:
+            return describe_job(verb, self._job_rounds, seconds, loss)
+
+        # A node that came later knows only its own part of the job.
+        own_part = f"This node took part from round {self._first_round} on, for {show_duration(seconds)}"
+        if loss:
+            own_part += f"; {loss}"
+        return f"{verb} {counted(self._job_rounds, 'round')}. {own_part}."
 
 
 class NodeLog:
@@ -97,70 +138,111 @@ class NodeLog:
 
     def __init__(self, outcome: Callable[[], str | None], clock: Callable[[], float] = time.monotonic) -> None:
         self._outcome = outcome
-        self.experience = Experience(clock)
+        self.summary = JobSummary(clock)
         self.shows_joining = True
+        """False if another line takes the place of that on the first join."""
         self.is_interrupted = False
         """Ctrl-C has come before the end of the job. If the run is closed now, that is no failure."""
-        self._cause = ""
-        """Why the round ends, as the log has said."""
-        self._has_said_why = False
+        self._logged_cause = ""
+        """The text with which the log has said why the round ends."""
+        self._is_leaving_explained = False
         """The log has said why this node leaves, or its error will."""
         self._has_left = False
 
     def __call__(self, event: Event) -> None:
         """Log the event. Its values are in ``record.rdzv_event``."""
-        self.experience.hear(event)
-        level, text = self._line(event)
+        self.summary.observe(event)
+        level, text = self._choose_line(event)
+        self._remember(event)
         if logger.isEnabledFor(level):
             logger.log(level, "%s", text, extra={"rdzv_event": event.to_dict()})
 
     def leave_unheard(self, reason: str) -> None:
-        """Log the last line of a node that goes without a word to the store."""
-        level, text = self._last_line(f"This node leaves the run: {reason}.")
+        """Log the last line of a node that leaves, and could not tell the store."""
+        level, text = self._choose_last_line(f"This node leaves the run: {reason}.")
         logger.log(level, "%s", text)
 
-    def _line(self, event: Event) -> tuple[int, str]:
-        is_news = True
+    def _choose_line(self, event: Event) -> tuple[int, str]:
+        """Return the level and the text for an event."""
         match event:
-            case RoundDisturbed():
-                self._cause = event.reason
-                return logging.WARNING if event.cause in _FAULTS else event.level, event.log_line
-            case RoundDecided() if event.round > 1 and event.changes:
+            case RoundDisturbed() if event.cause in _FAULTS:
+                return logging.WARNING, event.log_line
+            case RoundDecided() if event.round > 1 and event.changes:  # in round 1, all members are new
                 return event.level, f"Round {event.round} has different members ({event.changes})."
-            case NodeLeft():
-                return self._last_line(event.log_line)
-            case RoundDecided() | MembersLost() | NodeDrained():
-                is_news = False
-            case NodeJoining():
-                is_news = self.shows_joining and not event.last_round
-            case RoundStalled() if self._cause and event.reason not in self._cause:  # the stacks have shown more
-                self._cause = event.reason
+            case RoundStalled() if self._logged_cause and not self._has_logged(event.reason):
+                # The hang has had its warning, and the stacks have shown more since.
                 return logging.INFO, event.log_line
-            case NodeFailed() | RoundStalled():  # the leader may know more when all members have reported
-                is_news, self._cause = event.reason not in self._cause, event.reason
-            case RunClosed() if self.is_interrupted:
-                is_news = False
-            case RunClosed():
-                is_news = event.outcome != "success" and not (self._cause and self._cause in event.reason)
-            case RoundCompleted():
-                self._cause, self._has_said_why, self._has_left = "", False, False
-            case JoinGivenUp():  # a wait that a signal has interrupted ends with no error of its own
-                self._has_said_why |= event.error != RendezvousError.__name__
-            case JoinVetoed():
-                self._has_said_why = True
-        return event.level if is_news else logging.DEBUG, event.log_line
+            case NodeLeft():
+                return self._choose_last_line(event.log_line)
 
-    def _last_line(self, sentence: str) -> tuple[int, str]:
-        outcome, had_left, self._has_left = self._outcome(), self._has_left, True
-        outcome = None if self.is_interrupted and outcome == "failed" else outcome
-        if had_left or outcome in ("failed", "no progress"):
-            return logging.DEBUG, sentence  # the last line of a failure follows torch's own report, and has the cause
-        if outcome in VERBS and (summary := self.experience.describe(VERBS[outcome])):
+        level = event.level if self._is_news(event) else logging.DEBUG
+        return level, event.log_line
+
+    def _is_news(self, event: Event) -> bool:
+        """Whether the event says something that no other line says."""
+        match event:
+            case RoundDecided() | MembersLost() | NodeDrained():
+                return False  # the line on the new round, on the restart or on leaving says the same
+            case NodeJoining():
+                return self.shows_joining and not event.last_round  # a later join follows a line on the restart
+            case NodeFailed() | RoundStalled():
+                return not self._has_logged(event.reason)  # the leader may know more when all members have reported
+            case RunClosed() if self.is_interrupted:
+                return False  # the job ends because of Ctrl-C, and has not failed
+            case RunClosed() if event.outcome == "success":
+                return False  # the last line says so
+            case RunClosed():
+                repeats_cause = bool(self._logged_cause) and self._logged_cause in event.reason
+                return not repeats_cause
+        return True
+
+    def _has_logged(self, reason: str) -> bool:
+        """Whether this text is a part of the cause that the log has given for the end of the round."""
+        return reason in self._logged_cause
+
+    def _remember(self, event: Event) -> None:
+        """Note what the line of this event has said, so that later lines do not repeat it."""
+        match event:
+            case RoundDisturbed() | NodeFailed() | RoundStalled():
+                self._logged_cause = event.reason
+            case RoundCompleted():
+                self._logged_cause = ""
+                self._is_leaving_explained = False
+                self._has_left = False
+            case JoinGivenUp() if event.error == RendezvousError.__name__:
+                pass  # a signal has interrupted the wait, and no error of the join will say so
+            case JoinGivenUp() | JoinVetoed():
+                self._is_leaving_explained = True
+
+    def _choose_last_line(self, leaving_line: str) -> tuple[int, str]:
+        """Return the level and the text that sum the job up. ``leaving_line`` says why this node leaves."""
+        outcome = self._outcome()
+        if self.is_interrupted and outcome == "failed":
+            outcome = None  # Ctrl-C has ended the workers
+
+        had_left = self._has_left
+        self._has_left = True
+        if had_left:  # a node without its store logs this line itself, and the event may still follow
+            return logging.DEBUG, leaving_line
+
+        # The last line of a failure follows torch's own report, and has the cause.
+        if outcome in ("failed", "no progress"):
+            return logging.DEBUG, leaving_line
+
+        if outcome in VERBS:
+            summary = self.summary.describe(VERBS[outcome])
+            if summary:
+                return logging.INFO, summary
+
+        # The job may go on without this node, so the line must not say that it is over.
+        if not self._is_leaving_explained:
+            summary = self.summary.describe("The job has had")
+            return logging.INFO, f"{leaving_line} {summary}".rstrip()
+
+        summary = self.summary.describe("This node leaves after")
+        if summary:
             return logging.INFO, summary
-        if not self._has_said_why:
-            return logging.INFO, f"{sentence} {self.experience.describe('The job has had')}".rstrip()
-        summary = self.experience.describe("This node leaves after")
-        return (logging.INFO, summary) if summary else (logging.DEBUG, sentence)
+        return logging.DEBUG, leaving_line
 
 
 _logs: weakref.WeakKeyDictionary[DynamicRendezvousHandler, NodeLog] = weakref.WeakKeyDictionary()
@@ -169,6 +251,6 @@ _logs: weakref.WeakKeyDictionary[DynamicRendezvousHandler, NodeLog] = weakref.We
 def log_of(handler: DynamicRendezvousHandler) -> NodeLog:
     """Return the one log of a handler. It does not keep the handler alive: one that is dropped must leave its run."""
     if handler not in _logs:
-        weak = weakref.ref(handler)
-        _logs[handler] = NodeLog(lambda: getattr(weak(), "outcome", None))
+        weak_handler = weakref.ref(handler)
+        _logs[handler] = NodeLog(lambda: getattr(weak_handler(), "outcome", None))
     return _logs[handler]

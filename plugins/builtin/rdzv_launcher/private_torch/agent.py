@@ -16,8 +16,13 @@ from typing import Any
 
 from rdzv_launcher.private_torch.assumptions import LAUNCHER, MADE_UP_ID, RESTART_COUNT, torch_module
 
-SHUTDOWN_TIMEOUT, SHUTDOWN_VARIABLE = 30, "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-"""torch's default for ``--shutdown-timeout``, and its variable."""
+SHUTDOWN_TIMEOUT = 30
+"""torch's default for ``--shutdown-timeout``."""
+
+SHUTDOWN_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+
+EXIT_BARRIER_TIMEOUT = 300
+"""torch's default for the seconds that an agent waits in its exit barrier."""
 
 
 def under_the_launcher() -> bool:
@@ -27,7 +32,8 @@ def under_the_launcher() -> bool:
 
 def max_restarts() -> int | None:
     """Return the launcher's ``--max-restarts``; None without a launcher."""
-    return getattr(_find(torch_module("launcher").LaunchConfig), "max_restarts", None)
+    config = _find(torch_module("launcher").LaunchConfig)
+    return getattr(config, "max_restarts", None)
 
 
 def is_made_up(run_id: str) -> bool:
@@ -45,9 +51,18 @@ def typed_node_rank() -> int | None:
     """Return the launcher's ``--node-rank``; None if it has none, and its backend needs none."""
     arguments = _find(Namespace)
     rank: int | None = getattr(arguments, "node_rank", None)
-    own_words = sys.argv[: len(sys.argv) - len(getattr(arguments, "training_script_args", ()))]
-    is_typed = "PET_NODE_RANK" in os.environ or any(re.match("--node[-_]rank", word) for word in own_words)
-    return rank if rank or is_typed or getattr(arguments, "rdzv_backend", "") == "static" else None
+
+    # The script may have a --node-rank of its own.
+    script_arguments = getattr(arguments, "training_script_args", ())
+    torchrun_words = sys.argv[: len(sys.argv) - len(script_arguments)]
+    is_typed = "PET_NODE_RANK" in os.environ or any(re.match("--node[-_]rank", word) for word in torchrun_words)
+
+    # 0 is also the default. It counts only if the user has given it, or if the backend uses it.
+    if rank or is_typed:
+        return rank
+    if getattr(arguments, "rdzv_backend", "") == "static":
+        return rank
+    return None
 
 
 def calling_agent() -> Any:
@@ -64,20 +79,27 @@ def final_state() -> str | None:
 def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
     """Let this agent call ``around(method, *arguments)`` in the place of one of its methods."""
     method = getattr(agent, name)
+
     # A reference cycle would keep the agent, and with it rank 0's store and port, after the job.
-    find = weakref.WeakMethod(method) if getattr(method, "__self__", None) is agent else lambda: method
-    setattr(agent, name, lambda *arguments: around(find(), *arguments))
+    is_bound_to_agent = getattr(method, "__self__", None) is agent
+    get_method = weakref.WeakMethod(method) if is_bound_to_agent else lambda: method
+    setattr(agent, name, lambda *arguments: around(get_method(), *arguments))
 
 
 def keep_methods(agent: Any) -> Callable[[], None]:
     """Return a function that undoes each :func:`wrap_method` from now on. ``agent`` may be None."""
-    own = vars(agent) if agent is not None else {}
-    before = {name: value for name, value in own.items() if callable(getattr(type(agent), name, None))}
+    attributes = vars(agent) if agent is not None else {}
+
+    def find_wrappers() -> dict[str, Any]:
+        """A wrapper is an attribute of the agent that hides a method of its class."""
+        return {name: value for name, value in attributes.items() if callable(getattr(type(agent), name, None))}
+
+    earlier_wrappers = find_wrappers()
 
     def restore() -> None:
-        for name in [name for name in own if callable(getattr(type(agent), name, None))]:
-            del own[name]
-        own.update(before)
+        for name in find_wrappers():
+            del attributes[name]
+        attributes.update(earlier_wrappers)
 
     return restore
 
@@ -85,29 +107,42 @@ def keep_methods(agent: Any) -> Callable[[], None]:
 @contextmanager
 def telling_restarts(agent: Any, count: int) -> Iterator[None]:
     """Let the workers that start meanwhile get this ``TORCHELASTIC_RESTART_COUNT``. torch names their logs by it."""
-    if not RESTART_COUNT.holds:
+    if not RESTART_COUNT.holds:  # this torch gets the count in another way
         yield
         return
-    left, agent._remaining_restarts = agent._remaining_restarts, agent.get_worker_group().spec.max_restarts - count
+
+    # torch computes the count as max_restarts minus the remaining restarts.
+    remaining_restarts = agent._remaining_restarts
+    agent._remaining_restarts = agent.get_worker_group().spec.max_restarts - count
     try:
         yield
     finally:
-        agent._remaining_restarts = left
+        agent._remaining_restarts = remaining_restarts
 
 
 def first_error_file(agent: Any) -> str:
     """Return where the first of the agent's workers records its error; empty if that is unknown."""
-    return str(getattr(getattr(agent, "_pcontext", None), "error_files", {}).get(0, ""))
+    context = getattr(agent, "_pcontext", None)
+    error_files = getattr(context, "error_files", {})
+    return str(error_files.get(0, ""))
 
 
 def printed_logs(agent: Any) -> list[str]:
     """Return the logs of the agent's last workers that ``--tee`` has printed to their end; none if that is unknown."""
     with suppress(AttributeError, futures.TimeoutError, futures.CancelledError):
         context = agent._pcontext
-        tails = getattr(context, "_tail_logs", None) or (context._stdout_tail, context._stderr_tail)  # of older torch
-        complete = [tail for tail in tails if tail.stopped() and not any(one.exception(0) for one in tail._futs)]
-        return [path for tail in complete for path in tail._log_files.values()]
+        tails = getattr(context, "_tail_logs", None)
+        if not tails:  # older versions of torch have one attribute for each stream
+            tails = (context._stdout_tail, context._stderr_tail)
+
+        complete_tails = [tail for tail in tails if _has_printed_all(tail)]
+        return [path for tail in complete_tails for path in tail._log_files.values()]
     return []
+
+
+def _has_printed_all(tail: Any) -> bool:
+    """Whether torch's ``TailLog`` has stopped, and none of its threads has failed. It raises if one still runs."""
+    return tail.stopped() and not any(future.exception(0) for future in tail._futs)
 
 
 def has_set_shutdown_timeout(agent: Any) -> bool:
@@ -122,8 +157,9 @@ def shutdown_timeout(agent: Any) -> float:
 
 
 def has_set_exit_barrier_timeout(agent: Any) -> bool:
-    """Whether that differs from torch's default of five minutes. torch 2.16 has an option for it."""
-    return bool(getattr(agent, "_exit_barrier_timeout", 300) != 300)
+    """Whether the timeout of the agent's exit barrier differs from torch's default. torch 2.16 has an option for it."""
+    timeout = getattr(agent, "_exit_barrier_timeout", EXIT_BARRIER_TIMEOUT)
+    return bool(timeout != EXIT_BARRIER_TIMEOUT)
 
 
 def last_result() -> Any:
@@ -133,24 +169,32 @@ def last_result() -> Any:
 
 def _find(kind: type) -> Any:
     """Return the innermost variable of this class among the callers."""
-    values = (value for frame in _callers() for value in frame.f_locals.values())
-    return next((value for value in values if isinstance(value, kind)), None)
+    for frame in _callers():
+        for value in frame.f_locals.values():
+            if isinstance(value, kind):
+                return value
+    return None
 
 
 def _callers() -> list[FrameType]:
     """Return the frames of torch and of subclasses of its agent, from the inside out."""
-    agent = torch_module("elastic.agent.server").ElasticAgent
-    found = []
-    for frame, _ in walk_stack(sys._getframe(2)):
+    agent_class = torch_module("elastic.agent.server").ElasticAgent
+    frames = []
+    for frame, _ in walk_stack(sys._getframe(2)):  # the two innermost frames are this module's
         module = _module_of(frame)
         if module == "multiprocessing.process":
             break  # in a forked worker, the callers above are those of another job
-        is_method = frame.f_code.co_varnames[:1] == ("self",)
-        if module.startswith("torch.distributed.") or (is_method and isinstance(frame.f_locals.get("self"), agent)):
-            found.append(frame)
-    return found
+        if module.startswith("torch.distributed.") or _is_method_of(frame, agent_class):
+            frames.append(frame)
+    return frames
+
+
+def _is_method_of(frame: FrameType, kind: type) -> bool:
+    is_method = frame.f_code.co_varnames[:1] == ("self",)
+    return is_method and isinstance(frame.f_locals.get("self"), kind)
 
 
 def _module_of(frame: FrameType) -> str:
     """Return the name of the frame's module, also under ``python -m``."""
-    return str(getattr(frame.f_globals.get("__spec__"), "name", ""))
+    spec = frame.f_globals.get("__spec__")
+    return str(getattr(spec, "name", ""))

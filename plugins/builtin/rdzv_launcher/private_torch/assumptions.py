@@ -1,6 +1,8 @@
 """What we assume about torch beyond its public interface, and about the system, each with a check.
 
 A launcher runs ``AT_START``, and ``rdzv doctor`` runs ``ALL``. To rely on one more private thing, add it here.
+
+Most checks read torch's bytecode. A check that raises counts as failed, so none guards against a missing name.
 """
 
 from __future__ import annotations
@@ -30,8 +32,11 @@ from rdzv_launcher.worker import collectives
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
-ROLE, RANKS = "torchelastic/role_info/", "torchelastic/assigned_ranks/"
-"""The prefixes of the keys of torch's exchange of roles: what each member writes, and what rank 0 answers."""
+ROLE = "torchelastic/role_info/"
+"""The prefix of the keys that each member writes in torch's exchange of roles."""
+
+RANKS = "torchelastic/assigned_ranks/"
+"""The prefix of the keys with which rank 0 answers them."""
 
 TERMINAL = "torchelastic/agent/terminal_state"
 """The prefix of the keys of torch's exit barrier."""
@@ -48,7 +53,10 @@ ADVICE = "Upgrade rdzv-core, or use another version of torch."
 def ranks_among_equals(role: bytes, rank: int, world: int) -> bytes:
     """Return what rank 0 would answer this node if all members had its ``role``."""
     workers = json.loads(role)["local_world_size"]
-    return json.dumps([rank * workers, world * workers] * 2).encode()
+    first_rank = rank * workers
+    world_size = world * workers
+    # The first pair is for the whole job, and the second for the workers with this role.
+    return json.dumps([first_rank, world_size, first_rank, world_size]).encode()
 
 
 def is_torchs_signal_handler(handler: object) -> bool:
@@ -62,10 +70,16 @@ def find_signal_handler() -> tuple[ModuleType, str] | None:
     with suppress(AttributeError):
         context = torch_module("elastic.multiprocessing").PContext
         module = sys.modules[context.__module__]
-        for name in (name for code in _methods(context, "signal") for name in code.co_names):
-            if inspect.isfunction(one := vars(module).get(name)) and "SignalException" in one.__code__.co_names:
-                return module, name
+        for code in _methods_using(context, "signal"):
+            for name in code.co_names:
+                if _raises_signal_exception(vars(module).get(name)):
+                    return module, name
     return None
+
+
+def _raises_signal_exception(value: object) -> bool:
+    """torch may rename its signal handler, so we know it by the exception that it raises."""
+    return inspect.isfunction(value) and "SignalException" in value.__code__.co_names
 
 
 def torch_module(name: str) -> Any:
@@ -100,8 +114,9 @@ class Assumption:
 
     def refusals(self, options: Mapping[str, Any]) -> list[str]:
         """Return a sentence for each of these options that is set and cannot work."""
-        lost = [name for name in self.options if options[name] and not self.holds]
-        return [f"Option '{name}' cannot work. {self.complaint}" for name in lost]
+        # The options come first, so that the check runs only if one of them needs it.
+        refused = [name for name in self.options if options[name] and not self.holds]
+        return [f"Option '{name}' cannot work. {self.complaint}" for name in refused]
 
 
 def check_at_start(options: Mapping[str, Any]) -> None:
@@ -110,18 +125,32 @@ def check_at_start(options: Mapping[str, Any]) -> None:
     Raises:
         OptionError: An option needs one of them.
     """
-    refusals = [f"{text} {ADVICE}" for assumption in (*AT_START, COUNTERS) for text in assumption.refusals(options)]
-    name = next((name for name in collectives.RECORDER_VARIABLES if name in os.environ), "")
-    if options["hang_timeout"] and name and os.environ[name].strip() == "0":
-        refusals.append(f"Option 'hang_timeout' cannot work: with {name}=0, torch counts no collectives. Unset it.")
+    refusals = _find_refusals(options)
     if refusals:
         raise OptionError(refusals)
+
     for assumption in AT_START:
         if not assumption.holds:
             logger.warning("%s %s", assumption.complaint, ADVICE)
+
+    # Without some facts about the workers, these timeouts judge a hang less well.
     if options["hang_timeout"] or options["stall_timeout"]:
         for text in describe_missing_sources():
             logger.warning("%s", text)
+
+
+def _find_refusals(options: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each option that is set and cannot work."""
+    refusals = []
+    for assumption in (*AT_START, COUNTERS):
+        refusals += [f"{text} {ADVICE}" for text in assumption.refusals(options)]
+
+    # Each of these variables gives the size of torch's flight recorder. The first that is set counts.
+    variable = next((name for name in collectives.RECORDER_VARIABLES if name in os.environ), None)
+    is_recorder_off = variable is not None and os.environ[variable].strip() == "0"
+    if options["hang_timeout"] and is_recorder_off:
+        refusals.append(f"Option 'hang_timeout' cannot work: with {variable}=0, torch counts no collectives. Unset it.")
+    return refusals
 
 
 def describe_missing_sources() -> list[str]:
@@ -131,77 +160,109 @@ def describe_missing_sources() -> list[str]:
 
 def recorder_variables() -> dict[str, str]:
     """Return the variables that turn the flight recorders on, with the size that later versions have by default."""
-    is_on = _version() >= "2.13" or collectives.RECORDER_VARIABLES[-1] in os.environ
-    return {} if is_on else {collectives.RECORDER_VARIABLES[-1]: "2000"}
+    if _version() >= "2.13":  # they are on by default
+        return {}
+
+    variable = collectives.RECORDER_VARIABLES[-1]  # the one that all versions of torch know
+    if variable in os.environ:
+        return {}
+    return {variable: "2000"}
 
 
 def _version() -> Any:
+    """Return torch's version. It is a string that compares as a version does."""
     return import_module("torch").__version__
 
 
-def _methods(kind: type, naming: str) -> list[CodeType]:
-    """Return the code of the methods that use a name."""
-    codes = (inspect.unwrap(method).__code__ for _, method in inspect.getmembers(kind, inspect.isfunction))
-    return [code for code in codes if naming in code.co_names]
+def _methods_using(kind: type, name: str) -> list[CodeType]:
+    """Return the code of the methods that use an attribute or a global with this name."""
+    methods = inspect.getmembers(kind, inspect.isfunction)
+    codes = (inspect.unwrap(method).__code__ for _, method in methods)
+    return [code for code in codes if name in code.co_names]
 
 
 def _calls(kind: type, method: str, arguments: int) -> bool:
-    return bool(_methods(kind, method)) and len(inspect.signature(getattr(kind, method)).parameters) == 1 + arguments
+    """Whether the class uses this method of its own, and the method takes so many arguments besides ``self``."""
+    if not _methods_using(kind, method):
+        return False
+    parameters = inspect.signature(getattr(kind, method)).parameters
+    return len(parameters) == 1 + arguments
 
 
 def _sets(kind: type, attribute: str) -> bool:
-    steps = (step for code in _methods(kind, attribute) for step in dis.get_instructions(code))
-    return any(step.opname == "STORE_ATTR" and step.argval == attribute for step in steps)
+    """Whether a method of the class assigns to this attribute."""
+    for code in _methods_using(kind, attribute):
+        for instruction in dis.get_instructions(code):
+            if instruction.opname == "STORE_ATTR" and instruction.argval == attribute:
+                return True
+    return False
 
 
-def _agent() -> Any:
+def _agent_class() -> Any:
     return torch_module("elastic.agent.server.local_elastic_agent").LocalElasticAgent
 
 
 def _check_launcher() -> bool:
-    return bool(inspect.unwrap(torch_module("run").main).__globals__["__name__"] == LAUNCHER)
+    """torchrun's ``main()`` is defined in the module whose frames we look for."""
+    main = inspect.unwrap(torch_module("run").main)
+    return bool(main.__globals__["__name__"] == LAUNCHER)
 
 
 def _check_result() -> bool:
     """``launch_agent`` keeps what the agent's ``run()`` returns in a variable, and calls ``shutdown()`` itself."""
     code = inspect.unwrap(torch_module("launcher").launch_agent).__code__
-    steps = itertools.dropwhile(lambda step: step.argval != "run", dis.get_instructions(code))
-    after_call = next(step for before, step in itertools.pairwise(steps) if before.opname.startswith("CALL"))
-    return after_call.opname.startswith("STORE_") and "shutdown" in code.co_names
+
+    # The first call after the look-up of "run" is that of run(). The next instruction takes its result.
+    from_run_on = itertools.dropwhile(lambda instruction: instruction.argval != "run", dis.get_instructions(code))
+    after_call = next(second for first, second in itertools.pairwise(from_run_on) if first.opname.startswith("CALL"))
+    keeps_result = after_call.opname.startswith("STORE_")
+    return keeps_result and "shutdown" in code.co_names
 
 
 def _check_made_up_id() -> bool:
-    return MADE_UP_ID in inspect.unwrap(torch_module("launcher").launch_agent).__code__.co_varnames
+    code = inspect.unwrap(torch_module("launcher").launch_agent).__code__
+    return MADE_UP_ID in code.co_varnames
 
 
 def _check_monitor() -> bool:
     """The agent calls ``_monitor_workers(group)``, and counts down ``_remaining_restarts``."""
-    return _calls(_agent(), "_monitor_workers", 1) and _sets(_agent(), "_remaining_restarts")
+    return _calls(_agent_class(), "_monitor_workers", arguments=1) and _sets(_agent_class(), "_remaining_restarts")
 
 
 def _check_processes() -> bool:
     """The agent's ``_pcontext`` has a handle of each worker, and stops workers only in ``_close()``."""
     api = torch_module("elastic.multiprocessing.api")
-    has_handles = _sets(api.SubprocessContext, "subprocess_handlers") and _sets(api.SubprocessHandler, "proc")
-    return has_handles and _sets(api.MultiprocessContext, "_pc") and bool(_methods(api.PContext, "_close"))
+    return (
+        _sets(api.SubprocessContext, "subprocess_handlers")  # for workers that are programs
+        and _sets(api.SubprocessHandler, "proc")
+        and _sets(api.MultiprocessContext, "_pc")  # for workers that are functions
+        and bool(_methods_using(api.PContext, "_close"))
+    )
 
 
 def _check_start() -> bool:
-    return _calls(_agent(), "_start_workers", 1)
+    return _calls(_agent_class(), "_start_workers", arguments=1)
 
 
 def _check_restart_count() -> bool:
     """The agent derives the variable from ``_remaining_restarts``."""
-    return any("TORCHELASTIC_RESTART_COUNT" in _texts(code) for code in _methods(_agent(), "_remaining_restarts"))
+    methods = _methods_using(_agent_class(), "_remaining_restarts")
+    return any("TORCHELASTIC_RESTART_COUNT" in _constants_of(code) for code in methods)
 
 
-def _texts(code: CodeType) -> list[object]:
-    """Return the constants of a function. The keys of a dictionary may be one tuple."""
-    return [one for constant in code.co_consts for one in (constant if isinstance(constant, tuple) else [constant])]
+def _constants_of(code: CodeType) -> list[object]:
+    """Return the constants of a function."""
+    constants: list[object] = []
+    for constant in code.co_consts:
+        if isinstance(constant, tuple):  # Python may keep the keys of a dictionary as one tuple
+            constants.extend(constant)
+        else:
+            constants.append(constant)
+    return constants
 
 
 def _check_error_files() -> bool:
-    return _sets(_agent(), "_pcontext") and _sets(torch_module("elastic.multiprocessing").PContext, "error_files")
+    return _sets(_agent_class(), "_pcontext") and _sets(torch_module("elastic.multiprocessing").PContext, "error_files")
 
 
 def _check_stderr_files() -> bool:
@@ -211,18 +272,30 @@ def _check_stderr_files() -> bool:
 def _check_signals() -> bool:
     """``PContext`` installs a signal handler that we recognize."""
     place = find_signal_handler()
-    return place is not None and is_torchs_signal_handler(getattr(*place))
+    if place is None:
+        return False
+    module, name = place
+    return is_torchs_signal_handler(getattr(module, name))
 
 
 def _check_roles() -> bool:
     """Let torch rank the second of three nodes by an answer of ours."""
+    node_rank = 1
+    nodes = 3
     written: dict[str, bytes] = {}
 
     def get(key: str) -> bytes | None:
-        return ranks_among_equals(written[f"{ROLE}1"], 1, 3) if key.startswith(RANKS) else None
+        if not key.startswith(RANKS):
+            return None
+        return ranks_among_equals(written[f"{ROLE}{node_rank}"], node_rank, nodes)
 
-    store, spec = SimpleNamespace(set=written.__setitem__, get=get), SimpleNamespace(role="any", local_world_size=2)
-    first = inspect.unwrap(_agent()._assign_worker_ranks)(None, store, 1, 3, spec)[0]
+    store = SimpleNamespace(set=written.__setitem__, get=get)
+    spec = SimpleNamespace(role="any", local_world_size=2)
+    assign_ranks = inspect.unwrap(_agent_class()._assign_worker_ranks)
+    workers = assign_ranks(None, store, node_rank, nodes, spec)  # it does not use its self
+
+    # With two workers on each node, this one is rank 2 of 6, in the job and in its role.
+    first = workers[0]
     return [first.global_rank, first.world_size, first.role_rank, first.role_world_size] == [2, 6, 2, 6]
 
 
@@ -232,45 +305,64 @@ def _check_exit_barrier() -> bool:
 
 def _check_loader_signals() -> bool:
     """A process of a DataLoader looks up the function that sets its handlers when it starts."""
-    utils, name = import_module("torch.utils.data._utils"), "_set_worker_signal_handlers"
-    return hasattr(utils.signal_handling, name) and name in inspect.unwrap(utils.worker._worker_loop).__code__.co_names
+    utils = import_module("torch.utils.data._utils")
+    name = "_set_worker_signal_handlers"
+    if not hasattr(utils.signal_handling, name):
+        return False
+    worker_loop = inspect.unwrap(utils.worker._worker_loop)
+    return name in worker_loop.__code__.co_names
 
 
 def _check_loader_classes() -> bool:
+    """A DataLoader has the methods that our callbacks time."""
     data = import_module("torch.utils.data")
-    iterator, fetch = data.dataloader._BaseDataLoaderIter, data._utils.fetch
-    return all(map(callable, (iterator.__next__, fetch._MapDatasetFetcher.fetch, fetch._IterableDatasetFetcher.fetch)))
+    timed_methods = (
+        data.dataloader._BaseDataLoaderIter.__next__,
+        data._utils.fetch._MapDatasetFetcher.fetch,
+        data._utils.fetch._IterableDatasetFetcher.fetch,
+    )
+    return all(callable(method) for method in timed_methods)
 
 
 def _check_counters() -> bool:
-    """Groups count the collectives that have begun, and a flight recorder those that are complete.
+    """Groups count the collectives that have begun, and a flight recorder those that are complete."""
+    native = import_module(collectives.NATIVE_MODULE)
+    world = import_module(collectives.PYTHON_MODULE)._world
 
-    torch 2.6 has a recorder only for NCCL.
-    """
-    native, world = import_module(collectives.NATIVE_MODULE), import_module(collectives.PYTHON_MODULE)._world
     has_groups = isinstance(world.pg_names, dict) and hasattr(native.ProcessGroup, "_device_types")
-    counts = hasattr(native.ProcessGroup, "_get_backend") and hasattr(native.Backend, "_get_sequence_number_for_group")
-    has_nccl = hasattr(native, collectives.DUMP_NCCL) and os.path.exists("/dev/nvidiactl")
-    return has_groups and counts and (hasattr(native, collectives.DUMP) or has_nccl)
+    has_backends = hasattr(native.ProcessGroup, "_get_backend")
+    counts_begun = has_backends and hasattr(native.Backend, "_get_sequence_number_for_group")
+
+    # torch 2.6 has a recorder only for NCCL, which needs a GPU.
+    has_nccl_recorder = hasattr(native, collectives.DUMP_NCCL) and os.path.exists("/dev/nvidiactl")
+    has_recorder = hasattr(native, collectives.DUMP) or has_nccl_recorder
+    return has_groups and counts_begun and has_recorder
 
 
 def _check_tls() -> bool:
-    """The docstring of ``TCPStore`` names its arguments for TLS."""
-    return bool(sys.platform != "linux" or _version() < "2.16" or store_tls.torch_has_tls())
+    """The docstring of ``TCPStore`` names its arguments for TLS, where torch should have them."""
+    should_have_tls = sys.platform == "linux" and _version() >= "2.16"
+    return not should_have_tls or bool(store_tls.torch_has_tls())
 
 
 def _check_tcp_store() -> bool:
     """The socket of a client is listed in /dev/fd, and a store answers the question whether it uses TLS."""
     listener = socket.create_server(("127.0.0.1", 0))
     store = serve_tcp_store("127.0.0.1", listener, timeout=timedelta(seconds=30))
-    peers = []
+
+    # The store is also its own client, so one socket of this process is connected to its port.
+    peer_ports = []
     for descriptor in map(int, os.listdir("/dev/fd")):
-        with suppress(OSError), borrow_socket(descriptor) as copy:
-            peers.append(copy.getpeername()[1:2])
+        with suppress(OSError), borrow_socket(descriptor) as borrowed:  # most are no connected sockets
+            peer_ports.append(borrowed.getpeername()[1:2])  # a slice, because a Unix socket has no port
+    is_client_listed = (store.port,) in peer_ports
+
     with socket.create_connection(("127.0.0.1", store.port), timeout=30) as connection:
         connection.sendall(store_tls._COUNT_KEYS)
         answer = connection.recv(64)
-    return (store.port,) in peers and (len(answer) == 8 or answer == store_tls._REFUSAL)
+    # A store without TLS answers with a count of eight bytes, and one with TLS refuses.
+    is_answer_known = len(answer) == 8 or answer == store_tls._REFUSAL
+    return is_client_listed and is_answer_known
 
 
 MONITOR = Assumption(

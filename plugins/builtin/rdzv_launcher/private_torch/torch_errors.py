@@ -1,4 +1,7 @@
-"""Gives our errors torch's classes too, which the agent catches."""
+"""Gives our errors torch's classes too, which the agent catches, and decides how an error ends torchrun.
+
+The *last line* says why a job has failed. It travels with the exception, so that it is logged after torch's own report.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +49,15 @@ def as_torch_error(error: RendezvousError, *, is_failure: bool = False) -> Excep
     """
     kinds: tuple[type[RendezvousError], ...] = (type(error),)
     if is_failure and isinstance(error, RendezvousGracefulExitError):
-        kinds = (RendezvousClosedError, *kinds) if isinstance(error, RendezvousVetoError) else (RendezvousClosedError,)
-    both = _create(kinds, error.args)
-    vars(both).update(vars(error))
-    return both
+        # The first class decides which of torch's the copy gets. A caller can still catch a veto as such.
+        if isinstance(error, RendezvousVetoError):
+            kinds = (RendezvousClosedError, type(error))
+        else:
+            kinds = (RendezvousClosedError,)
+
+    converted = _create(kinds, error.args)
+    vars(converted).update(vars(error))
+    return converted
 
 
 def _create(kinds: tuple[type[RendezvousError], ...], args: tuple[object, ...]) -> Exception:
@@ -59,10 +67,12 @@ def _create(kinds: tuple[type[RendezvousError], ...], args: tuple[object, ...]) 
 @cache
 def _with_torchs(kinds: tuple[type[RendezvousError], ...]) -> type[Exception]:
     """Return a subclass of these classes and of torch's. Python prints it as torch's."""
+    # torch lacks some of our classes. The nearest base that it has takes their place.
     name = next(kind.__name__ for kind in kinds[0].__mro__ if hasattr(torch_api, kind.__name__))
     torchs_class = getattr(torch_api, name)
 
     def reduce(error: Exception) -> tuple[Any, ...]:
+        # The values are for _UNPICKLE. create_both is a pickle of its own, which only a process with rdzv-core opens.
         names = {
             "loads": pickle.loads,
             "create_both": pickle.dumps(partial(_create, kinds)),
@@ -84,22 +94,36 @@ def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[No
             raise  # already converted
         if error.story:
             logger.debug("The last decisions before an error were:\n%s", "\n".join(error.story))
-        outcome, is_replaced = (handler.outcome, handler.options["fail_when_drained"]) if handler else (None, False)
+
+        outcome = None
+        is_replaced = False
+        if handler is not None:
+            outcome = handler.outcome
+            is_replaced = handler.options["fail_when_drained"]  # the user has a scheduler that replaces this node
         result = result_after(error, outcome, is_replaced=is_replaced)
-        line = last_line(handler) if handler and result is LauncherResult.STAYED else ""
+
+        # Only a launcher that has stayed until the end of its job reports the job's failure.
+        line = ""
+        if handler is not None and result is LauncherResult.STAYED:
+            line = last_line(handler)
         raise ending_with(exit_status(outcome, result), error, line) from None
 
 
 def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
     """Return the line with which a failed job ends on every node, the cause first; empty if it has not failed.
 
-    ``own_reason`` is for a node that has failed, and could not learn the verdict.
+    ``own_reason`` is for a node that has failed, and could not learn why the run was closed.
     """
     closed = handler.news.closed
-    reason = closed.reason if closed and handler.outcome in ("failed", "no progress") else own_reason
-    entry = f" {see('It restarts again and again')}" if handler.outcome == "no progress" else ""
-    summary = log_of(handler).experience.describe("The job has had") or "The job has ended."
-    return reason and f"Failed: {reason.rstrip('.')}. {summary}{entry}"
+    reason = own_reason
+    if closed and handler.outcome in ("failed", "no progress"):
+        reason = closed.reason
+    if not reason:
+        return ""
+
+    link = f" {see('It restarts again and again')}" if handler.outcome == "no progress" else ""
+    summary = log_of(handler).summary.describe("The job has had") or "The job has ended."
+    return f"Failed: {reason.rstrip('.')}. {summary}{link}"
 
 
 def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseException:
@@ -107,13 +131,18 @@ def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseExce
 
     A library that runs torch's agent always gets torch's error, so that its own process goes on.
     """
-    ending: BaseException = as_torch_error(error, is_failure=bool(status))
+    ending: BaseException = as_torch_error(error, is_failure=status != 0)
     if status != 1 and under_the_launcher():
         ending = SystemExit(status)
-        if not line:
-            entry = f" {see('It exited with N')}" if status else ""
-            logger.log(logging.ERROR if status else logging.INFO, "Exiting with status %d. %s%s", status, error, entry)
+        if not line:  # Python prints nothing for SystemExit, so the user would not learn the cause
+            _log_exit(status, error)
     return with_last_line(ending, line)
+
+
+def _log_exit(status: int, error: RendezvousError) -> None:
+    level = logging.ERROR if status else logging.INFO
+    link = f" {see('It exited with N')}" if status else ""
+    logger.log(level, "Exiting with status %d. %s%s", status, error, link)
 
 
 def with_last_line(error: BaseException, line: str) -> BaseException:
@@ -124,25 +153,48 @@ def with_last_line(error: BaseException, line: str) -> BaseException:
 
 def log_last_line(error: BaseException | None) -> None:
     """After the node has left: log the last line of ``error``, unless that happens when Python prints the error."""
-    is_printed = sys.excepthook is _print_error and under_the_launcher() and isinstance(error, Exception)
-    if error is not None and not is_printed and (line := vars(error).pop(_LAST_LINE, "")):
+    # Python calls no hook for SystemExit, which is no Exception.
+    will_be_printed = sys.excepthook is _print_error and under_the_launcher() and isinstance(error, Exception)
+    if error is None or will_be_printed:
+        return
+
+    line = vars(error).pop(_LAST_LINE, "")  # it is removed, so that it is logged once
+    if line:
         logger.error("%s", line)
 
 
 def print_errors_without_trace() -> None:
     """Let Python print our errors that end torchrun without their trace, which only shows torch's own code."""
-    if under_the_launcher() and sys.excepthook is sys.__excepthook__ and not logger.isEnabledFor(logging.DEBUG):
+    if not under_the_launcher():  # the process is a user's own program
+        return
+
+    has_other_hook = sys.excepthook is not sys.__excepthook__
+    if not has_other_hook and not logger.isEnabledFor(logging.DEBUG):  # LOGLEVEL=DEBUG asks for the trace
         sys.excepthook = _print_error
 
 
 def _print_error(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """Take the place of ``sys.excepthook``: print the error, and then log its last line."""
     line = getattr(error, _LAST_LINE, "")
-    is_ours = isinstance(error, torch_api.RendezvousError | OptionError)
-    is_ours |= isinstance(error, PluginError) and error.__cause__ is None  # a failed import keeps its trace
-    if is_ours:
-        error, trace = error.with_traceback(None), None
-        error.__cause__ = error.__context__ = None
-    if not (line and is_ours and logger.isEnabledFor(logging.ERROR)):  # else the line says the same
+    needs_trace = _needs_trace(error)
+    if not needs_trace:
+        trace = None
+        error = error.with_traceback(None)
+        error.__cause__ = None
+        error.__context__ = None
+
+    # Without its trace, the error says no more than the last line does.
+    is_replaced_by_line = bool(line) and not needs_trace and logger.isEnabledFor(logging.ERROR)
+    if not is_replaced_by_line:
         sys.__excepthook__(kind, error, trace)
     if line:
         logger.error("%s", line)
+
+
+def _needs_trace(error: BaseException) -> bool:
+    """The text of our errors says all that a user needs."""
+    if isinstance(error, torch_api.RendezvousError | OptionError):
+        return False
+    if isinstance(error, PluginError):
+        return error.__cause__ is not None  # a failed import keeps its trace
+    return True
