@@ -100,7 +100,7 @@ ROWS = [
     Row("keep_alive_interval=19", "limits.verdict_timeout", 2 * 3 * 19, given="--nnodes=1:2"),
     Row("connect_timeout=61", lambda launch: "(61 s)" in launch.error_of_first_look, True, given=OVERRIDE),
     Row("closed_ttl=57", "closed_ttl_in_the_error", 57),
-    Row("history_ttl=58", lambda launch: launch.spies.tell_wanted_run.call_args.args[2], 58, given=ONE_NODE),
+    Row("history_ttl=58", lambda launch: launch.spies.note_actual_run.call_args.args[2], 58, given=ONE_NODE),
     Row("placement=stable", "record.rank_hint", None, given=OVERRIDE),
     Row("max_node_failures=9", "limits.evidence_timeout", FAILURE_PATIENCE),
     Row("max_node_failures=9", logs("before max_node_failures=9"), True),
@@ -165,7 +165,7 @@ second.
 
 SPIES = (
     "rdzv_engine.runtime.handler.DynamicRendezvousHandler.give_notice",
-    "rdzv_launcher.building.tell_wanted_run",
+    "rdzv_launcher.building.note_actual_run",
     "rdzv_launcher.launch.plugins._ask_earlier_plugin",
     "rdzv_launcher.launch.preparation._keep_port",
     "rdzv_launcher.launch.preparation.watching_for_callers",

@@ -18,6 +18,9 @@
 another run if its id is taken. ``comparison`` warns if the members differ. ``custom_handler`` serves a backend with its
 own protocol.
 
+A *sign* is a fact that shows whether a worker makes progress, such as its step. A *notice* is the warning that workers
+get before a planned restart or a preemption, so that they can save.
+
 This package is private. It reaches the engine only through ``rdzv_engine.for_launcher``. The leader judges the reports
 of all nodes, in ``rdzv_engine/machine``.
 """

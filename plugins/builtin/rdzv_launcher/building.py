@@ -1,4 +1,8 @@
-"""Builds our handler from torch's parameters, and wraps it for torch's agent."""
+"""Builds our handler from torch's parameters, and wraps it for torch's agent.
+
+An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. A *default id* is a run id that the
+user has not chosen for this job, so another job may have the same.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from rdzv_core.text import clean
 from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.launch import arguments
 from rdzv_launcher.launch.override import Override, read_override
-from rdzv_launcher.launch.run_search import RunSearch, tell_wanted_run
+from rdzv_launcher.launch.run_search import RunSearch, note_actual_run
 from rdzv_launcher.launch.variables import MAX_RESTARTS, OVERRIDE, warn_of_unused_variables
 from rdzv_launcher.log import log_of
 from rdzv_launcher.private_torch import agent, assumptions
@@ -32,8 +36,10 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
 
     _make_log_visible()
     print_errors_without_trace()
-    run_id, endpoint = arguments.choose_run_id(params), arguments.choose_endpoint(params.endpoint, backend)
-    ours = RendezvousParameters(
+
+    run_id = arguments.choose_run_id(params)
+    endpoint = arguments.choose_endpoint(params.endpoint, backend)
+    parameters = RendezvousParameters(
         backend=backend,
         endpoint=endpoint,
         run_id=run_id,
@@ -42,8 +48,11 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
         local_addr=params.local_addr,
         **params.config,
     )
-    handler = _build(ours, name, has_default_id=run_id != params.run_id or run_id == arguments.DEFAULT_RUN_ID)
-    if run_id != params.run_id:
+    is_id_from_slurm = run_id != params.run_id
+    has_default_id = is_id_from_slurm or run_id == arguments.DEFAULT_RUN_ID
+    handler = _build(parameters, name, has_default_id=has_default_id)
+
+    if is_id_from_slurm:
         logger.debug("No --rdzv-id was given: using '%s', from the Slurm job.", run_id)
     if endpoint and not clean(params.endpoint or ""):
         logger.debug("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
@@ -58,9 +67,13 @@ def build_by_name(params: Any, known: Collection[str]) -> Any:
 
     _make_log_visible()
     print_errors_without_trace()
+
     require_backend(params.backend, known)  # before the other arguments are checked: rdzv doctor relies on that
     handler = build_handler(params, params.backend, params.backend)
-    return CustomHandler(handler) if isinstance(handler, RendezvousHandler) else handler
+
+    # A handler with our protocol is already wrapped, and has torch's class in place of ours.
+    has_own_protocol = isinstance(handler, RendezvousHandler)
+    return CustomHandler(handler) if has_own_protocol else handler
 
 
 def build_replacement(params: Any, *, is_torchs: bool) -> Any:
@@ -70,29 +83,42 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
     _make_log_visible()
     if not logging.getLogger("rdzv_core").level:  # torchtune has configured logging, and would show only warnings
         _set_log_level()
+
+    # A launcher that keeps torch's backend also keeps its tracebacks.
     try:
-        if (override := read_override(params, os.environ, is_torchs=is_torchs)) is None:
-            return None
+        override = read_override(params, os.environ, is_torchs=is_torchs)
     except OptionError:
         print_errors_without_trace()
         raise
+    if override is None:
+        return None
     print_errors_without_trace()
-    if not override.is_single_node:  # its search for a run may wait for the backend
+
+    # Log this first, because the search for a run may wait for the backend. One node does not search.
+    if not override.is_single_node:
         logger.info("%s: %s", name_release(), override.summary)
     try:
-        if len(override.run_ids) == 1 and not override.same_runs:
-            return _build_for_run(override, params.backend, override.run_ids[0])
-        from rdzv_launcher.run_switching import RunSwitchingHandler
-
-        search = RunSearch(override.parameters, override.job, override.run_ids, override.same_runs)
-        return RunSwitchingHandler(search, partial(_build_for_run, override, params.backend), override.same_runs)
+        return _build_for_override(override, params.backend)
     except ValueError as error:
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from error
 
 
+def _build_for_override(override: Override, name: str) -> Any:
+    has_one_possible_run = len(override.run_ids) == 1 and not override.same_runs
+    if has_one_possible_run:
+        return _build_for_run(override, name, override.run_ids[0])
+
+    from rdzv_launcher.run_switching import RunSwitchingHandler
+
+    search = RunSearch(override.parameters, override.job, override.run_ids, override.same_runs)
+    return RunSwitchingHandler(search, partial(_build_for_run, override, name), override.same_runs)
+
+
 def _build_for_run(override: Override, name: str, run_id: str) -> Any:
+    """Return the handler for one of the job's possible runs. Say why, if that is not its first choice."""
     parameters = copy(override.parameters)
     parameters.run_id = run_id
+
     if run_id not in override.run_ids:
         logger.info("Other nodes have spelt this master differently, so this node joins their run '%s'.", run_id)
     elif run_id != override.run_ids[0]:
@@ -105,52 +131,90 @@ def _build_for_run(override: Override, name: str, run_id: str) -> Any:
     return _build(parameters, name, has_default_id=override.may_share_id, override=override.in_run(run_id))
 
 
-def _build(ours: RendezvousParameters, name: str, *, has_default_id: bool, override: Override | None = None) -> Any:
-    from rdzv_launcher.private_torch.torch_errors import torch_errors
+def _build(
+    parameters: RendezvousParameters, name: str, *, has_default_id: bool, override: Override | None = None
+) -> Any:
+    """Create the backend's handler, check the launch, and wrap the handler for torch's agent."""
+    arguments.refuse_own_job(parameters.run_id, parameters.endpoint)
+    handler = _create_handler(parameters)
 
-    arguments.refuse_own_job(ours.run_id, ours.endpoint)
-    try:
-        with torch_errors():
-            handler: RendezvousHandler = rendezvous_handler_registry.create_handler(ours)
-    except ValueError as error:
-        if type(error) is not ValueError:
-            raise
-        # Such as a certificate file that is missing. An OptionError is printed without its trace.
-        raise OptionError([str(error)]) from error
+    # The launcher can supervise workers only with our protocol, and RDZV_OVERRIDE is set to get that.
     if not isinstance(handler, DynamicRendezvousHandler):
         if override is not None:
-            raise OptionError([f"The backend '{ours.backend}' does not use the protocol of rdzv-core."])
+            raise OptionError([f"The backend '{parameters.backend}' does not use the protocol of rdzv-core."])
         return handler
+
     assumptions.check_at_start(handler.options)
     arguments.refuse_default_run_id(handler)
-    if override is not None and override.max_restarts is not None:
-        arguments.warn_of_few_restarts(handler, override.max_restarts, MAX_RESTARTS)
-    else:
-        arguments.warn_of_few_restarts(handler, agent.max_restarts(), MAX_RESTARTS if override else "--max-restarts")
+    _warn_of_few_restarts(handler, override)
+
     from rdzv_launcher.handler import TorchrunHandler
-    from rdzv_launcher.ready_file import keep_ready_file
-    from rdzv_launcher.recorder import TorchRecorder
 
     if override is not None:
         _log_override(override, handler)
+    _add_observers(handler)
+    if override is not None:
+        _keep_run_findable(handler, parameters, override.wanted_id)
+    return TorchrunHandler(handler, name, has_default_id=has_default_id, override=override)
+
+
+def _create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
+    from rdzv_launcher.private_torch.torch_errors import torch_errors
+
+    try:
+        with torch_errors():
+            return rendezvous_handler_registry.create_handler(parameters)
+    except ValueError as error:
+        if type(error) is not ValueError:  # a subclass, such as OptionError, keeps its class
+            raise
+        # Such as a certificate file that is missing. An OptionError is printed without its trace.
+        raise OptionError([str(error)]) from error
+
+
+def _warn_of_few_restarts(handler: DynamicRendezvousHandler, override: Override | None) -> None:
+    """With an override, the warning names the variable, because the user may be unable to edit the command."""
+    if override is None:
+        arguments.warn_of_few_restarts(handler, agent.max_restarts(), "--max-restarts")
+    elif override.max_restarts is None:
+        arguments.warn_of_few_restarts(handler, agent.max_restarts(), MAX_RESTARTS)
+    else:
+        arguments.warn_of_few_restarts(handler, override.max_restarts, MAX_RESTARTS)
+
+
+def _add_observers(handler: DynamicRendezvousHandler) -> None:
+    """Pass the node's events to the log, to torch's recorder and to the ready file."""
+    from rdzv_launcher.ready_file import keep_ready_file
+    from rdzv_launcher.recorder import TorchRecorder
+
     handler.observe(Observers(events=log_of(handler)))
     handler.observe(Observers(events=TorchRecorder()))
     if ready_file := handler.options["ready_file"]:
         handler.observe(Observers(events=keep_ready_file(ready_file)))
-    if (
-        override is not None
-        and override.wanted_id not in ("", ours.run_id)
-        and (keep := handler.options["history_ttl"])
-    ):
-        handler.observe(Observers(events=partial(tell_wanted_run, override.wanted_id, ours, keep)))
-    return TorchrunHandler(handler, name, has_default_id=has_default_id, override=override)
+
+
+def _keep_run_findable(handler: DynamicRendezvousHandler, parameters: RendezvousParameters, wanted_id: str) -> None:
+    """If the job has not got the id that its owner knows, let ``rdzv show`` list its run under that id."""
+    has_other_id = wanted_id not in ("", parameters.run_id)
+    if not has_other_id:
+        return
+
+    history_ttl = handler.options["history_ttl"]
+    if history_ttl:  # the note is an entry in the history of the wanted run
+        handler.observe(Observers(events=partial(note_actual_run, wanted_id, parameters, history_ttl)))
 
 
 def _log_override(override: Override, handler: DynamicRendezvousHandler) -> None:
     """Say that the workers may now restart. A job of one node gets a single line, in place of that on joining."""
-    sentences = [override.summary] if override.is_single_node else []
-    if instead := override.describe_alternative(handler.options, agent.max_restarts()):
-        sentences += ["A restart runs the script from its first line, so it must load its last checkpoint.", instead]
+    sentences = []
+    if override.is_single_node:
+        sentences.append(override.summary)
+
+    # This is empty if the job is already set to end in place of a restart.
+    alternative = override.describe_alternative(handler.options, agent.max_restarts())
+    if alternative:
+        sentences.append("A restart runs the script from its first line, so it must load its last checkpoint.")
+        sentences.append(alternative)
+
     if sentences:
         logger.info("%s", " ".join(sentences))
     log_of(handler).shows_joining = not override.is_single_node
@@ -167,13 +231,16 @@ def _make_log_visible() -> None:
     log = logging.getLogger("rdzv_core")
     if log.hasHandlers():
         return
+
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("[rdzv] %(asctime)s %(levelname)s %(message)s"))
     log.addHandler(handler)
-    log.propagate = False
+    log.propagate = False  # a handler that the root logger gets later would print each line again
     _set_log_level()
 
 
 def _set_log_level() -> None:
-    level = logging.getLevelName(clean(os.environ.get("LOGLEVEL", "INFO")).upper())
+    """Follow torchrun's variable ``LOGLEVEL``."""
+    name = clean(os.environ.get("LOGLEVEL", "INFO")).upper()
+    level = logging.getLevelName(name)  # a string if the name is unknown
     logging.getLogger("rdzv_core").setLevel(level if isinstance(level, int) else logging.INFO)

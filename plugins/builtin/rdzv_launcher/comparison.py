@@ -1,6 +1,9 @@
 """Compares the members of a round with each other, and with the last round. It only warns.
 
 Unequal nodes and a mended script can be healthy. Members of an older release are left out.
+
+A *topic* is one thing that is compared, such as the version of torch. Its *samples* are a few of the values that the
+members have, each with the host of one such member.
 """
 
 from __future__ import annotations
@@ -16,8 +19,13 @@ from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.launch.member_samples import Samples, offer_samples, read_samples
 from rdzv_launcher.launch.script import Script
 
-ADDRESS, WORKERS, WORLD, TORCH, SCRIPT = "address", "workers", "world", "torch", "script "
-"""The topics. The last one is followed by the name of the file: nodes may run different programs on purpose."""
+# The topics:
+ADDRESS = "address"
+WORKERS = "workers"
+WORLD = "world"
+TORCH = "torch"
+SCRIPT = "script "
+"""The name of the file follows: nodes may run different programs on purpose."""
 
 LAST = "last "
 """Before a topic: what its values were in the last round."""
@@ -32,9 +40,10 @@ class Comparison:
         self._workers = workers
         self._samples: Samples = {}
         """Those of the round that this node has arrived in last."""
-        self._last: Samples = {}
-        """Those of the last round in which its workers have started."""
-        self._told: set[tuple[str, ...]] = set()
+        self._last_samples: Samples = {}
+        """Those of the last round in which its workers have started. Each topic begins with ``LAST``."""
+        self._reported: set[tuple[str, ...]] = set()
+        """The differences that have had their warning."""
 
     @property
     def addresses(self) -> list[str]:
@@ -52,24 +61,31 @@ class Comparison:
 
     def compare(self, node_rank: int, nodes: int, world: int) -> None:
         """The workers have started, ``world`` of them in all. Warn once of each difference."""
+        # The only member of a round exchanges no samples.
         samples = self._samples if nodes > 1 else self._own_samples()
-        now = {topic: values for topic, values in samples.items() if not topic.startswith(LAST)}
+        current = {topic: values for topic, values in samples.items() if not topic.startswith(LAST)}
+
+        # With a range of nodes, the script expects the world size to change.
         settings = self._handler.settings
         if settings.min_nodes == settings.max_nodes:
-            now[WORLD] = {str(world): ""}
+            current[WORLD] = {str(world): ""}
 
-        for difference, reason in _differences(now, samples, self._handler.round):
-            if difference not in self._told:
-                self._told.add(difference)
+        for difference, reason in _find_differences(current, samples, self._handler.round):
+            if difference not in self._reported:
+                self._reported.add(difference)
                 self._handler.report_event(JobDiffers, rank=node_rank, reason=visible(reason))
-        self._last = {LAST + topic: values for topic, values in now.items() if topic != ADDRESS}
+
+        self._last_samples = {LAST + topic: values for topic, values in current.items() if topic != ADDRESS}
 
     def _own_samples(self) -> Samples:
+        """Return this node's values. Those of the last round go with them, because a new member lacks these."""
         host = self._handler.local_addr
         own = {ADDRESS: host, WORKERS: str(self._workers), TORCH: str(torch.__version__)}
         if self._script.checksum:
             own[SCRIPT + self._script.name] = self._script.checksum
-        return {topic: {value: host} for topic, value in own.items()} | self._last
+
+        samples = {topic: {value: host} for topic, value in own.items()}
+        return samples | self._last_samples
 
 
 def reread_script(script: Script, event: Event) -> None:
@@ -78,34 +94,45 @@ def reread_script(script: Script, event: Event) -> None:
         script.read_again()
 
 
-def _differences(now: Samples, samples: Samples, number: int) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield a key and a sentence for each difference. The same difference has the same key in each round."""
-    for topic, values in now.items():
-        before = samples.get(LAST + topic, {})
-        has_changed = bool(before) and not values.keys() <= before.keys()
-        if topic in (ADDRESS, WORKERS) or not (has_changed or len(values) > 1):
+def _find_differences(current: Samples, samples: Samples, round_number: int) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield a key and a sentence for each difference. The same difference has the same key in each round.
+
+    ``current`` has the topics of this round, and ``samples`` also has those of the last one.
+    """
+    for topic, values in current.items():
+        # Addresses always differ, and unequal nodes can be healthy. These topics are sampled for other uses.
+        if topic in (ADDRESS, WORKERS):
             continue
 
-        what = "the version of torch" if topic == TORCH else f"the {topic}"
+        # A value that disappears is no change: somebody has repaired a stale copy.
+        last_values = samples.get(LAST + topic, {})
+        has_new_value = bool(last_values) and any(value not in last_values for value in values)
+        differs_between_nodes = len(values) > 1
+        if not (has_new_value or differs_between_nodes):
+            continue
+
+        subject = "the version of torch" if topic == TORCH else f"the {topic}"
         if topic == WORLD:
             reason = (
-                f"The world size of round {number} is {min(values)}, but was {min(before)}, although the number of "
-                f"nodes is fixed. That may change the global batch. Nodes have {_count_workers(now, WORKERS)}, and had "
-                f"{_count_workers(samples, LAST + WORKERS)}"
+                f"The world size of round {round_number} is {min(values)}, but was {min(last_values)}, although the "
+                "number of nodes is fixed. That may change the global batch. Nodes have "
+                f"{_describe_workers(current, WORKERS)}, and had {_describe_workers(samples, LAST + WORKERS)}"
             )
-        elif len(values) > 1:
-            reason = f"In round {number}, {what} differs between the nodes: {_list(values)}"
+        elif differs_between_nodes:
+            reason = f"In round {round_number}, {subject} differs between the nodes: {_describe_values(values)}"
         else:
-            reason = f"In round {number}, {what} has changed: it is {min(values)}, and was {min(before)}"
+            reason = f"In round {round_number}, {subject} has changed: it is {min(values)}, and was {min(last_values)}"
         if topic.startswith(SCRIPT):
             reason += ". These are checksums of the file"
-        yield (topic, *sorted(values)), reason
+
+        key = (topic, *sorted(values))
+        yield key, reason
 
 
-def _list(values: Mapping[str, str]) -> str:
+def _describe_values(values: Mapping[str, str]) -> str:
     return ", ".join(f"{value} on {host}" for value, host in values.items())
 
 
-def _count_workers(samples: Samples, topic: str) -> str:
+def _describe_workers(samples: Samples, topic: str) -> str:
     counts = (f"{number} (as {host})" for number, host in samples.get(topic, {}).items())
     return f"{' or '.join(counts)} workers"

@@ -17,8 +17,11 @@ class CustomHandler:
         self._handler = handler
 
     def __getattr__(self, name: str) -> Any:
-        member = getattr(object.__getattribute__(self, "_handler"), name)
-        return torch_errors()(member) if name in RendezvousHandler.__abstractmethods__ else member
+        handler = object.__getattribute__(self, "_handler")  # self._handler would recurse while it is not set
+        member = getattr(handler, name)
+        if name in RendezvousHandler.__abstractmethods__:  # the methods that torch's agent calls
+            return torch_errors()(member)
+        return member
 
 
 torch_api.RendezvousHandler.register(CustomHandler)

@@ -50,7 +50,7 @@ def warn_of_ignored(backend: str, keys: Collection[str]) -> None:
     from rdzv_launcher.launch.ignored import describe_ignored
 
     for warning in describe_ignored(backend, keys, os.environ):
-        from rdzv_launcher.building import warn
+        from rdzv_launcher.building import warn  # a job without a warning does not pay for this import
 
         warn(warning)
 
@@ -71,14 +71,18 @@ def advise_on_endpoint(error: ValueError, endpoint: str) -> None:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Our imports and the backend's would start a full collection. With torch's objects, that takes 0.1 s."""
+    """Pause the garbage collector.
+
+    Our imports and the backend's would start a full collection. With torch's objects, that takes 0.1 s.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         from rdzv_launcher.private_torch.agent import under_the_launcher
 
         yield
-        if under_the_launcher():  # the process is torchrun's, and not a user's program
+        # Later collections skip frozen objects, and never free them. So a user's own program is left alone.
+        if under_the_launcher():
             gc.freeze()
     finally:
         if was_enabled:

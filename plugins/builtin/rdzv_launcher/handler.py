@@ -1,4 +1,9 @@
-"""The handler that torch's agent uses. It only connects the parts of the launcher with torch's interface."""
+"""The handler that torch's agent uses. It only connects the parts of the launcher with torch's interface.
+
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *watcher*
+looks at the workers for one thing, such as a hang. The *relay* holds the ``--master-port`` of a job with one node, and
+forwards it to the TCPStore of each round.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from typing import Any
 from torch.distributed.elastic.agent.server import SimpleElasticAgent
 from torch.distributed.elastic.rendezvous import api as torch_api
 
-from rdzv_core.api import Observers
+from rdzv_core.api import Observers, RendezvousInfo
 from rdzv_core.events import EventSink
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Relay
 from rdzv_launcher.barriers.arrival import Shared
@@ -55,20 +60,32 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         override: Override | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._handler, self._name, self._override = handler, name, override
+        self._handler = handler
+        self._name = name
+        self._override = override
+        self._has_default_id = has_default_id
+
         self._undo = ExitStack()
-        self._prepare = partial(prepare_launch, stack=self._undo, override=override, has_default_id=has_default_id)
+        """Undoes the preparation of the launch."""
         self._relay: Relay | None = None
         self._comparison: Comparison | None = None
+        """None unless an agent calls this handler."""
         self._gloo = GlooInterface()
+
         self._watchers = create_watchers(handler)
-        if override and (instead := override.describe_alternative(handler.options, agent.max_restarts())):
-            self._watchers.append(RestartWarning(handler.options, instead))
+        if override:
+            # The command was written for torch, so its script may be unable to resume after a restart.
+            alternative = override.describe_alternative(handler.options, agent.max_restarts())
+            if alternative:
+                self._watchers.append(RestartWarning(handler.options, alternative))
+
         self._joining = Joining(handler, clock)
         self._preemption = Preemption(handler, clock)
         self._signals = LeaveSignals(partial(leave_at_signal, handler), self._take_sigterm)
-        self._leaving = Leaving(handler, self._let_go)
-        self._rounds = self._rounds_of(None)
+        self._leaving = Leaving(handler, self._clean_up)
+        self._wraps_start = False
+        """Whether the agent starts its workers through :meth:`_start_workers`."""
+        self._rounds = self._create_rounds(None)
         self._callers_error = sys.exc_info()[1]
         """A program may start a job in an ``except`` block. That exception says nothing about the job."""
 
@@ -90,26 +107,25 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._signals.wrap()
         self._callers_error = sys.exc_info()[1]
         self._rounds.end()
-        self._serve(agent.calling_agent())
+        self._attach_to(agent.calling_agent())
+
+        # A node that has outlived SIGTERM for its notice must leave now, and join no further round.
         if self._preemption.sigterm_at is not None:
             self._handler.leave(TERMINATED, kind="preempted")
             raise terminated()
         self._preemption.watch_command()
-        with self._signals.handle_unhandled(), torch_errors(self._handler):
-            try:
-                info = self._joining.join(self._shared)
-            except BaseException:
-                self._handler.abandon()
-                raise
-        os.environ["RDZV_ROUND"] = str(self._handler.round)  # for the workers
+
+        info = self._join()
         bootstrap = info.bootstrap_store_info
         assert bootstrap is not None  # our handler always sets it
-        if self._comparison is not None and info.world_size > 1:
-            is_typed = bool(getattr(self._rounds.agent.get_worker_group().spec, "local_addr", None))
-            members = [bootstrap.master_addr, *self._comparison.addresses]
-            self._gloo.choose(self._handler.local_addr, members, is_typed=is_typed)
+
+        # The agent starts its workers next, and they inherit this environment.
+        os.environ["RDZV_ROUND"] = str(self._handler.round)
+        if info.world_size > 1:
+            self._choose_gloo_interface(bootstrap.master_addr)
         if self._relay is not None:
             self._relay.target = bootstrap.master_addr, bootstrap.master_port
+
         return torch_api.RendezvousInfo(
             self._rounds.begin(info),
             info.rank,
@@ -119,6 +135,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def num_nodes_waiting(self) -> int:
         """Return the number of waiting and lost nodes. If there are any, torch's agent stops its workers."""
+        # torch installs its signal handlers at each start of workers. If we do not see that, this is our next chance.
         if not self._wraps_start:
             self._signals.wrap()
         return self._rounds.count_waiting()
@@ -139,19 +156,17 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         Raises:
             SystemExit: torchrun would exit with 0, but the job has not succeeded. A library gets an error of torch's.
         """
-        error = None if sys.exc_info()[1] is self._callers_error else sys.exc_info()[1]
+        # torch does not say why the job ends. The exception in flight and the state of the workers do.
+        error = sys.exc_info()[1]
+        if error is self._callers_error:
+            error = None
         outcome, reason = ending(error, self._rounds.state_of_workers or agent.final_state())
-        supervision = self._rounds.current
-        if outcome == "success" and supervision is not None:
-            self._rounds.await_outcome()  # if the agent has no exit barrier
-            assert isinstance(supervision.end, Exit)
-            if supervision.end.status and (error := self._leaving.as_ordered(supervision, supervision.end)):
-                log_last_line(error)
-                raise error
-        if outcome == "failed" and self._preemption.sigterm_at is not None:
-            raise self._leaving.after_sigterm()  # a scheduler may have sent it to the workers too
+
         if outcome == "failed":
-            return self._leaving.after_failure(error, (supervision and supervision.failure) or agents_failure(), reason)
+            return self._leave_after_failure(error, reason)
+        if outcome == "success":
+            self._await_success_of_job()
+
         was_heard = self._leaving.leave(outcome, reason)
         log_last_line(error)
         return was_heard
@@ -168,60 +183,127 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         """Leave this run before its first round, because the job has another one."""
         self._leaving.leave(None, f"its job is in run '{run_id}'")
 
-    def _serve(self, caller: Any) -> None:
-        """Get to know the agent that calls; None is a program without one."""
+    def _join(self) -> RendezvousInfo:
+        # Before its first workers, torch has no signal handlers: SIGTERM would end the process, and tell no other node.
+        with self._signals.handle_unhandled(), torch_errors(self._handler):
+            try:
+                return self._joining.join(self._list_shared)
+            except BaseException:
+                self._handler.abandon()  # else the other members would wait for this node
+                raise
+
+    def _choose_gloo_interface(self, master_addr: str) -> None:
+        if self._comparison is None:  # without an agent, there are no workers of ours
+            return
+        spec = self._rounds.agent.get_worker_group().spec
+        has_local_addr = bool(getattr(spec, "local_addr", None))
+        addresses = [master_addr, *self._comparison.addresses]
+        self._gloo.choose(self._handler.local_addr, addresses, is_typed=has_local_addr)
+
+    def _await_success_of_job(self) -> None:
+        """The workers of this node have succeeded. Return if the job has too; otherwise leave, and raise."""
+        supervision = self._rounds.current
+        if supervision is None:  # no round runs, so there is nobody to wait for
+            return
+
+        self._rounds.await_outcome()  # an agent without an exit barrier has not waited yet
+        assert isinstance(supervision.end, Exit)
+        if supervision.end.status == 0:
+            return
+
+        error = self._leaving.as_ordered(supervision, supervision.end)
+        if error is not None:  # None if the job has succeeded meanwhile
+            log_last_line(error)
+            raise error
+
+    def _leave_after_failure(self, error: BaseException | None, reason: str) -> bool:
+        """The workers of this node have failed. Return whether the store knows that the node has left."""
+        supervision = self._rounds.current
+
+        # A scheduler may have sent SIGTERM to the workers too. That is a preemption, and must not fail the job.
+        if self._preemption.sigterm_at is not None:
+            raise self._leaving.after_sigterm()
+
+        failure = supervision.failure if supervision is not None else None
+        if failure is None:  # the agent has found it without our supervisor
+            failure = agents_failure()
+        return self._leaving.after_failure(error, failure, reason)
+
+    def _attach_to(self, caller: Any) -> None:
+        """Prepare the launch of the agent that calls, once for each agent. None is a program without one."""
         self._handler.note_launcher()
-        if caller is None and not self._handler.round:
+        if caller is None and not self._handler.round:  # only before the first round, so that warnings come once
             check_without_agent(self._handler.options)
         if caller is self._rounds.agent:
             return
-        self._rounds.close()
-        self._rounds = self._rounds_of(caller)
-        self._comparison = None
-        if caller is not None:
-            self._comparison = self._compare(caller.get_worker_group().spec)
-            self._relay = self._prepare(self._handler, caller)
-            if self._override is not None:
-                self._preemption.watch_parent()
 
-    def _compare(self, spec: Any) -> Comparison:
+        self._rounds.close()
+        self._rounds = self._create_rounds(caller)
+        self._comparison = None
+        if caller is None:
+            return
+
+        self._comparison = self._create_comparison(caller.get_worker_group().spec)
+        self._relay = prepare_launch(
+            self._handler, caller, self._undo, self._override, has_default_id=self._has_default_id
+        )
+        # Some tools run torchrun as their child, and do not pass SIGTERM on.
+        if self._override is not None:
+            self._preemption.watch_parent()
+
+    def _create_comparison(self, spec: Any) -> Comparison:
         script = Script(find_script(spec))
         self.observe(partial(reread_script, script))
         return Comparison(self._handler, script, spec.local_world_size)
 
-    def _rounds_of(self, caller: Any) -> Rounds:
-        is_known, preemption = isinstance(caller, SimpleElasticAgent), self._preemption
-        kind = SteeredRounds if is_known and assumptions.MONITOR.holds else Rounds
-        rounds = kind(self._handler, caller, self._watchers, lambda: preemption.sigterm_at)
+    def _create_rounds(self, caller: Any) -> Rounds:
+        """Return what follows the rounds of this agent, and put it in the place of the agent's private methods.
+
+        Only torch's own agents have these methods, and another version of torch may have changed them.
+        """
+        is_torchs_agent = isinstance(caller, SimpleElasticAgent)
+        can_steer = is_torchs_agent and assumptions.MONITOR.holds
+        rounds_class = SteeredRounds if can_steer else Rounds
+
+        preemption = self._preemption
+        rounds = rounds_class(self._handler, caller, self._watchers, lambda: preemption.sigterm_at)
         if isinstance(rounds, SteeredRounds):
             agent.wrap_method(caller, "_monitor_workers", partial(rounds.check_workers, self._leaving.as_ordered))
-        self._wraps_start = is_known and assumptions.START.holds
+
+        self._wraps_start = is_torchs_agent and assumptions.START.holds
         if self._wraps_start:
             agent.wrap_method(caller, "_start_workers", self._start_workers)
         return rounds
 
     def _start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
+        # After a signal in the middle of the start, torch would not know the workers that it has started so far.
         with self._signals.held_back():
             ids = self._rounds.start_workers(start, group)
+
+        # If a member was lost in the exchange of roles, the world size is only assumed.
         if self._comparison is not None and self._rounds.has_ranks:
             self._comparison.compare(group.group_rank, group.group_world_size, group.workers[0].world_size)
         return ids
 
-    def _shared(self) -> list[Shared]:
-        shared: list[Shared] = [] if self._comparison is None else [self._comparison]
-        if self._handler.round > 1:
+    def _list_shared(self) -> list[Shared]:
+        """Return the parts that exchange values with the other members, while these arrive at the round's store."""
+        shared: list[Shared] = []
+        if self._comparison is not None:
+            shared.append(self._comparison)
+        if self._handler.round > 1:  # the watchers share what they have seen in earlier rounds
             shared += self._watchers
         return shared
 
     def _take_sigterm(self) -> bool:
-        """Return whether the node stays."""
-        stays = self._preemption.outlives_sigterm(self._rounds.work)
-        self._rounds.explain_sigterm(is_notice=stays)
-        if not stays:
+        """Return whether the node stays, because SIGTERM is a notice."""
+        is_notice = self._preemption.outlives_sigterm(self._rounds.work)
+        self._rounds.explain_sigterm(is_notice=is_notice)
+        if not is_notice:
             self._preemption.end_at_sigterm()
-        return stays
+        return is_notice
 
-    def _let_go(self) -> None:
+    def _clean_up(self) -> None:
+        """Undo all that this launch has changed in the process, which may start another job."""
         self._preemption.close()
         self._undo.close()
         self._gloo.close()

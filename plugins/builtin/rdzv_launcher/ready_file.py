@@ -19,12 +19,17 @@ def keep_ready_file(name: str) -> EventSink:
         OptionError: The file cannot be created, or holds data.
     """
     path = Path(name).expanduser().absolute()
-    if not os.path.isdir(path.parent) or not os.access(path.parent, os.W_OK | os.X_OK):
+    is_folder_writable = os.path.isdir(path.parent) and os.access(path.parent, os.W_OK | os.X_OK)
+    if not is_folder_writable:
         raise OptionError([f"Option 'ready_file': the folder of {show(name)} is missing or not writable."])
+
+    # A launcher that was killed leaves an empty file. Anything else belongs to the user.
     with suppress(FileNotFoundError):
-        if not S_ISREG((found := path.lstat()).st_mode) or found.st_size:
+        status = path.lstat()
+        is_empty_file = S_ISREG(status.st_mode) and status.st_size == 0
+        if not is_empty_file:
             raise OptionError([f"Option 'ready_file': {show(name)} exists, and would be deleted. Choose a new name."])
-        path.unlink()  # of a launcher that was killed
+        path.unlink()
 
     def observe(event: Event) -> None:
         if isinstance(event, RoundCompleted):

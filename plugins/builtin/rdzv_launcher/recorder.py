@@ -22,11 +22,15 @@ class TorchRecorder:
 
     def __call__(self, event: Event) -> None:
         """Record the event."""
+        # torch wants the host and the rank in each of its events, and only these two of ours have them.
         if isinstance(event, NodeJoining):
-            self._addr, self._rank = event.addr, None
+            self._addr = event.addr
+            self._rank = None
         elif isinstance(event, RoundCompleted):
             self._rank = event.rank
-        if isinstance(get_logging_handler(DESTINATION), logging.NullHandler):
+
+        does_torch_drop_events = isinstance(get_logging_handler(DESTINATION), logging.NullHandler)
+        if does_torch_drop_events:
             return
         record_rdzv_event(
             RdzvEvent(

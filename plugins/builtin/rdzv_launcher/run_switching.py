@@ -1,4 +1,8 @@
-"""Lets a launcher under ``RDZV_OVERRIDE`` go to another run, if its id is another job's, or its job is elsewhere."""
+"""Lets a launcher under ``RDZV_OVERRIDE`` go to another run, if its id is another job's, or its job is elsewhere.
+
+The *master* is the endpoint in the command. A *spelling* of it is its name or its address, and each gives a different
+run id. The *last call* is the time for which a run that has its minimum of nodes waits for more.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,9 @@ from rdzv_launcher.launch.run_search import RunSearch
 from rdzv_launcher.private_torch import agent
 from rdzv_launcher.private_torch.torch_errors import torch_errors
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
-"""Seconds between two looks for nodes that spell the master differently. They must meet before the last call ends."""
+FIRST_PAUSE = 0.1
+LONGEST_PAUSE = 5.0
+"""Seconds between two searches for nodes that spell the master differently. They must meet within the last call."""
 
 
 class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torch has no types here
@@ -44,50 +49,62 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         self._search = search
         self._build = build
         self._same_runs = same_runs
-        self._tried: list[str] = []
-        self._has_met = False
-        self._enter(self._find())
+        self._tried_runs: list[str] = []
+        self._has_had_round = False
+        self._enter_run(self._find_run())
 
     def next_rendezvous(self) -> Any:
         """Wait for a round. If the run refuses this node, or the job's other nodes are in another one, go there."""
         caller = agent.calling_agent()
-        while not self._has_met:
-            unwrap = agent.keep_methods(caller)
+        while not self._has_had_round:
+            # Each handler wraps methods of the agent. Those of a handler that we drop must not stay.
+            restore_agent = agent.keep_methods(caller)
             try:
                 info = self._handler.next_rendezvous()
             except torch_api.RendezvousError as error:
-                run_id = self._lookout.better_run
-                if run_id is None and isinstance(error, torch_api.RendezvousStateError):
-                    run_id = self._find_untried()
+                run_id = self._find_run_after(error)
                 if run_id is None:
                     raise
             else:
-                self._has_met = True
+                self._has_had_round = True
                 return info
+
             self._handler.leave_for(run_id)
-            unwrap()
-            self._enter(run_id)
+            restore_agent()
+            self._enter_run(run_id)
         return self._handler.next_rendezvous()
 
-    def _find(self) -> str:
+    def _find_run(self) -> str:
         with torch_errors():
             return self._search.find_first()
 
-    def _find_untried(self) -> str | None:
-        run_id = self._find()
-        return None if run_id in self._tried else run_id
+    def _find_run_after(self, error: Exception) -> str | None:
+        """Return the run to try after a join has failed; None if the error ends the launcher."""
+        better_run = self._watcher.better_run
+        if better_run is not None:  # the watcher has interrupted the join for that run
+            return better_run
 
-    def _enter(self, run_id: str) -> None:
-        self._tried.append(run_id)
+        was_refused = isinstance(error, torch_api.RendezvousStateError)
+        if not was_refused:
+            return None
+
+        # Another job may have taken the run just after the last search. A run that was tried would refuse again.
+        run_id = self._find_run()
+        return None if run_id in self._tried_runs else run_id
+
+    def _enter_run(self, run_id: str) -> None:
+        self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
-        self._lookout = _Lookout(
+
+        # A node may go back to another spelling, because an older node has come there. It returns to no other run.
+        abandoned_runs = {tried for tried in self._tried_runs if tried not in self._same_runs}
+        self._watcher = _RunWatcher(
             partial(self._search.find, run_id),
-            # A node may go back to another spelling, because an older node has come there.
-            stays_for={run_id, *(tried for tried in self._tried if tried not in self._same_runs)},
-            keeps_looking=run_id in self._same_runs,
+            ignored_runs={run_id, *abandoned_runs},
+            polls=run_id in self._same_runs,
             handler=self._handler,
         )
-        self._handler.observe(self._lookout.hear)
+        self._handler.observe(self._watcher.observe)
 
     def get_backend(self) -> str:
         """Return the name that the launcher has asked for."""
@@ -119,42 +136,58 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         return self._handler.shutdown()
 
 
-class _Lookout:
-    """While a node waits for its first round in one run: looks again, and ends the wait if another run is better."""
+class _RunWatcher:
+    """While a node waits for its first round in one run: searches again, and ends the wait if another run is better.
+
+    Args:
+        find: Returns the best run now.
+        ignored_runs: The node does not move to one of these.
+        polls: Search all the time, because no event shows that nodes wait under another spelling of the master.
+        handler: That of the run in which the node waits.
+    """
 
     def __init__(
-        self, find: Callable[[], str], *, stays_for: Collection[str], keeps_looking: bool, handler: TorchrunHandler
+        self, find: Callable[[], str], *, ignored_runs: Collection[str], polls: bool, handler: TorchrunHandler
     ) -> None:
         self._find = find
-        self._stays_for = stays_for
-        self._keeps_looking = keeps_looking
+        self._ignored_runs = ignored_runs
+        self._polls = polls
         self._interrupt = weakref.WeakMethod(handler.interrupt)  # a handler that is dropped must leave its run
-        self._is_over = threading.Event()
-        self._has_begun = False
+        self._stopped = threading.Event()
+        self._is_polling = False
         self.better_run: str | None = None
         """Set before the wait is ended."""
 
-    def hear(self, event: Event) -> None:
-        """Take an event of the node. Another job may have begun or ended just after its first look."""
-        if isinstance(event, RoundCompleted | NodeLeft) or (self._keeps_looking and isinstance(event, NodeSpare)):
-            self._is_over.set()
-        elif self._keeps_looking and isinstance(event, NodeJoining) and not self._has_begun:
-            self._has_begun = True
-            threading.Thread(target=self._keep_looking, name="rdzv-moving", daemon=True).start()
-        elif isinstance(event, OtherJobFound | RoundAwaited | StoreBack) and not self._is_over.is_set():
-            threading.Thread(target=self._look, name="rdzv-moving", daemon=True).start()
+    def observe(self, event: Event) -> None:
+        """Take an event of the node. A search waits for the store, so it gets a thread of its own."""
+        match event:
+            case RoundCompleted() | NodeLeft():  # the first wait is over
+                self._stopped.set()
+            case NodeSpare() if self._polls:  # the job has begun under this spelling
+                self._stopped.set()
+            case NodeJoining() if self._polls and not self._is_polling:
+                self._is_polling = True
+                threading.Thread(target=self._poll, name="rdzv-moving", daemon=True).start()
+            case OtherJobFound() | RoundAwaited() | StoreBack() if not self._stopped.is_set():
+                # Another job may have begun or ended just after the first search.
+                threading.Thread(target=self._search_once, name="rdzv-moving", daemon=True).start()
 
-    def _keep_looking(self) -> None:
+    def _poll(self) -> None:
         pause = FIRST_PAUSE
-        while not self._is_over.wait(pause):
-            self._look()
+        while not self._stopped.wait(pause):
+            self._search_once()
             pause = min(2 * pause, LONGEST_PAUSE)
 
-    def _look(self) -> None:
-        with suppress(RendezvousError):
+    def _search_once(self) -> None:
+        with suppress(RendezvousError):  # the join itself reports a store that is away
             run_id = self._find()
             interrupt = self._interrupt()
-            if run_id not in self._stays_for and interrupt is not None and not self._is_over.is_set():
-                self._is_over.set()
-                self.better_run = run_id
-                interrupt()
+            if run_id in self._ignored_runs:
+                return
+            # During the search, the handler may have been dropped, or its round may have formed.
+            if interrupt is None or self._stopped.is_set():
+                return
+
+            self._stopped.set()
+            self.better_run = run_id
+            interrupt()

@@ -18,28 +18,38 @@ def on_failure(error: Exception, backend: str) -> None:
     """For a failure to create one of torch's backends for the v2 API. Their client has no class for a missing API."""
     if "404 page not found" in "".join(traceback.format_exception(error)):
         cause = f"torch's backend '{backend}' needs the v2 API, which this server does not offer."
-        error.args = (f"{str(error).rstrip()}\n{cause} {_use(_SERVER)}",)
+        error.args = (f"{str(error).rstrip()}\n{cause} {_recommend(_SERVER)}",)
 
 
 def on_endpoint(error: ValueError, endpoint: str) -> None:
     """For an endpoint that torch cannot parse. torch's text would show its password."""
-    if backend := _backend_of(endpoint := endpoint.strip()):
-        text = str(error).replace(endpoint, mask_endpoint(endpoint))
-        cause = "torch's own backends take HOST:PORT, and this endpoint looks like one for rdzv-core."
-        error.args = (f"{text}\n{cause} {_use(backend)}",)
+    endpoint = endpoint.strip()
+    backend = _backend_of(endpoint)
+    if not backend:
+        return
+
+    text = str(error).replace(endpoint, mask_endpoint(endpoint))
+    cause = "torch's own backends take HOST:PORT, and this endpoint looks like one for rdzv-core."
+    error.args = (f"{text}\n{cause} {_recommend(backend)}",)
 
 
 def _backend_of(endpoint: str) -> str | None:
     """Return the backend for a URL or a path, even if its plugin is missing."""
     try:
         backend = find_backend(endpoint)
-    except PluginError:
-        return None if "://" in endpoint.removeprefix("file://") else "folder"
+    except PluginError:  # several backends take the scheme of this URL, or the plugin for paths is missing
+        is_url = "://" in endpoint.removeprefix("file://")
+        return None if is_url else "folder"
     if backend in registry.names():
         return backend
-    core = Installation.read()
-    return core.extra_for(backend) or core.extra_for(backend.partition("+")[0].removesuffix("s"))  # the "s" of TLS
+
+    # No installed backend has this scheme. It may add "+VARIANT", or the "s" of TLS, to the name of a missing one.
+    installation = Installation.read()
+    plain_name = backend.partition("+")[0].removesuffix("s")
+    return installation.extra_for(backend) or installation.extra_for(plain_name)
 
 
-def _use(backend: str) -> str:
-    return f"Use --rdzv-backend={IN_PLACE_OF.get(backend, backend)}. {Installation.read().hint(backend)}".strip()
+def _recommend(backend: str) -> str:
+    """Say how to use this backend, and how to install it if it is missing."""
+    name = IN_PLACE_OF.get(backend, backend)  # torch reserves some names
+    return f"Use --rdzv-backend={name}. {Installation.read().hint(backend)}".strip()

@@ -25,6 +25,8 @@ STORE = "RDZV_WORKER_STORE"
 """A variable that workers inherit: a checksum of their launcher's endpoint, which may hold a password."""
 
 _WORK_WITHOUT_AGENT = frozenset({"ready_file", "notice_command"})
+"""These options need a launcher, but not torch's agent."""
+
 _ONLY_LIMIT_A_WAIT = frozenset({"finish_timeout", "exit_timeout", "kill_timeout"})
 """A job loses little without these, so they are never refused."""
 
@@ -38,25 +40,32 @@ def choose_run_id(params: Any) -> str:
         OptionError: It is empty, and the job may have several nodes.
     """
     run_id: str = params.run_id
-    is_empty = agent.is_made_up(run_id)
-    wants_default = is_on(str(params.config.get("allow_default_run_id", _variable("RDZV_ALLOW_DEFAULT_RUN_ID"))))
-    is_missing = is_empty or (run_id == DEFAULT_RUN_ID and not wants_default)
-    if not is_missing or (is_empty and params.max_nodes == 1):
+    was_empty = agent.is_made_up(run_id)  # torch has put a random id in the place of an empty one
+    allow_default = params.config.get("allow_default_run_id", _read_variable("RDZV_ALLOW_DEFAULT_RUN_ID"))
+    wants_default = is_on(str(allow_default))
+
+    is_missing = was_empty or (run_id == DEFAULT_RUN_ID and not wants_default)
+    if not is_missing:
         return run_id
-    if of_slurm := slurm.read_run_id(os.environ):
-        return of_slurm
-    if is_empty:
+    if was_empty and params.max_nodes == 1:  # one node need not meet another, so a random id is fine
+        return run_id
+
+    if slurm_id := slurm.read_run_id(os.environ):
+        return slurm_id
+
+    if was_empty:
         text = (
             "The run id is empty, so torch generates a different one on each node, and the nodes would never meet. "
             f"{_GIVE_AN_ID}. If you wrote a variable there, it is not set."
         )
         raise OptionError([text])
-    return run_id
+    return run_id  # refuse_default_run_id() decides about it, when the backend is known
 
 
 def warn_of_idle_spare(event: Event) -> None:
     """For a run with a default id: jobs that differ only in their environment look like one job with spares."""
-    if isinstance(event, NodeSpare) and event.admitted_in is None:
+    is_spare_of_full_job = isinstance(event, NodeSpare) and event.admitted_in is None
+    if is_spare_of_full_job:
         logger.warning(
             "This node only waits as a spare of run '%s', which uses a default id. If this is a separate job, give it "
             "its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE.",
@@ -68,23 +77,42 @@ def choose_endpoint(given: str | None, backend: str) -> str:
     """Return ``--rdzv-endpoint``; without it, ``RDZV_ENDPOINT`` unless that is the endpoint of another backend."""
     if endpoint := clean(given or ""):
         return endpoint
-    endpoint = _variable("RDZV_ENDPOINT")
-    scheme, is_url, _ = endpoint.partition("://")
-    try:
-        meant = registry.backend_of(scheme.lower()) if is_url else backend
-    except ValueError:  # several backends take this scheme, and the user has chosen one
-        meant = backend
-    if meant in registry.names() and meant.partition("-")[0] not in backend:  # its versions share schemes
-        logger.warning("RDZV_ENDPOINT is not used: it is for the backend '%s', not for '%s'.", meant, backend)
+
+    endpoint = _read_variable("RDZV_ENDPOINT")
+    meant_backend = _find_backend_of_url(endpoint, default=backend)
+    is_for_other_backend = meant_backend in registry.names() and not _use_same_server(meant_backend, backend)
+    if is_for_other_backend:
+        logger.warning("RDZV_ENDPOINT is not used: it is for the backend '%s', not for '%s'.", meant_backend, backend)
         return ""
     return endpoint
 
 
+def _find_backend_of_url(endpoint: str, *, default: str) -> str:
+    """Return the backend that the endpoint's scheme names; ``default`` if it does not tell."""
+    scheme, separator, _ = endpoint.partition("://")
+    if not separator:
+        return default
+    try:
+        return registry.backend_of(scheme.lower())
+    except ValueError:  # several backends take this scheme, and the user has chosen one
+        return default
+
+
+def _use_same_server(meant_backend: str, chosen_backend: str) -> bool:
+    """Whether two backends are for versions of one server, as ``NAME-v3`` and ``rdzv-NAME-v2``. They share schemes."""
+    server = meant_backend.partition("-")[0]
+    return chosen_backend.find(server) >= 0  # anywhere in the name, which may have a prefix and a version
+
+
 def refuse_own_job(run_id: str, endpoint: str) -> None:
     """Refuse a launcher that a worker of the same run has started, and let this launcher's workers do the same."""
-    store = f"{zlib.crc32(endpoint.encode(errors='replace')) & 0xFFFF:x}"
-    is_private = endpoint.endswith(":0")  # a new store on a free port
-    if os.environ.get("TORCHELASTIC_RUN_ID") == clean(run_id) and not is_private and find_board() is not None:
+    checksum = zlib.crc32(endpoint.encode(errors="replace")) & 0xFFFF
+    store = f"{checksum:x}"
+
+    is_private = endpoint.endswith(":0")  # a new store on a free port, where the outer job cannot be
+    has_id_of_outer_job = os.environ.get("TORCHELASTIC_RUN_ID") == clean(run_id)
+    # Only a worker of one of our launchers has a board: the memory that it shares with that launcher.
+    if has_id_of_outer_job and not is_private and find_board() is not None:
         text = (
             f"A worker of run '{clean(run_id)}' has started this torchrun with the same run id. On the same backend, "
             "it would join the job that waits for it. Workers inherit variables such as PET_RDZV_ID and PET_NNODES. "
@@ -92,14 +120,16 @@ def refuse_own_job(run_id: str, endpoint: str) -> None:
         )
         if os.environ.get(STORE) == store:
             raise OptionError([text])
-        logger.warning(text)
+        logger.warning(text)  # another endpoint may still lead to the same store
+
     os.environ[STORE] = store
 
 
 def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
     """Refuse torchrun's default run id on a store that other jobs may use."""
-    shared = handler.endpoint is None or not handler.endpoint.is_loopback
-    if handler.get_run_id() == DEFAULT_RUN_ID and shared and not handler.options["allow_default_run_id"]:
+    is_on_this_machine = handler.endpoint is not None and handler.endpoint.is_loopback
+    has_default_id = handler.get_run_id() == DEFAULT_RUN_ID
+    if has_default_id and not is_on_this_machine and not handler.options["allow_default_run_id"]:
         text = (
             f"The run id is '{DEFAULT_RUN_ID}', torchrun's default without --rdzv-id. Jobs without an id would mix on "
             f"this backend, which other machines can reach. {_GIVE_AN_ID}, or allow the default with "
@@ -110,10 +140,15 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
 
 def check_without_agent(options: OptionValues) -> None:
     """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
-    names = [name for name in set_for_launcher(options) if name not in _WORK_WITHOUT_AGENT]
-    problems = [f"Option '{name}' cannot work: the handler is not used by torch's ElasticAgent." for name in names]
-    if not _ONLY_LIMIT_A_WAIT.issuperset(names) and agent.max_restarts() is not None:
-        raise OptionError(problems)
+    changed_launcher_options = set_for_launcher(options)
+    unusable = [name for name in changed_launcher_options if name not in _WORK_WITHOUT_AGENT]
+    problems = [f"Option '{name}' cannot work: the handler is not used by torch's ElasticAgent." for name in unusable]
+
+    loses_protection = any(name not in _ONLY_LIMIT_A_WAIT for name in unusable)
+    if loses_protection:
+        has_launcher = agent.max_restarts() is not None
+        if has_launcher:
+            raise OptionError(problems)
     for problem in problems:
         logger.warning(problem)
 
@@ -121,7 +156,8 @@ def check_without_agent(options: OptionValues) -> None:
 def warn_of_few_restarts(handler: DynamicRendezvousHandler, restarts: int | None, setting: str) -> None:
     """Warn if torchrun would end the job before the rendezvous can save it. ``setting`` changes the ``restarts``."""
     settings = handler.settings
-    if settings.min_nodes < settings.max_nodes and restarts == 0:
+    is_elastic = settings.min_nodes < settings.max_nodes
+    if is_elastic and restarts == 0:
         logger.warning(
             "Run '%s' may lose nodes (--nnodes=%d:%d), but --max-restarts is 0: the first worker that crashes ends "
             "the job. Use %s=1 or more.",
@@ -130,8 +166,11 @@ def warn_of_few_restarts(handler: DynamicRendezvousHandler, restarts: int | None
             settings.max_nodes,
             setting,
         )
-    needed, option = max((handler.options[name], name) for name in ("max_node_failures", "max_rounds_without_progress"))
-    if restarts is not None and restarts < needed:
+
+    # These options act only after so many restarts. One warning, for the larger, is enough.
+    limits = [(handler.options[name], name) for name in ("max_node_failures", "max_rounds_without_progress")]
+    needed, option = max(limits)
+    if restarts is not None and restarts < needed:  # None: there is no launcher
         logger.warning(
             "--max-restarts=%d ends the job before %s=%d is reached. Use a large number, such as %s=100.",
             restarts,
@@ -141,5 +180,5 @@ def warn_of_few_restarts(handler: DynamicRendezvousHandler, restarts: int | None
         )
 
 
-def _variable(name: str) -> str:
+def _read_variable(name: str) -> str:
     return clean(os.environ.get(name, ""))

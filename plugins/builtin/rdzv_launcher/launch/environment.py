@@ -1,4 +1,7 @@
-"""The variables of the workers: those that let our module enter, and those that a fork server would not pass on."""
+"""The variables of the workers: those that load our module, and those that a fork server would not pass on.
+
+A worker is *watched* if it runs our module ``worker``, which reports its progress to the launcher for ``hang_timeout``.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from rdzv_launcher import worker
 from rdzv_launcher.private_torch import assumptions
 
 PREFIXES = ("RDZV_", "TORCH_TCPSTORE_", GLOO_VARIABLE)
+"""How the names of the variables begin that the launcher may set for a round."""
 
 
 class _WithVariables:
@@ -23,12 +27,14 @@ class _WithVariables:
         self.function = function
         self._is_watched = is_watched
         self.__qualname__ = getattr(function, "__qualname__", "")  # torch logs it
-        self._variables = _variables()
+        self._variables = _read_our_variables()
 
     def __call__(self, *args: Any) -> Any:
-        for name in _variables():
+        # This runs in the worker. A fork server has given it the variables of an earlier round.
+        for name in _read_our_variables():
             del os.environ[name]
         os.environ.update(self._variables)
+
         if self._is_watched:
             worker.attach()
         return self.function(*args)
@@ -36,28 +42,44 @@ class _WithVariables:
 
 def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
     """Let the next workers of torch's ``WorkerSpec`` see the variables of this round, and count if ``is_watched``."""
-    if callable(function := spec.entrypoint) and (is_watched or "multiprocessing.forkserver" in sys.modules):
-        function = function.function if isinstance(function, _WithVariables) else function
-        spec.entrypoint = _WithVariables(function, is_watched=is_watched)
+    function = spec.entrypoint
+    if not callable(function):  # a program inherits the variables as they are now
+        return
+
+    may_use_fork_server = "multiprocessing.forkserver" in sys.modules
+    if not (is_watched or may_use_fork_server):
+        return
+
+    if isinstance(function, _WithVariables):  # that of the last round
+        function = function.function
+    spec.entrypoint = _WithVariables(function, is_watched=is_watched)
 
 
 @contextmanager
 def entering_workers(spec: Any) -> Iterator[None]:
-    """Let the workers of torch's ``WorkerSpec`` import ``rdzv_core.worker``, and let their torch count."""
+    """Let the workers of torch's ``WorkerSpec`` import ``rdzv_core.worker``, and let their torch count collectives."""
     variables = assumptions.recorder_variables()
     if not callable(spec.entrypoint):  # a function is wrapped instead
-        paths = str(files(worker) / "site"), os.environ.get("PYTHONPATH")
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-    before = {name: os.environ.get(name) for name in variables}
+        variables["PYTHONPATH"] = _python_path_with_our_site()
+
+    old_values = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, old_value in old_values.items():
             os.environ.pop(name, None)
-            if value is not None:
-                os.environ[name] = value
+            if old_value is not None:
+                os.environ[name] = old_value
 
 
-def _variables() -> dict[str, str]:
+def _python_path_with_our_site() -> str:
+    """Put the folder of our ``sitecustomize`` first. Python imports that module when it starts."""
+    paths = [str(files(worker) / "site")]
+    if inherited := os.environ.get("PYTHONPATH"):
+        paths.append(inherited)
+    return os.pathsep.join(paths)
+
+
+def _read_our_variables() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name.startswith(PREFIXES)}

@@ -21,11 +21,19 @@ class GlooInterface:
 
     def choose(self, own: str, members: Iterable[str], *, is_typed: bool) -> None:
         """Take the addresses of this node and of some members. ``is_typed`` means that the user has given ours."""
+        if self._has_decided:
+            return
+
+        # On one machine, gloo works with any address. A later round may have a second machine.
         has_other_machine = any(address != own and not is_loopback(address) for address in members)
-        if self._has_decided or not has_other_machine or is_loopback(own):
+        if not has_other_machine or is_loopback(own):
             return
         self._has_decided = True
-        if os.environ.get(GLOO_VARIABLE) or not (cause := describe_useless_host_name()):
+
+        if os.environ.get(GLOO_VARIABLE):  # the user has chosen
+            return
+        cause = describe_useless_host_name()
+        if not cause:  # the address that gloo takes from the host name may work
             return
 
         interface = interface_of(own)
@@ -39,7 +47,7 @@ class GlooInterface:
         self._has_set = True
 
     def close(self) -> None:
-        """A program may start another job."""
+        """Remove the variable if we have set it, because a program may start another job."""
         if self._has_set:
             self._has_set = False
             os.environ.pop(GLOO_VARIABLE, None)

@@ -1,4 +1,7 @@
-"""Finds the options and variables of rdzv-core that a job on torch's own backend ignores."""
+"""Finds the options and variables of rdzv-core that a job on torch's own backend ignores.
+
+A *companion* is a variable that replaces an argument of torchrun under ``RDZV_OVERRIDE``, such as ``RDZV_NNODES``.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from rdzv_launcher.launch.variables import (
     OVERRIDE,
     STATIC,
     describe_misspelt,
+    names_of,
     protecting_options,
     read_variables,
 )
@@ -24,26 +28,48 @@ from rdzv_launcher.launch.variables import (
 
 def describe_ignored(backend: str, keys: Collection[str], environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the warnings for a job on torch's ``backend``. torch does not read these ``keys`` of ``--rdzv-conf``."""
-    variables, of_plugins = read_variables(environ), _read_options_of_plugins()
-    ours = {name for option in (*HANDLER_OPTIONS, *of_plugins) for name in (option.name, *option.aliases)}
-    typed = sorted({key.strip("\"' ") for key in keys} & {*ours, *PLUGIN_OF})
-    exported, is_replaceable = [], backend in (DYNAMIC, STATIC)
+    variables = read_variables(environ)
+    plugin_options = _read_options_of_plugins()
+    is_replaceable = backend in (DYNAMIC, STATIC)
+
+    ignored = _find_our_keys(keys, plugin_options)
     if OVERRIDE not in variables:  # otherwise it is turned off, or the log has said why it is not used
-        yield from describe_misspelt(variables) if is_replaceable else ()
-        companions = COMPANIONS if is_replaceable else {}
-        exported = sorted(variables.keys() & {*companions, *map(environment_name, protecting_options(of_plugins))})
-    if ignored := [*typed, *exported]:
-        remedy = f"Use --rdzv-backend={IN_PLACE_OF.get(backend, IN_PLACE_OF[DYNAMIC])}"
-        if is_replaceable and OVERRIDE not in variables:
-            remedy = f"Set {OVERRIDE}={DYNAMIC}"  # --standalone ignores --rdzv-backend
-        cause = f"no effect, because this job runs on torch's own backend '{backend}'"
-        install = Installation.read().hint(backend)
-        yield f"{', '.join(ignored)}: {cause}. {remedy} on all nodes; see docs/launchers.md. {install}".strip()
-        yield from describe_missing_plugins(ignored)
+        if is_replaceable:
+            yield from describe_misspelt(variables)
+        ignored += _find_our_variables(variables, plugin_options, with_companions=is_replaceable)
+    if not ignored:
+        return
+
+    if is_replaceable and OVERRIDE not in variables:
+        remedy = f"Set {OVERRIDE}={DYNAMIC}"  # this also works with --standalone, which ignores --rdzv-backend
+    else:
+        our_backend = IN_PLACE_OF.get(backend, IN_PLACE_OF[DYNAMIC])
+        remedy = f"Use --rdzv-backend={our_backend}"
+    cause = f"no effect, because this job runs on torch's own backend '{backend}'"
+    how_to_install = Installation.read().hint(backend)
+    yield f"{', '.join(ignored)}: {cause}. {remedy} on all nodes; see docs/launchers.md. {how_to_install}".strip()
+    yield from describe_missing_plugins(ignored)
+
+
+def _find_our_keys(keys: Collection[str], plugin_options: Collection[Option]) -> list[str]:
+    """Return the keys that name an option of the handler or of a plugin, even of one of ours that is not installed."""
+    our_names = {*names_of(HANDLER_OPTIONS), *names_of(plugin_options), *PLUGIN_OF}
+    unquoted_keys = {key.strip("\"' ") for key in keys}
+    return sorted(unquoted_keys & our_names)
+
+
+def _find_our_variables(
+    variables: Mapping[str, str], plugin_options: Collection[Option], *, with_companions: bool
+) -> list[str]:
+    """Return the variables that ask for something that torch does not do, such as a timeout for hangs."""
+    our_names = {environment_name(name) for name in protecting_options(plugin_options)}
+    if with_companions:
+        our_names.update(COMPANIONS)
+    return sorted(variables.keys() & our_names)
 
 
 def _read_options_of_plugins() -> tuple[Option, ...]:
-    """This job uses no plugin, so a broken one is not logged."""
+    """Return the options that hook plugins declare. This job uses no plugin, so a broken one is not logged."""
     log = logging.getLogger("rdzv_core")
     level = log.level
     log.setLevel(logging.CRITICAL)

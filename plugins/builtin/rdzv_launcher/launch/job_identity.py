@@ -1,6 +1,9 @@
 """Gathers the evidence of which job a launcher belongs to.
 
 ``rdzv_engine/machine/jobs.py`` compares the evidence.
+
+*Typed* means as the command gives it, and the *master* is the typed endpoint. The *tag* keeps jobs apart that have the
+same default run id. It names the command, and the *launch*: the nodes that were started together with this one.
 """
 
 from __future__ import annotations
@@ -14,17 +17,19 @@ from typing import Any
 
 from msgspec import structs
 
-from rdzv_engine.for_launcher import (
-    DynamicRendezvousHandler,
-    Job,
-    slurm,
-)
+from rdzv_engine.for_launcher import DynamicRendezvousHandler, Job, slurm
 from rdzv_launcher.launch.master import Master
+from rdzv_launcher.launch.script import is_interpreter
 
-_TIME_STAMP = re.compile(r"(?<![\d.])(20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?|1[7-9]\d{8})(?!\d)")
+_DATE_AND_TIME = r"20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?"
+_UNIX_TIME = r"1[7-9]\d{8}"
+_TIME_STAMP = re.compile(rf"(?<![\d.])({_DATE_AND_TIME}|{_UNIX_TIME})(?!\d)")
 """A date with its time of day, or seconds since 1970: a replacement has a later one for the same work."""
 
-DAY, MOST_NUMBERS = 86_400, 8
+DAY = 86_400
+
+MOST_NUMBERS = 8
+"""So many checksums fit into their field of a ``Job``, with room to spare."""
 
 
 def typed_job(master: Master, scheduler: str, *, is_named: bool) -> Job:
@@ -34,7 +39,7 @@ def typed_job(master: Master, scheduler: str, *, is_named: bool) -> Job:
         host=master.name,
         addresses=master.addresses,
         local=master.is_local,
-        scheduler=scheduler and _checksum(scheduler),
+        scheduler=_checksum(scheduler) if scheduler else "",
         named=is_named,
     ).trimmed()
 
@@ -44,38 +49,74 @@ def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, maste
 
     Older releases compare ``command`` and ``tag``, so these two must stay as they compute them.
     """
+    command = _checksum_of_command(spec, handler, master)
+    tag = f"{command}/{_name_launch(handler, master)}" if has_default_id else ""
+
+    has_override = bool(typed.port)
+    if not has_override:
+        return Job(command=command, tag=tag)
+
+    arguments = [word for word in spec.args if isinstance(word, str)]
+    program = _name_program(spec.get_entrypoint_name(), arguments)
+    job = with_arguments(typed, arguments, time.time())
+    return structs.replace(job, command=command, tag=tag, program=program).trimmed()
+
+
+def _checksum_of_command(spec: Any, handler: DynamicRendezvousHandler, master: str) -> str:
+    # A program counts with its whole path, because two programs may have one base name.
     program = spec.entrypoint if isinstance(spec.entrypoint, str) else spec.get_entrypoint_name()
-    words = [os.getcwd(), program, *(a for a in spec.args if isinstance(a, str | int | float))]
+    # A function may get any object, whose text can differ between nodes.
+    plain_arguments = [argument for argument in spec.args if isinstance(argument, str | int | float)]
+    words = [os.getcwd(), program, *plain_arguments]
+
     if handler.settings.max_nodes == 1:  # the nodes of a larger job may differ in this
         words.append(spec.local_world_size)
-    command = _checksum([*words, master.rpartition(":")[2]] if master else words)
-    step, tasks = slurm.read_step(os.environ)
-    launch = "" if tasks < handler.settings.min_nodes else step if tasks > 1 else handler.node_id[-12:]
-    tag = f"{command}/{f'{_checksum(master)}/' if master else launch}" if has_default_id else ""
-    if not typed.port:
-        return Job(command=command, tag=tag)
-    name, arguments = spec.get_entrypoint_name(), [word for word in spec.args if isinstance(word, str)]
-    if name.startswith("python") or name == "run_script_path":
-        name = next((os.path.basename(word) for word in arguments if not word.startswith("-")), name)
-    name = name.encode("ascii", "replace").decode()
-    job = with_arguments(typed, arguments, time.time())
-    return structs.replace(job, command=command, tag=tag, program=name).trimmed()
+    if master:  # only its port, because the nodes may have typed its name or its address
+        words.append(master.rpartition(":")[2])
+    return _checksum(words)
+
+
+def _name_launch(handler: DynamicRendezvousHandler, master: str) -> str:
+    """Name the nodes that were started together with this one; empty if they are too few for a job."""
+    if master:  # as with torch, nodes belong together if they have typed the same master
+        return f"{_checksum(master)}/"
+
+    slurm_step, tasks = slurm.read_step(os.environ)
+    if tasks < handler.settings.min_nodes:
+        return ""
+    if tasks > 1:
+        return slurm_step
+    return handler.node_id[-12:]  # a node that was started alone is a launch of its own
+
+
+def _name_program(entrypoint_name: str, arguments: Sequence[str]) -> str:
+    """Return the name of what the workers run, in ASCII."""
+    name = entrypoint_name
+    if is_interpreter(entrypoint_name):
+        script = next((word for word in arguments if not word.startswith("-")), None)
+        if script is not None:
+            name = os.path.basename(script)
+    return name.encode("ascii", "replace").decode()
 
 
 def with_arguments(job: Job, arguments: Sequence[str], now: float) -> Job:
     """Add what two starts of one command have in common. ``now`` is in seconds since 1970."""
+    without_stamps = [_TIME_STAMP.sub("", word) for word in arguments]
+
+    # What looks like seconds since 1970 may be an ordinary number. It is compared, unless it is a recent time.
     stamps = [found[0] for word in arguments for found in _TIME_STAMP.finditer(word)]
-    numbers = [int(stamp) for stamp in stamps if stamp.startswith("1")][:MOST_NUMBERS]
-    return structs.replace(
-        job,
-        arguments=_checksum([_TIME_STAMP.sub("", word) for word in arguments]),
-        numbers=",".join("" if _is_recent_time(number, now) else _checksum(number) for number in numbers),
-    )
+    numbers = [int(stamp) for stamp in stamps if stamp.startswith("1")]  # a date starts with "20"
+    checksums = ["" if _is_recent_time(number, now) else _checksum(number) for number in numbers[:MOST_NUMBERS]]
+
+    return structs.replace(job, arguments=_checksum(without_stamps), numbers=",".join(checksums))
 
 
 def _is_recent_time(number: int, now: float) -> bool:
-    """A job may have waited in a queue for weeks. A round number is a count, also on the day when it is the time."""
-    return now - 30 * DAY < number < now + DAY and number % 100_000 != 0
+    # A job may have waited in a queue for weeks.
+    is_recent = now - 30 * DAY < number < now + DAY
+    # A round number is a count, also on the day when it is the time.
+    is_round = number % 100_000 == 0
+    return is_recent and not is_round
 
 
 def _checksum(value: object) -> str:

@@ -1,4 +1,8 @@
-"""The master that a launcher has typed: which machine that is, and who still dials it."""
+"""The master of a launcher's command: which machine that is, and who still connects to it.
+
+The *master* is the endpoint at which torch's own rendezvous would listen. *Typed* means as the command gives it.
+A *spelling* of the master is its name or its address: the nodes of one job may have typed either.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import re
 import selectors
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -51,18 +55,17 @@ class Master:
     @classmethod
     def read(cls, endpoint: str) -> Master:
         """Take ``HOST:PORT`` as torch does."""
-        typed = clean(endpoint)
-        found = re.fullmatch(r"(.*?)(?::([0-9]{1,5}))?", typed) if not _is_address(typed) else None
-        host, port = (found[1], int(found[2] or 0)) if found else (typed, 0)
-        host, port = host.strip("[]").lower().rstrip("."), port or DEFAULT_PORT
+        host, port = _split_endpoint(clean(endpoint))
         if _ALIKE_IN_ALL_JOBS.fullmatch(host):
             return cls(typed=host, port=port, is_local=True)
         if means_this_machine(host):
             return cls(typed=host, port=port, addresses=_own_addresses(), is_local=True)
         if _is_address(host):
-            return cls(typed=host, port=port, addresses=(str(ip_address(host)),))
+            normalized = str(ip_address(host))  # an IPv6 address can be written in several ways
+            return cls(typed=host, port=port, addresses=(normalized,))
+
         addresses = _resolve(host)
-        if any(map(is_loopback, addresses)):  # Debian gives a machine 127.0.1.1 for its own name
+        if _is_debians_own_name(addresses):
             addresses = _own_addresses()
         return cls(typed=host, port=port, name=host, addresses=addresses)
 
@@ -72,7 +75,7 @@ class Master:
 
         It asks no DNS, because equal text must give an equal run id on all nodes.
         """
-        if self.name or self.is_local:
+        if self.name or self.is_local:  # a local master has an empty name
             return self.name.partition(".")[0]
         return self.addresses[0]
 
@@ -80,25 +83,30 @@ class Master:
         """Return each :attr:`short_name` that nodes of one job may have for this master. Addresses come first."""
         if self.is_local:
             return []
-        if self.name:
-            is_debians_own_name = any(map(is_loopback, _resolve(self.typed)))
-            return [*(_addresses_without_bridges() if is_debians_own_name else self.addresses), self.short_name]
 
+        if self.name:
+            # If DNS gives only loopback, other nodes may have typed the address of any interface of this machine.
+            if _is_debians_own_name(_resolve(self.typed)):
+                return [*_addresses_without_bridges(), self.short_name]
+            return [*self.addresses, self.short_name]
+
+        # An address was typed, and other nodes may have typed its name.
         name = self.typed
-        with suppress(OSError):
-            name = socket.gethostbyaddr(self.typed)[0].lower().partition(".")[0]
-        return [*dict.fromkeys([self.short_name, name])]
+        with suppress(OSError):  # it has none
+            full_name = socket.gethostbyaddr(self.typed)[0]
+            name = full_name.lower().partition(".")[0]
+        if name == self.short_name:
+            return [name]
+        return [self.short_name, name]
 
     def find_own_address(self) -> str | None:
         """Return the address of the interface that leads to the typed host; None if others cannot use that."""
-        ipv4_first = sorted(_resolve(self.typed), key=lambda address: ":" in address)
-        for address in ipv4_first:
+        ipv4_first = sorted(_resolve(self.typed), key=_is_ipv6)
+        for master_address in ipv4_first:
             with suppress(OSError):  # no route
-                own = source_address(Address(host=address, port=self.port))
-                needs_zone = ":" in own and ip_address(own).is_link_local
-                may_be_translated = own == outer_address() and not is_on_link(address)  # as a public address is
-                if not (is_loopback(own) or is_service_address(own) or needs_zone or may_be_translated):
-                    return own
+                own_address = source_address(Address(host=master_address, port=self.port))
+                if _can_others_use(own_address, master_address):
+                    return own_address
         return None
 
     @property
@@ -107,79 +115,151 @@ class Master:
         if means_this_machine(self.typed):
             return True
         addresses = _resolve(self.typed)
-        return bool(addresses) and all(map(_is_own, addresses))
+        return bool(addresses) and all(_is_own(address) for address in addresses)
 
 
 def means_this_machine(host: str) -> bool:
     """Whether a master with this host listens on the machine that has typed it."""
-    return not host or is_loopback(host) or (_is_address(host) and ip_address(host).is_unspecified)
+    if not host or is_loopback(host):
+        return True
+    return _is_address(host) and ip_address(host).is_unspecified  # such as 0.0.0.0
+
+
+def _split_endpoint(endpoint: str) -> tuple[str, int]:
+    """Return the host in a normal form, and the port."""
+    host = endpoint
+    port = 0
+    if not _is_address(endpoint):  # the end of a bare IPv6 address would look like a port
+        found = re.fullmatch(r"(?P<host>.*?)(?::(?P<port>[0-9]{1,5}))?", endpoint)
+        if found:
+            host = found["host"]
+            port = int(found["port"] or 0)
+
+    host = host.strip("[]").lower().rstrip(".")
+    return host, port or DEFAULT_PORT
+
+
+def _can_others_use(own_address: str, master_address: str) -> bool:
+    """Whether other nodes can reach this one at the address from which it reaches the master."""
+    # A link-local address needs the name of an interface, which differs between machines.
+    needs_zone = _is_ipv6(own_address) and ip_address(own_address).is_link_local
+    # If only the default gateway leads to the master, a NAT may be between them, as with a public address.
+    may_be_translated = own_address == outer_address() and not is_on_link(master_address)
+
+    # These two lead each machine to itself: all nodes of Kubernetes may have the address of a Service.
+    if is_loopback(own_address) or is_service_address(own_address):
+        return False
+    return not (needs_zone or may_be_translated)
+
+
+def _is_debians_own_name(addresses: Iterable[str]) -> bool:
+    """Whether a name with these addresses is this machine's. Debian maps a machine's own name to 127.0.1.1."""
+    return any(is_loopback(address) for address in addresses)
 
 
 def _is_address(host: str) -> bool:
-    with suppress(ValueError):
-        return bool(ip_address(host).version)
-    return False
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _is_ipv6(address: str) -> bool:
+    return ":" in address
+
+
+def _family_of(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if _is_ipv6(address) else socket.AF_INET
 
 
 def _resolve(host: str) -> tuple[str, ...]:
+    """Return the addresses of a host, sorted; none if DNS does not know it."""
     with suppress(OSError, UnicodeError):
-        return tuple(sorted({str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}))
+        answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        addresses = {str(socket_address[0]) for *_, socket_address in answers}
+        return tuple(sorted(addresses))
     return ()
 
 
 def _is_own(address: str) -> bool:
-    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+    """Only an address of this machine can be bound."""
+    with suppress(OSError), socket.socket(_family_of(address)) as probe:
         probe.bind((address, 0))
         return True
     return False
 
 
 def _own_addresses() -> tuple[str, ...]:
-    """Not those of all interfaces: a bridge for containers has the same one on each machine."""
-    return tuple(filter(None, [outer_address()]))
+    """Return the address of the default route. A bridge for containers has the same one on each machine."""
+    address = outer_address()
+    return (address,) if address else ()
 
 
 def _addresses_without_bridges() -> list[str]:
-    """A job that has typed the address of such a bridge may be a stranger on another machine."""
+    """Return this machine's addresses. A job that has typed that of a local bridge may be on another machine."""
     interfaces = {address: interface_of(address) or "" for address in interface_addresses()}
     return [address for address, name in interfaces.items() if not _LOCAL_BRIDGES.match(name)]
 
 
 @contextmanager
 def watching_for_callers(master: Master) -> Iterator[None]:
-    """If the master is this machine, listen at its port as torch would, and warn of a program that dials it."""
+    """If the master is this machine, listen at its port as torch would, and warn of a program that connects to it."""
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
         for address in {*master.addresses, *_resolve(master.typed or "localhost")}:
             with suppress(OSError):  # it is another machine's, or the port is in use
-                family = socket.AF_INET6 if ":" in address else socket.AF_INET
-                listener = stack.enter_context(socket.create_server((address, master.port), family=family))
+                listener = stack.enter_context(socket.create_server((address, master.port), family=_family_of(address)))
                 listener.setblocking(False)
-                selector.register(listener, selectors.EVENT_READ, listener)
-        if selector.get_map():
-            stop, stopper = map(stack.enter_context, socket.socketpair())
-            selector.register(stop, selectors.EVENT_READ)
-            thread = threading.Thread(target=_turn_away, args=(selector, master), name="rdzv-master", daemon=True)
-            thread.start()
-            stack.callback(thread.join, 2.0)
-            stack.callback(stopper.send, b"x")
+                selector.register(listener, selectors.EVENT_READ, data=listener)
+
+        has_listeners = bool(selector.get_map())
+        if has_listeners:
+            _start_turning_away(selector, master, stack)
         yield
 
 
+def _start_turning_away(selector: selectors.BaseSelector, master: Master, stack: ExitStack) -> None:
+    """Serve the selector's listeners in a thread, until ``stack`` closes."""
+    # A byte on this pair wakes the thread, and ends it.
+    stop_reader, stop_writer = socket.socketpair()
+    stack.enter_context(stop_reader)
+    stack.enter_context(stop_writer)
+    selector.register(stop_reader, selectors.EVENT_READ, data=None)
+
+    thread = threading.Thread(target=_turn_away, args=(selector, master), name="rdzv-master", daemon=True)
+    thread.start()
+
+    # The stack calls these in reverse order.
+    stack.callback(thread.join, 2.0)
+    stack.callback(stop_writer.send, b"x")
+
+
 def _turn_away(selector: selectors.BaseSelector, master: Master) -> None:
-    """A script that only waits for the port to open sends nothing, and gets no warning."""
+    """Close each connection to the master's port, and warn of the first that sends data."""
     has_warned = False
-    while all(listeners := [key.data for key, _ in selector.select()]):
+    while True:
+        listeners = [key.data for key, _ in selector.select()]
+        if None in listeners:  # the socket that ends this thread
+            return
+
         for listener in listeners:
-            with suppress(OSError):
+            with suppress(OSError):  # the caller has gone, or stays silent
                 connection, peer = listener.accept()
                 with connection:
+                    # A script that only waits for the port to open sends nothing, and gets no warning.
                     connection.settimeout(0.5)
                     if not has_warned and connection.recv(1):
                         has_warned = True
-                        logger.warning(
-                            "A process on %s connects to %s:%d, the master address on the command line. With "
-                            "RDZV_OVERRIDE, no TCPStore listens there. If it is a worker, let it use MASTER_ADDR and "
-                            "MASTER_PORT, as env:// does. If it is a launcher, set RDZV_OVERRIDE for it too.",
-                            *(peer[0], master.typed, master.port),
-                        )
+                        _warn_of_caller(peer[0], master)
+
+
+def _warn_of_caller(host: str, master: Master) -> None:
+    logger.warning(
+        "A process on %s connects to %s:%d, the master address on the command line. With RDZV_OVERRIDE, no TCPStore "
+        "listens there. If it is a worker, let it use MASTER_ADDR and MASTER_PORT, as env:// does. If it is a "
+        "launcher, set RDZV_OVERRIDE for it too.",
+        host,
+        master.typed,
+        master.port,
+    )

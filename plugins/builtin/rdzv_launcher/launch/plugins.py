@@ -19,16 +19,25 @@ def enter_plugins(stack: ExitStack, spec: Any, options: OptionValues) -> None:
         OptionError: ``warm_workers`` is set, and no plugin can follow it.
     """
     hooks = rendezvous_handler_registry.hooks
+
+    # A plugin that declares this option replaces the core's declaration. One of an earlier release does not.
     if WARM_WORKERS in options.options and options[WARM_WORKERS.name]:
         stack.enter_context(_ask_earlier_plugin(spec))
-    for context in hooks.manager.hook.rdzv_launcher(spec=spec, options=for_plugins(options)) if hooks else ():
-        stack.enter_context(context)
+
+    if hooks:
+        for context in hooks.manager.hook.rdzv_launcher(spec=spec, options=for_plugins(options)):
+            stack.enter_context(context)
 
 
 def _ask_earlier_plugin(spec: Any) -> AbstractContextManager[object]:
+    """Return the context for ``warm_workers`` from a plugin that has only the hook ``rdzv_warm_workers``."""
     hooks = rendezvous_handler_registry.hooks
-    context: AbstractContextManager[object] | None = hooks.manager.hook.rdzv_warm_workers(spec=spec) if hooks else None
+    context: AbstractContextManager[object] | None = None
+    if hooks:
+        context = hooks.manager.hook.rdzv_warm_workers(spec=spec)
+
     if context is None:
+        # There is no hint if the plugin is installed. It is then turned off.
         advice = Installation.read().hint("warm") or "Check that RDZV_HOOKS lists 'warm', or is not set."
         raise OptionError([f"Option 'warm_workers' needs a plugin, and none is loaded. {advice}"])
     return context

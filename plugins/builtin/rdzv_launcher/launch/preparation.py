@@ -1,4 +1,8 @@
-"""Prepares one agent's launch before its first join: its workers' variables, its plugins, and what names its job."""
+"""Prepares one agent's launch before its first join: its workers' variables, its plugins, and what names its job.
+
+An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. The *master* is the endpoint in the
+command, and *typed* means as the command gives it. A *standby* is a process that ``warm_workers`` starts early.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,7 @@ from typing import Any
 from rdzv_core.api import Observers
 from rdzv_core.events import Event, EventSink, RoundAwaited
 from rdzv_core.kit.tcp_store import listen_everywhere
-from rdzv_engine.for_launcher import (
-    DynamicRendezvousHandler,
-    Job,
-    Relay,
-)
+from rdzv_engine.for_launcher import DynamicRendezvousHandler, Job, Relay
 from rdzv_launcher.launch.arguments import warn_of_idle_spare
 from rdzv_launcher.launch.environment import entering_workers
 from rdzv_launcher.launch.job_identity import complete_job
@@ -31,17 +31,16 @@ def prepare_launch(
     handler: DynamicRendezvousHandler, agent: Any, stack: ExitStack, override: Override | None, *, has_default_id: bool
 ) -> Relay | None:
     """``stack`` gets what must be undone at the end. Return the relay at the typed port, if the job keeps that."""
-    spec, settings = agent.get_worker_group().spec, handler.settings
+    spec = agent.get_worker_group().spec
+
     relay = None
     if override is not None:
         handler.observe(Observers(events=_hint_when_alone()))
-        if override.watches_master and override.master.port not in (handler.options["bootstrap_ports"] or ()):
-            if settings.max_nodes > 1:
-                stack.enter_context(watching_for_callers(override.master))
-            elif handler.use_agent_store:  # else a worker opens the store, and may want that port
-                relay = _keep_port(override.master.port, stack)
+        relay = _listen_at_master(handler, override, stack)
         override.apply_to(agent, keeps_port=relay is not None)
-    if handler.options["hang_timeout"]:  # first: standbys get the same variables
+
+    # This comes before the plugins, so that standbys get the same variables.
+    if handler.options["hang_timeout"]:
         stack.enter_context(entering_workers(spec))
     if has_set_exit_barrier_timeout(agent):
         logger.warning(
@@ -49,19 +48,59 @@ def prepare_launch(
             "or for finish_timeout."
         )
     enter_plugins(stack, spec, handler.options)
-    master = override.typed_endpoint if override and override.may_share_id else ""
-    job = complete_job(override.job if override else Job(), spec, handler, master, has_default_id=has_default_id)
-    # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
-    restarts = spec.max_restarts if override is None else override.max_restarts
-    fails_at_loss = settings.min_nodes == settings.max_nodes and restarts == 0
-    handler.observe(Observers(attributes=job.attributes(fails_at_loss=fails_at_loss, node_rank=typed_node_rank())))
-    if has_default_id and (override is None or override.master.is_local):
+
+    _publish_job(handler, spec, override, has_default_id=has_default_id)
+
+    # A master tells two jobs with one id apart, unless it is a name such as localhost.
+    has_unique_master = override is not None and not override.master.is_local
+    if has_default_id and not has_unique_master:
         handler.observe(Observers(events=warn_of_idle_spare))
     return relay
 
 
+def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, stack: ExitStack) -> Relay | None:
+    """Take the typed port, where torch would have listened. Return a relay if that port leads to the rounds' stores."""
+    if not override.watches_master:
+        return None
+
+    ports_for_rounds = handler.options["bootstrap_ports"] or ()
+    if override.master.port in ports_for_rounds:  # the store of a round may need it
+        return None
+
+    # With several nodes, the store of a round may be on any of them. A program that comes here can only be warned of.
+    if handler.settings.max_nodes > 1:
+        stack.enter_context(watching_for_callers(override.master))
+        return None
+
+    if not handler.use_agent_store:  # a worker opens the store, and may want that port
+        return None
+    return _keep_port(override.master.port, stack)
+
+
+def _publish_job(
+    handler: DynamicRendezvousHandler, spec: Any, override: Override | None, *, has_default_id: bool
+) -> None:
+    """Tell the other nodes which job this one belongs to, and whether that job ends at the loss of a node."""
+    if override is None:
+        job = complete_job(Job(), spec, handler, "", has_default_id=has_default_id)
+        restarts = spec.max_restarts
+    else:
+        master = override.typed_endpoint if override.may_share_id else ""
+        job = complete_job(override.job, spec, handler, master, has_default_id=has_default_id)
+        # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
+        restarts = override.max_restarts
+
+    has_fixed_size = handler.settings.min_nodes == handler.settings.max_nodes
+    fails_at_loss = has_fixed_size and restarts == 0
+    attributes = job.attributes(fails_at_loss=fails_at_loss, node_rank=typed_node_rank())
+    handler.observe(Observers(attributes=attributes))
+
+
 def _keep_port(port: int, stack: ExitStack) -> Relay | None:
-    """Each round needs an empty store. A relay holds the port between them, so that no other job takes it."""
+    """Return a relay that forwards the port to the store of each round; None if the port cannot be had.
+
+    Each round needs an empty store. The relay holds the port between them, so that no other job takes it.
+    """
     try:
         relay = Relay(listen_everywhere(port))
     except OSError as error:
@@ -77,13 +116,20 @@ def _keep_port(port: int, stack: ExitStack) -> Relay | None:
 
 
 def _hint_when_alone() -> EventSink:
-    """A launcher without the variable waits at the typed master, and says nothing."""
-    has_said = False
+    """Return an observer that hints once at a missing variable.
+
+    A launcher without ``RDZV_OVERRIDE`` waits at the typed master, and says nothing.
+    """
+    has_hinted = False
 
     def hint(event: Event) -> None:
-        nonlocal has_said
-        if isinstance(event, RoundAwaited) and event.here == 1 < event.min_nodes and not (has_said or event.after_loss):
-            has_said = True
+        nonlocal has_hinted
+        if has_hinted or not isinstance(event, RoundAwaited):
+            return
+
+        waits_alone = event.here == 1 and event.min_nodes > 1
+        if waits_alone and not event.after_loss:  # nodes that were lost did have the variable
+            has_hinted = True
             logger.info("If other nodes have started, they may lack %s: ssh does not pass variables on.", OVERRIDE)
 
     return hint

@@ -1,11 +1,21 @@
-"""Finds the run of a job under ``RDZV_OVERRIDE``, on a store that other jobs use too."""
+"""Finds the run of a job under ``RDZV_OVERRIDE``, on a store that other jobs use too.
+
+The *master* is the endpoint in the command. A *spelling* of it is its name or its address, and each gives a different
+run id. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+
+A job in a run has one of three states:
+
+* ``settled``: it has live nodes that stay in this run, because it has begun, or they are of an older release;
+* ``waiting``: its live nodes would move to another spelling of their master;
+* ``silent``: it has no records. It was killed, or is only suspended.
+"""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
 
@@ -21,6 +31,9 @@ logger = logging.getLogger("rdzv_core.torchrun")
 
 STORE_PAUSE = 1.0
 """Seconds between two tries to look at a store that is away."""
+
+WARNING_INTERVAL = 60
+"""Seconds between two warnings that it is away."""
 
 
 class RunSearch:
@@ -47,8 +60,10 @@ class RunSearch:
         Raises:
             RendezvousError: The store refuses this node, or has not answered within ``connect_timeout``.
         """
+        # With a choice of runs, do not guess: a replacement in the wrong run could train beside its own job.
         if len(self._run_ids) > 1:
             return self._find_when_the_store_answers()
+
         with suppress(RendezvousConnectionError):  # this node may be the one to host the store. It looks again later
             return self.find()
         return self._run_ids[0]
@@ -59,12 +74,14 @@ class RunSearch:
         Raises:
             RendezvousError: The store does not answer, or refuses this node.
         """
-        jobs = {run_id: self._jobs_in(run_id) for run_id in {*self._run_ids, *self._same_runs}}
+        candidates = {*self._run_ids, *self._same_runs}
+        jobs = {run_id: self._read_jobs_in(run_id) for run_id in candidates}
         if current in self._same_runs and not jobs[current]:
             jobs[current] = {self._own: "waiting"}  # the store may not have this node's record yet
         return choose_run(jobs, self._own, self._run_ids, self._same_runs)
 
-    def _jobs_in(self, run_id: str) -> dict[Job, str]:
+    def _read_jobs_in(self, run_id: str) -> dict[Job, str]:
+        """Return the jobs in a run, each with its state."""
         try:
             with closing(_open_run(self._parameters, run_id).backend) as backend:
                 return read_jobs(backend, self._own)
@@ -74,13 +91,16 @@ class RunSearch:
             raise
 
     def _find_when_the_store_answers(self) -> str:
-        """A replacement that joined the wrong run could train beside its own job."""
+        """Retry :meth:`find` for ``connect_timeout``."""
         backend = self._parameters.backend
+
+        # This handler is opened only to read the option.
         handler = _open_run(self._parameters, self._run_ids[0])
         handler.backend.close()
-        patience = handler.options["connect_timeout"]
+        timeout = handler.options["connect_timeout"]
 
-        began, warn_at = time.monotonic(), 0.0
+        began = time.monotonic()
+        warn_after = 0.0
         while True:
             try:
                 return self.find()
@@ -88,13 +108,13 @@ class RunSearch:
                 waited = time.monotonic() - began
                 if error.permanent:
                     raise
-                if waited > patience:
-                    text = f"The {backend} backend has not answered within connect_timeout ({patience:g} s)"
+                if waited > timeout:
+                    text = f"The {backend} backend has not answered within connect_timeout ({timeout:g} s)"
                     raise RendezvousConnectionError(f"{text}; the last cause: {error.message}") from error
-                if waited >= warn_at:
-                    warn_at = waited + 60
+                if waited >= warn_after:
+                    warn_after = waited + WARNING_INTERVAL
                     text = "This node cannot reach the %s backend; retrying for %.0f s: %s"
-                    logger.warning(text, backend, patience - waited, error.message)
+                    logger.warning(text, backend, timeout - waited, error.message)
             time.sleep(STORE_PAUSE)
 
 
@@ -106,32 +126,44 @@ def choose_run(
     ``jobs`` has the answer of ``read_jobs()`` for each run. Two jobs that begin together may both find one run free.
     The leader then gives it to one of them.
     """
-    with_own_job = [run_id for run_id in jobs if not all(map(own.needs_other_run_than, jobs[run_id]))]
-    own_run = next((run_id for run_id in reversed(run_ids) if run_id in with_own_job), None)
-    if own_run is not None and own_run not in same_runs:
+    runs_with_own_job = [run_id for run_id in jobs if _includes_own_job(jobs[run_id], own)]
+
+    # The later ids tell more jobs apart, so the last one that has this job counts.
+    own_run = next((run_id for run_id in reversed(run_ids) if run_id in runs_with_own_job), None)
+    if own_run is not None and own_run not in same_runs:  # no other spelling of the master can have a better run
         return own_run
 
     # Under another spelling, any live job counts. If it is a stranger, this node is refused, and does not train twice.
-    spellings = [run_id for run_id in same_runs if run_id in with_own_job or run_id not in run_ids]
+    spellings = [run_id for run_id in same_runs if run_id in runs_with_own_job or run_id not in run_ids]
+    # Settled nodes do not move, so the others go to them. Waiting nodes all go to the first spelling that has any.
     for state in ("settled", "waiting"):
         for run_id in spellings:
             if state in jobs[run_id].values():
                 return run_id
 
-    # The job may be suspended. Before 0.1.16, its id had the master's name, which is the last spelling.
+    # The job is silent, and may be suspended.
     if own_run is not None:
         return own_run
-    if same_runs and same_runs[-1] in with_own_job:
+    # A job of a release before 0.1.16 has the master's name in its id, which is the last spelling.
+    if same_runs and same_runs[-1] in runs_with_own_job:
         return same_runs[-1]
-    return next((run_id for run_id in run_ids if not jobs[run_id]), run_ids[-1])
+
+    # The job is new. If other jobs have all its ids, the last run refuses this node, and says why.
+    free_runs = (run_id for run_id in run_ids if not jobs[run_id])
+    return next(free_runs, run_ids[-1])
 
 
-def tell_wanted_run(wanted: str, own: RendezvousParameters, keep: float, event: Event) -> None:
-    """Take the events of a job that has not got the ``wanted`` id. Rank 0 notes there which run it has instead."""
+def _includes_own_job(jobs: Iterable[Job], own: Job) -> bool:
+    return any(not own.needs_other_run_than(job) for job in jobs)
+
+
+def note_actual_run(wanted_id: str, own: RendezvousParameters, ttl: float, event: Event) -> None:
+    """Take the events of a job that has not got the id that it wanted. Rank 0 notes there which run it has instead."""
 
     def note() -> None:
-        with suppress(RendezvousError, ValueError), closing(_open_run(own, wanted).backend) as backend:
-            note_namesake(backend, own.run_id, keep)
+        # The note only helps the owner to find the job, so its failure must not disturb the job.
+        with suppress(RendezvousError, ValueError), closing(_open_run(own, wanted_id).backend) as backend:
+            note_namesake(backend, own.run_id, ttl)
 
     if isinstance(event, RoundCompleted) and event.rank == 0:
         threading.Thread(target=note, name="rdzv-namesake", daemon=True).start()
@@ -142,7 +174,8 @@ def _open_run(own: RendezvousParameters, run_id: str) -> DynamicRendezvousHandle
     parameters = copy(own)
     parameters.run_id = run_id
     parameters.joins = False
-    parameters.config = {**own.config, "is_host": False}
+    parameters.config = {**own.config, "is_host": False}  # a look at a store must not start one
+
     with _without_warnings_on_options():
         handler = rendezvous_handler_registry.create_handler(parameters)
     if not isinstance(handler, DynamicRendezvousHandler):
@@ -152,7 +185,7 @@ def _open_run(own: RendezvousParameters, run_id: str) -> DynamicRendezvousHandle
 
 @contextmanager
 def _without_warnings_on_options() -> Iterator[None]:
-    """The handler that joins has the same options, and warns of them once."""
+    """Drop this thread's warnings on options. The handler that joins has the same options, and warns of them once."""
     thread = threading.get_ident()
 
     def is_of_other_thread(record: logging.LogRecord) -> bool:

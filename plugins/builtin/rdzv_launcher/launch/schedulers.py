@@ -27,23 +27,48 @@ def read_job_id(environ: Mapping[str, str]) -> str:
 
 def qualified(host: str, environ: Mapping[str, str]) -> str:
     """Return a name that no other host has. In a pod, the typed one holds only in its namespace."""
-    namespace = _read_namespace(environ) if environ.get("KUBERNETES_SERVICE_HOST") else ""
-    return f"{host}.{namespace}" if namespace and namespace not in host.split(".")[1:] else host
+    if not _is_in_pod(environ):
+        return host
+
+    namespace = _read_namespace(environ)
+    domains = host.split(".")[1:]
+    if not namespace or namespace in domains:
+        return host
+    return f"{host}.{namespace}"
+
+
+def _is_in_pod(variables: Mapping[str, str]) -> bool:
+    return bool(variables.get("KUBERNETES_SERVICE_HOST"))
 
 
 def _read_kubernetes_job(variables: Mapping[str, str]) -> str:
-    """Other programs set ``JOB_NAME`` too, so it counts only in a pod."""
-    name, uid = variables.get("JOB_NAME", ""), variables.get("JOB_UID", "")
+    """Return the id of the pod's Job; empty if it is not known."""
+    name = variables.get("JOB_NAME", "")
+    uid = variables.get("JOB_UID", "")
     if uid:
-        return "-".join(filter(None, ("kubernetes", name, uid)))
-    if not variables.get("KUBERNETES_SERVICE_HOST"):
+        return _join_parts("kubernetes", name, uid)
+
+    # Other programs set JOB_NAME too, so it counts only in a pod.
+    if not _is_in_pod(variables):
         return ""
-    job, _, index = variables.get("HOSTNAME", "").rpartition("-")  # the host name of a pod of an Indexed Job
-    name = name or (job if index == variables.get("JOB_COMPLETION_INDEX") else "")
-    return name and "-".join(filter(None, ("kubernetes", _read_namespace(variables), name)))
+    if not name:
+        name = _read_name_of_indexed_job(variables)
+    if not name:
+        return ""
+    return _join_parts("kubernetes", _read_namespace(variables), name)  # a name is unique only in its namespace
+
+
+def _read_name_of_indexed_job(variables: Mapping[str, str]) -> str:
+    """A pod of an Indexed Job has the host name ``JOB-INDEX``. For any other pod, the result is empty."""
+    job, _, index = variables.get("HOSTNAME", "").rpartition("-")
+    return job if index == variables.get("JOB_COMPLETION_INDEX") else ""
+
+
+def _join_parts(*parts: str) -> str:
+    return "-".join(part for part in parts if part)
 
 
 def _read_namespace(variables: Mapping[str, str]) -> str:
-    with suppress(OSError):
+    with suppress(OSError):  # a pod need not mount its service account
         return NAMESPACE_FILE.read_text().strip()
     return variables.get("POD_NAMESPACE", "")

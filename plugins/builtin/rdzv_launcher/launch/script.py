@@ -13,6 +13,9 @@ MOST_BYTES = 4 * 1024 * 1024
 """Of a larger program, only so much is read."""
 
 _OPTIONS_WITH_VALUE = ("-W", "-X")
+"""The word after one of these options of Python is not the script."""
+
+_START_OF_BINARY = b"\x7fELF"
 
 
 class Script:
@@ -27,30 +30,38 @@ class Script:
 
     def read_again(self) -> None:
         """Begin to read, unless the last read still waits."""
-        if self._path and not (self._reader and self._reader.is_alive()):
-            self._reader = threading.Thread(target=self._read, name="rdzv-script", daemon=True)
-            self._reader.start()
+        if not self._path:  # the workers run a function
+            return
+        if self._reader is not None and self._reader.is_alive():
+            return
+        self._reader = threading.Thread(target=self._read, name="rdzv-script", daemon=True)
+        self._reader.start()
 
     def _read(self) -> None:
         if not os.path.isfile(self._path):  # what we read from a pipe, the workers would lack
             return
         with suppress(OSError), open(self._path, "rb") as file:
-            text = file.read(MOST_BYTES)
-            if not text.startswith(b"\x7fELF"):  # a program such as bash, whose builds may differ
-                self.checksum = f"{zlib.crc32(text):08x}"
+            content = file.read(MOST_BYTES)
+            if not content.startswith(_START_OF_BINARY):  # the builds of a program such as bash may differ
+                self.checksum = f"{zlib.crc32(content):08x}"
+
+
+def is_interpreter(entrypoint_name: str) -> bool:
+    """Whether the script is among the arguments of this entry point: Python, or torch's function for ``--run-path``."""
+    return entrypoint_name.startswith("python") or entrypoint_name == "run_script_path"
 
 
 def find_script(spec: Any) -> str:
     """Return the path of what torch's ``WorkerSpec`` runs; empty for a function. It touches no file."""
-    name = spec.get_entrypoint_name()
-    if not name.startswith("python") and name != "run_script_path":
+    if not is_interpreter(spec.get_entrypoint_name()):
         return spec.entrypoint if isinstance(spec.entrypoint, str) else ""
 
-    for before, word in pairwise(["", *map(str, spec.args)]):
-        if before == "-c":
-            break
-        if before == "-m":
+    # Read Python's command line, up to the first word that is no option.
+    for previous, word in pairwise(["", *map(str, spec.args)]):
+        if previous == "-c":  # the code is in the command, and in no file
+            return ""
+        if previous == "-m":
             return f"{word.replace('.', '/')}.py"  # only found below the working directory
-        if not word.startswith("-") and before not in _OPTIONS_WITH_VALUE:
+        if not word.startswith("-") and previous not in _OPTIONS_WITH_VALUE:
             return word
     return ""

@@ -1,4 +1,8 @@
-"""The names of ``RDZV_OVERRIDE`` and its companions, and the warnings for those that have no effect."""
+"""The names of ``RDZV_OVERRIDE`` and its companions, and the warnings for those that have no effect.
+
+A *companion* is a variable that replaces an argument of torchrun. A *protection* is an option or a variable that asks
+for something that torch does not do for a job of one node, such as a timeout for hangs.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +18,32 @@ from rdzv_core.text import clean
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
-OVERRIDE, RUN_ID, NNODES, MAX_RESTARTS = "RDZV_OVERRIDE", "RDZV_RUN_ID", "RDZV_NNODES", "RDZV_MAX_RESTARTS"
+OVERRIDE = "RDZV_OVERRIDE"
+RUN_ID = "RDZV_RUN_ID"
+NNODES = "RDZV_NNODES"
+MAX_RESTARTS = "RDZV_MAX_RESTARTS"
+
 COMPANIONS = {RUN_ID: "--rdzv-id", NNODES: "--nnodes", MAX_RESTARTS: "--max-restarts"}
 """Each with the option of torchrun that it replaces."""
 
-DYNAMIC, STATIC = "c10d", "static"  # names of torch
-"""The backends that ``RDZV_OVERRIDE`` replaces."""
+# The backends that RDZV_OVERRIDE replaces:
+DYNAMIC = "c10d"  # names of torch
+STATIC = "static"
 
 OFF = ("0", "false", "off", "no")
+"""The values that turn ``RDZV_OVERRIDE`` off."""
+
+_PROTECTIONS_OF_THE_LEADER = ("drain_bad_nodes", "max_rounds_without_progress")
+"""Protections that the leader carries out. The others are the options that need a launcher."""
+
+_LEAST_SIMILARITY = 0.87
+"""From 0 to 1: a variable that is at least so similar to one of ours is taken for a misspelling."""
 
 
 def read_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are not empty; none in a worker, which only inherits them."""
-    if "TORCHELASTIC_RUN_ID" in environ and "LOCAL_RANK" in environ:
+    is_worker = "TORCHELASTIC_RUN_ID" in environ and "LOCAL_RANK" in environ
+    if is_worker:
         return {}
     return {name: clean(value) for name, value in environ.items() if clean(value)}
 
@@ -36,32 +53,43 @@ def all_options() -> tuple[Option, ...]:
     return (*HANDLER_OPTIONS, *declared_options(registry.hooks))
 
 
+def names_of(options: Iterable[Option]) -> set[str]:
+    """Return the names and the aliases of these options."""
+    return {name for option in options for name in (option.name, *option.aliases)}
+
+
 def protecting_options(of_plugins: Iterable[Option]) -> set[str]:
     """Return the names of the options that ask for something that torch does not do for a job of one node."""
-    options = [option for option in HANDLER_OPTIONS if option.needs_launcher or option.name in _OF_LEADERS]
-    return {*PLUGIN_OF, *(name for option in (*options, *of_plugins) for name in (option.name, *option.aliases))}
+    of_handler = [
+        option for option in HANDLER_OPTIONS if option.needs_launcher or option.name in _PROTECTIONS_OF_THE_LEADER
+    ]
+    # PLUGIN_OF has the options of our own plugins, even if these are not installed.
+    return {*PLUGIN_OF, *names_of(of_handler), *names_of(of_plugins)}
 
 
 def protections(variables: Mapping[str, str], config: Mapping[str, object]) -> list[str]:
-    """Return the variables and the keys of ``--rdzv-conf`` that ask for such a thing."""
-    names = protecting_options(declared_options(registry.hooks))
-    return sorted((variables.keys() & {MAX_RESTARTS, *map(environment_name, names)}) | (config.keys() & names))
+    """Return the variables and the keys of ``--rdzv-conf`` that ask for a protection."""
+    options = protecting_options(declared_options(registry.hooks))
+    protecting_variables = {MAX_RESTARTS, *map(environment_name, options)}
 
-
-_OF_LEADERS = ("drain_bad_nodes", "max_rounds_without_progress")
+    exported = variables.keys() & protecting_variables
+    typed = config.keys() & options
+    return sorted(exported | typed)
 
 
 def describe_misspelt(variables: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each. The handler does this for its options."""
+    """Yield a warning for each misspelling of ``RDZV_OVERRIDE`` or a companion. The handler checks its own options."""
     known = [OVERRIDE, *COMPANIONS]
     for name in variables:
-        near = difflib.get_close_matches(name, known, n=1, cutoff=0.87) if name.startswith("RDZV_") else []
-        if near and name not in known:
-            yield f"The environment variable {name} is not read; did you mean {near[0]}?"
+        if not name.startswith("RDZV_") or name in known:
+            continue
+        matches = difflib.get_close_matches(name, known, n=1, cutoff=_LEAST_SIMILARITY)
+        if matches:
+            yield f"The environment variable {name} is not read; did you mean {matches[0]}?"
 
 
 def warn_of_unused_variables(environ: Mapping[str, str]) -> None:
-    """For a launcher that names one of our backends: it reads its own options."""
+    """Warn of each companion, in a launcher that names one of our backends. That one reads its own arguments."""
     variables = read_variables(environ)
     for name, option in COMPANIONS.items():
         if name in variables:

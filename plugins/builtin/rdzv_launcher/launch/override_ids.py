@@ -1,0 +1,96 @@
+"""Chooses the run id of a job under ``RDZV_OVERRIDE``, and the ids that it may take in its place.
+
+The *master* is the endpoint in the command. A *spelling* of it is its name or its address: the nodes of one job may
+have typed either. A job has its *own store* if it hosts the rendezvous at the master, where no other job comes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rdzv_core.options import OptionError
+from rdzv_core.text import is_on, show, unexpanded
+from rdzv_launcher.launch.arguments import DEFAULT_RUN_ID
+from rdzv_launcher.launch.master import Master
+from rdzv_launcher.launch.schedulers import read_job_id
+from rdzv_launcher.launch.variables import OVERRIDE, RUN_ID
+from rdzv_launcher.private_torch import agent
+
+
+def choose_run_id(params: Any, variables: Mapping[str, str], master: Master, *, has_own_store: bool) -> tuple[str, str]:
+    """Return the id, and its origin for the log. The first source that all nodes of the job have alike gives it.
+
+    Raises:
+        OptionError: Nothing tells this job from others.
+    """
+    if run_id := read_run_id(variables):
+        return run_id, f"from {RUN_ID}"
+
+    # An id that torch has made up is different on each node.
+    is_made_up = agent.is_made_up(params.run_id) or agent.is_standalone()
+    if params.run_id != DEFAULT_RUN_ID and not is_made_up:
+        return params.run_id, "from the launcher"
+
+    if has_own_store or is_on(variables.get("RDZV_ALLOW_DEFAULT_RUN_ID")):
+        return DEFAULT_RUN_ID, "torch's default"
+
+    if run_id := read_job_id(variables):
+        return run_id, "from the scheduler"
+
+    # As with torch, nodes belong together if they name the same master. But any job may name localhost.
+    if not master.is_local:
+        return f"{master.short_name}:{master.port}", "from the master address"
+
+    text = (
+        f"{OVERRIDE} needs a run id, or this job would mix with others on that backend. The launcher gives none, no "
+        f"job of Slurm, Kubernetes, SkyPilot or SageMaker was found, and the master '{master.typed or 'localhost'}' is "
+        f"not unique to this job. Set {RUN_ID} to the same name on all nodes."
+    )
+    raise OptionError([text])
+
+
+def read_run_id(variables: Mapping[str, str]) -> str:
+    """Return ``RDZV_RUN_ID``; empty if it is not set.
+
+    Raises:
+        OptionError: It cannot be a run id.
+    """
+    run_id = variables.get(RUN_ID, "")
+    if unexpanded(run_id):
+        raise OptionError([f"{RUN_ID} is {show(run_id)}: a variable was not expanded."])
+    if "/" in run_id:
+        raise OptionError([f"{RUN_ID} is {show(run_id)}. torch names a folder after it, so it cannot have a slash."])
+    return run_id
+
+
+def list_possible_ids(run_id: str, master: Master, scheduler_job: str) -> tuple[str, ...]:
+    """Return ``run_id``, and then the ids with a suffix that the job takes if another job has that one.
+
+    The suffixes go from what all nodes of a job have alike for certain, to what tells most jobs apart. None repeats
+    what the run id already says.
+    """
+    port = str(master.port)
+    endpoints = [f"{host}:{port}" for host in (master.short_name, master.name) if host]
+
+    suffixes = []
+    if scheduler_job:
+        suffixes.append(f"{scheduler_job}:{port}".removeprefix(f"{run_id}:"))
+    if run_id not in endpoints:
+        suffixes.append(port)
+    suffixes += endpoints
+
+    unique_suffixes = [suffix for suffix in dict.fromkeys(suffixes) if suffix != run_id]
+    return (run_id, *(f"{run_id}@{suffix}" for suffix in unique_suffixes))
+
+
+def list_ids_by_spelling(run_id: str, master: Master) -> tuple[str, ...]:
+    """Return the id that the job has with each spelling of its master; none if there is only one spelling."""
+    endpoints = [f"{spelling}:{master.port}" for spelling in master.find_spellings()]
+    if len(endpoints) < 2:
+        return ()
+
+    # The master is either the id itself, or the suffix of an id that another job has taken.
+    if run_id in endpoints:
+        return tuple(endpoints)
+    return tuple(f"{run_id}@{endpoint}" for endpoint in endpoints)

@@ -1,0 +1,92 @@
+"""Turns the ``--rdzv-conf`` of a command for torch's own backend into our options, under ``RDZV_OVERRIDE``.
+
+*Typed* means as the command gives it. A job has its *own store* if it hosts the rendezvous at the typed endpoint, as it
+would with torch.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from rdzv_core.options import HANDLER_OPTIONS, environment_name
+from rdzv_core.options.plugins import describe_missing_plugins
+from rdzv_core.options.reading import OF_TORCHS_BACKENDS
+from rdzv_core.text import read_duration
+from rdzv_launcher.launch.variables import STATIC, all_options, names_of
+
+logger = logging.getLogger("rdzv_core.torchrun")
+
+_OF_TORCHS_STORE = frozenset({"is_host", "read_timeout", "store_type", "use_libuv"})
+"""These options describe the store at the typed endpoint, so they go when that is replaced."""
+
+_DEFAULTS = {option.name: option.default for option in HANDLER_OPTIONS}
+
+
+def choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: bool) -> dict[str, Any]:
+    """Keep the typed options that still mean something, and add those that make the job behave as with torch."""
+    config = _keep_known_options(params.config, has_own_store=has_own_store)
+
+    # With torch's static backend, each node has the rank that it has typed. It keeps that unless the user says no.
+    is_static = params.backend == STATIC
+    placement = variables.get("RDZV_PLACEMENT") or config.get("placement") or "hint"
+    if is_static and "rank" in params.config and placement == "hint":
+        config = {"placement": placement, "rank_hint": params.config["rank"], **config}
+
+    config |= _extend_timeouts(params.config, has_own_store=has_own_store)
+
+    # The user cannot edit the command, so a variable wins over each option.
+    config = {name: value for name, value in config.items() if environment_name(name) not in variables}
+
+    if has_own_store:
+        config["allow_default_run_id"] = True  # no other job comes to this store
+        if is_static and str(params.config.get("rank")) == "0":
+            config["rank"] = 0  # with torch, this node would listen
+    return config
+
+
+def _keep_known_options(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[str, Any]:
+    """An unknown option gets only a warning, because the command works with torch."""
+    known = names_of(all_options())
+    if has_own_store:
+        known |= _OF_TORCHS_STORE
+
+    unknown = sorted(typed.keys() - known - _OF_TORCHS_STORE - OF_TORCHS_BACKENDS)
+    if unknown:
+        logger.warning("These options of --rdzv-conf are ignored, as they are by torch: %s.", ", ".join(unknown))
+    for warning in describe_missing_plugins(unknown):
+        logger.warning("%s", warning)
+
+    return {name: value for name, value in typed.items() if name in known}
+
+
+def _extend_timeouts(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[str, float]:
+    """Return the timeouts that must grow, so that a late node 0 gets as much time as with torch.
+
+    With torch, a static node waits for node 0 for ``timeout``, and any other node for ``read_timeout``.
+    """
+    timeout = _read_seconds(typed, "timeout")
+    read_timeout = _read_seconds(typed, "read_timeout")
+    join_timeout = _read_seconds(typed, "join_timeout")
+    extended = {}
+
+    # For us, timeout is an alias of join_timeout, which wins.
+    effective_join_timeout = join_timeout or timeout or _DEFAULTS["join_timeout"]
+    if read_timeout > effective_join_timeout:
+        extended["join_timeout"] = read_timeout
+
+    # If node 0 hosts the store, the others wait for it while they connect.
+    longest = max(timeout, read_timeout, join_timeout)
+    if has_own_store and "connect_timeout" not in typed and longest > _DEFAULTS["connect_timeout"]:
+        extended["connect_timeout"] = longest
+    return extended
+
+
+def _read_seconds(typed: Mapping[str, Any], name: str) -> float:
+    """Return a typed duration; 0 if it is missing or wrong."""
+    if name in typed:
+        with suppress(ValueError):  # reading the options says what is wrong
+            return read_duration(str(typed[name]))
+    return 0.0
