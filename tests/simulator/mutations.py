@@ -16,9 +16,9 @@ import pytest
 from rdzv_testing.memory import Change, MemoryBackend
 
 from rdzv_core.backend import KeepAliveAnswer, Token
+from rdzv_engine.machine import data_loss, job_end, new_round, outcome, restarts, verdicts, view
 from rdzv_engine.machine import decide as deciding
 from rdzv_engine.machine import follow as following
-from rdzv_engine.machine import outcome, verdicts
 from rdzv_engine.machine.register import Register
 from rdzv_engine.node import following as acting
 from rdzv_engine.node import leading, lease, newcomer, restoring
@@ -129,7 +129,7 @@ MUTATIONS = {
     "a join gives no notice": Mutation(
         rule="19",
         says="each restart that no fault forces begins with a notice",
-        changes=lambda: (constant(deciding, "planned_notice", lambda *_, **__: None),),
+        changes=lambda: (constant(restarts, "planned_notice", lambda *_, **__: None),),
         kinds=("Leave",),
         laws=frozenset({"fair"}),
     ),
@@ -164,7 +164,7 @@ MUTATIONS = {
     "adrift nodes are candidates": Mutation(
         rule="2",
         says="a node that claims another round is adrift: no candidate",
-        changes=lambda: (without(deciding, "group_nodes", ("record.claim is not None or record.done", "record.done")),),
+        changes=lambda: (without(view, "_sort_records", ("record.claim is not None or record.done", "record.done")),),
         kinds=("stubborn",),
         laws=frozenset({"I2", "I4"}),
     ),
@@ -172,7 +172,7 @@ MUTATIONS = {
         rule="5",
         says="a host that was taken out of the run is no member of a later round",
         changes=lambda: (
-            without(deciding, "group_nodes", ("register.drain_reason(record.node_id, record.addr)", "False")),
+            without(view, "_sort_records", ("register.drain_reason(record.node_id, record.addr)", "False")),
         ),
         kinds=("Rival",),
         laws=frozenset({"I2"}),
@@ -188,7 +188,7 @@ MUTATIONS = {
         rule="18",
         says="the first restart is immediate",
         changes=lambda: (
-            without(deciding, "pause_before", ("1 < streak", "0 < streak"), ("streak - 2", "streak - 1")),
+            without(new_round, "pause_before_next_round", ("streak < 2", "streak < 1"), ("streak - 2", "streak - 1")),
         ),
         kinds=("FailWorkers",),
         laws=frozenset({"fair"}),
@@ -196,14 +196,14 @@ MUTATIONS = {
     "a bug that moves gets ever longer pauses": Mutation(
         rule="18",
         says="a job gets fewer pauses in a row than it has restarts",
-        changes=lambda: (without(deciding, "pause_before", ("<= allowed_restarts(view)", "")),),
+        changes=lambda: (without(new_round, "pause_before_next_round", ("streak > allowed_restarts(view)", "False")),),
         kinds=("Bug",),
         laws=frozenset({"fair"}),
     ),
     "a bad card ends the job": Mutation(
         rule="18",
         says="a host whose card has used up the restarts is drained, and the job goes on",
-        changes=lambda: (constant(deciding, "restart_without_bad_host", lambda *_: None),),
+        changes=lambda: (constant(job_end, "restart_without_bad_host", lambda *_: None),),
         kinds=("few restarts",),
         laws=frozenset({"fair"}),
     ),
@@ -238,7 +238,7 @@ MUTATIONS = {
     "one unfit host is most": Mutation(
         rule="21",
         says="a member that alone is unfit leaves",
-        changes=lambda: (without(verdicts, "classify_unfit", ("len(unfit) >= most", "unfit")),),
+        changes=lambda: (without(verdicts, "classify_unfit", ("len(unfit) >= majority", "unfit")),),
         kinds=("FailChecks",),
         laws=frozenset({"fair"}),
     ),
@@ -268,7 +268,7 @@ MUTATIONS = {
         rule="6",
         says="without a bootstrap in time the round is given up",
         changes=lambda: (
-            without(following, "_assigned", ("if waited >= me.bootstrap_timeout:", "if False:")),
+            without(following, "_assigned", ("if waited >= node.bootstrap_timeout:", "if False:")),
             without(Follower, "wake_at", ("times.append(page.since + self._settings.bootstrap_timeout)", "pass")),
         ),
         kinds=("CrashHost", "Pause"),
@@ -286,9 +286,9 @@ MUTATIONS = {
         says="waiting counts if the round would be larger than the live nodes still in it",
         changes=lambda: (
             without(
-                deciding,
-                "_waiting",
-                ("> in_round else 0", "> in_round + groups.absent + len(groups.back_at_barrier) else 0"),
+                restarts,
+                "_count_waiting",
+                ("> in_round", "> in_round + groups.absent + len(groups.back_at_barrier)"),
             ),
         ),
         kinds=("Crash", "FailWorkers", "leaving"),
@@ -297,7 +297,7 @@ MUTATIONS = {
     "newcomers of a moment count": Mutation(
         rule="7",
         says="a newcomer counts only when it is steady",
-        changes=lambda: (without(deciding, "_waiting", ("r.steady and ", "")),),
+        changes=lambda: (without(restarts, "_newcomers_that_count", ("record.steady and ", "")),),
         kinds=("flapping",),
         laws=frozenset({"calm"}),
     ),
@@ -314,7 +314,7 @@ MUTATIONS = {
     "nobody is told of a lost member": Mutation(
         rule="8",
         says="survivors of a lost member are told",
-        changes=lambda: (constant(deciding, "losses_to_tell", lambda *_: 0),),
+        changes=lambda: (constant(restarts, "losses_to_tell", lambda *_: 0),),
         kinds=("Crash",),
         laws=frozenset({"I7"}),
     ),
@@ -380,7 +380,7 @@ MUTATIONS = {
     "no rollcall": Mutation(
         rule="13",
         says="a leader that cannot read a page asks everybody for a claim",
-        changes=lambda: (constant(deciding, "_rollcall", lambda *_: None),),
+        changes=lambda: (constant(data_loss, "_start_roll_call", lambda *_: None),),
         kinds=("loss and death",),
         laws=frozenset({"I2", "I4", "calm"}),
         within=1000,
@@ -389,7 +389,7 @@ MUTATIONS = {
     "no hold": Mutation(
         rule="13",
         says="a leader that met a loss decides nothing for two intervals",
-        changes=lambda: (constant(deciding, "HOLD_INTERVALS", 0.0),),
+        changes=lambda: (constant(data_loss, "HOLD_INTERVALS", 0.0),),
         kinds=LOSSES,
         laws=frozenset({"I2", "I4", "calm"}),
         first=182,
@@ -464,13 +464,7 @@ MUTATIONS = {
     "overstayers block for ever": Mutation(
         rule="16",
         says="a member that stays too long after it was told is adrift",
-        changes=lambda: (
-            without(
-                leading,
-                "decide",
-                ("None if timers.told_since is None else timers.told_since", "None if True else 0.0"),
-            ),
-        ),
+        changes=lambda: (constant(deciding, "_deadline_to_leave", lambda *_: None),),
         kinds=("stubborn",),
         laws=frozenset({"I7"}),
     ),
@@ -526,14 +520,14 @@ MUTATIONS = {
     "failures are forgotten": Mutation(
         rule="18",
         says="the next round carries the ledger on",
-        changes=lambda: (without(deciding, "_form", ("ledger=register.ledger", "ledger=None")),),
+        changes=lambda: (without(new_round, "_register_of_round", ("ledger=last.ledger", "ledger=None")),),
         kinds=("BadHost",),
         laws=frozenset({"fair"}),
     ),
     "a notice gives no time": Mutation(
         rule="19",
         says="the round restarts when all have saved, or when the time is over",
-        changes=lambda: (without(deciding, "_intervene", ("if wanted.delay:", "if False:")),),
+        changes=lambda: (without(deciding, "intervene", ("if wanted.delay:", "if False:")),),
         kinds=("GiveNotice",),
         laws=frozenset({"fair"}),
     ),
@@ -575,7 +569,7 @@ MUTATIONS = {
     "a slow leader gives way to any node": Mutation(
         rule="11",
         says="a leader stays if all nodes are as slow",
-        changes=lambda: (without(lease, "able_to_lead", (" and not r.lags", "")),),
+        changes=lambda: (without(lease, "able_to_lead", (" and not record.lags", "")),),
         kinds=("stays slow",),
         laws=frozenset({"fair"}),
         first=21,
@@ -633,7 +627,7 @@ MUTATIONS = {
     "a leader with rules of its own stays": Mutation(
         rule="found",
         says="a leader whose rules are not those of most lets another lead before the first round",
-        changes=lambda: (constant(deciding, "_outvoted", lambda *_: False),),
+        changes=lambda: (constant(deciding, "_is_outvoted", lambda *_: False),),
         kinds=("other rules",),
         laws=frozenset({"I7"}),
     ),
@@ -649,9 +643,7 @@ MUTATIONS = {
     "members wait for a rank 0 that has given up": Mutation(
         rule="found",
         says="a round that is to re-form before it has a store is given up",
-        changes=lambda: (
-            without(following, "_assigned", ("if (register.waiting or register.restart) and", "if False and")),
-        ),
+        changes=lambda: (without(following, "_assigned", ("if register.waiting or register.restart:", "if False:")),),
         kinds=("ForgetPages",),
         laws=frozenset({"I7"}),
     ),
@@ -659,7 +651,7 @@ MUTATIONS = {
         rule="found",
         says="who was not in the round that the register names is a spare, also if it could not read its page",
         changes=lambda: (
-            without(following, "_at_barrier", ("Wait(spare=_not_needed(me, register, page)", "Wait(spare=False")),
+            without(following, "_at_barrier", ("Wait(spare=_is_spare(node, register, page)", "Wait(spare=False")),
         ),
         kinds=("no pages",),
         laws=frozenset({"I7"}),
@@ -682,7 +674,7 @@ MUTATIONS = {
         rule="found",
         says="a run whose members have all finished ends, also if others wait",
         changes=lambda: (
-            without(leading, "decide", ("end = end_of_job(view, groups, policy)", "end = None")),
+            without(deciding, "_decide_on_rounds", ("end = end_of_job(view, groups, policy)", "end = None")),
             *_never_rejoins(),
         ),
         kinds=("newcomer at the end",),

@@ -7,6 +7,6 @@ This package is private: programs import from ``rdzv_core``. Each folder imports
 ``runtime`` ``DynamicRendezvousHandler``, and all that has threads, clocks or sockets
 ``node``    one node's part in a run, as generators that yield orders
 ``history`` what the history of a run holds, and how it adds up
-``machine`` the decisions, as pure functions; ``wire.py`` encodes their values
+``machine`` the decisions, as pure functions; ``wire`` encodes their values
 =========== =========================================================================
 """

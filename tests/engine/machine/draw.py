@@ -137,10 +137,10 @@ def policies(draw: st.DrawFn) -> Policy:
 def timers(draw: st.DrawFn) -> Timers:
     since = st.none() | TIMES
     return Timers(
-        min_since=draw(since),
-        min_round=draw(st.sampled_from(["", *ROUND_IDS])),
-        told_since=draw(since),
-        told_round=draw(st.sampled_from(["", *ROUND_IDS])),
+        minimum_since=draw(since),
+        minimum_round=draw(st.sampled_from(["", *ROUND_IDS])),
+        must_leave_since=draw(since),
+        must_leave_round=draw(st.sampled_from(["", *ROUND_IDS])),
         ending_since=draw(since),
         hold=draw(st.none() | st.builds(Hold, cause=st.just("a cause of its own"), until=TIMES)),
     )

@@ -73,8 +73,8 @@ def test_no_round_completes_over_the_head_of_a_live_node(scene):
     finished = [r for r in still if r.done and view.register.must_restart]
     if len(still) > len(finished):  # then they have overstayed: told long ago, as this leader saw
         assert view.register.must_restart
-        assert memory.told_round == view.register.round_id
-        assert now - memory.told_since >= policy.leave_timeout
+        assert memory.must_leave_round == view.register.round_id
+        assert now - memory.must_leave_since >= policy.leave_timeout
         assert "overstayed" in decision.register.reason
 
 

@@ -16,7 +16,7 @@ from rdzv_core.errors import (
     RendezvousVetoError,
 )
 from rdzv_core.events import NodeLeft, RoundCompleted, RunBeginsAnew, RunClosed
-from rdzv_engine.machine import decide
+from rdzv_engine.machine import job_end
 from tests.engine.runtime.party import BRISK, SOON, Party
 
 # --- closed ---------------------------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ def test_the_success_of_one_member_neither_closes_the_run_nor_restarts_it(party:
 
 
 def test_a_member_that_leaves_right_after_its_report_is_not_lost(party: Party, monkeypatch):
-    monkeypatch.setattr(decide, "LIST_DELAY", 1000.0)
+    monkeypatch.setattr(job_end, "LIST_DELAY", 1000.0)
     guests = [party.guest(2, 2) for _ in range(2)]
     party.meet(*guests)
     last, first = sorted(guests, key=lambda guest: guest.handler._session.lease.tenure is None)

@@ -35,6 +35,7 @@ from rdzv_engine.machine.register import (
 )
 from rdzv_engine.machine.report import Evidence, Notice, Position, Report, Stall, Standstill
 from rdzv_engine.machine.rules import Rules
+from rdzv_engine.wire import forms
 
 HERE = Path(__file__).parent
 DOC = (HERE.parents[2] / "docs/internals/wire.md").read_text()
@@ -437,7 +438,9 @@ def test_a_field_of_a_later_minor_version_is_ignored(name: str, field: str):
 
 
 def test_a_record_has_only_the_fields_of_minor_version_0():
-    assert {field.encode_name for field in msgspec.structs.fields(wire._Record)} == {*json.loads(golden("record-full"))}
+    assert {field.encode_name for field in msgspec.structs.fields(forms.RecordForm)} == {
+        *json.loads(golden("record-full"))
+    }
 
 
 def test_a_register_for_minor_version_0_has_no_later_field():
@@ -605,7 +608,12 @@ def test_the_page_shows_golden_values():
 
 @pytest.mark.parametrize(
     ("heading", "form"),
-    [("Record", wire._Record), ("Register", wire._Register), ("Page", wire._Page), ("Report", wire._Report)],
+    [
+        ("Record", forms.RecordForm),
+        ("Register", forms.RegisterForm),
+        ("Page", forms.PageForm),
+        ("Report", forms.ReportForm),
+    ],
 )
 def test_the_page_names_every_field(heading: str, form: type[msgspec.Struct]):
     section = re.search(rf"^## {heading}$(.*?)(?=^## |\Z)", DOC, flags=re.MULTILINE | re.DOTALL).group(1)

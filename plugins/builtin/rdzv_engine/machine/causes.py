@@ -2,18 +2,22 @@
 
 When one worker fails or hangs, all others do so too, in any order. So only their errors and their stacks count as
 evidence, and never who was first.
+
+A *record* is the value that a node writes about itself; the *report* in it is about the node's workers in one round. It
+may have a *stall* (their steps have stopped, with the *places* in their stacks), or a *standstill* (they have not
+moved, with their *positions*: how many collectives they have begun).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from dataclasses import dataclass
 
 from rdzv_engine.machine.error_kinds import is_of_gloo
-from rdzv_engine.machine.hangs import Counts, read_counts
+from rdzv_engine.machine.hangs import Standstills, collect_standstills
 from rdzv_engine.machine.places import describe_places, describe_positions
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.report import Evidence, Stall
+from rdzv_engine.machine.report import Evidence, Position, Stall
 
 _BLAMELESS = {
     Evidence.LOST_PEER: "lost a peer",
@@ -38,7 +42,7 @@ class Cause:
     suspects: int = 1
     """Against how many members there is such evidence."""
     is_card_fault: bool = False
-    """No program can have caused it."""
+    """It is a fault of a GPU, which no program can have caused."""
 
     @property
     def host(self) -> str:
@@ -46,89 +50,157 @@ class Cause:
         return self.node.addr if self.node else ""
 
 
-def failure_cause(members: Sequence[Record], number: int) -> Cause | None:
-    """Say whose workers have failed by themselves in the round. Of a few such members, it always names the same."""
-    failed = [record for record in members if record.report_on(number).failure]
+def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
+    """Say whose workers have failed by themselves in the round; None if none have."""
+    failed = [record for record in members if record.report_on(round_number).failure]
     if not failed:
         return None
+
     strongest = max(record.report.evidence for record in failed)
     suspects = [record for record in failed if record.report.evidence is strongest]
-    node, count = min(suspects, key=lambda record: record.addr), len(suspects)
+    node = min(suspects, key=lambda record: record.addr)  # always the same one, so that its failures add up
     failure = node.report.failure
-    who = "the workers on " + (node.addr if count == 1 else f"{node.addr} and {count - 1} more")
-    others = (record.report_on(number) for record in members if record is not node)
-    if strongest is Evidence.ABORTED and len(members) > 1 and all(is_of_gloo(report.symptom) for report in others):
+    who = f"the workers on {node.addr}"
+    if len(suspects) > 1:
+        who += f" and {len(suspects) - 1} more"
+
+    # gloo has no watchdog that aborts a worker which waits. So with gloo, the one that has aborted is no victim.
+    if strongest is Evidence.ABORTED and _have_all_others_lost_gloo(node, members, round_number):
         return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom)
     if strongest in _BLAMELESS:
         return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
-    # An exit without a word may be the result of another worker's abort.
-    if strongest is Evidence.UNEXPLAINED and sum(record.report.evidence > Evidence.LOST_PEER for record in failed) > 1:
-        return _first_to_fail(suspects)
+
+    # An exit without a word may be the result of another worker's abort or exit.
+    if strongest is Evidence.UNEXPLAINED:
+        possible_causes = [record for record in failed if record.report.evidence > Evidence.LOST_PEER]
+        if len(possible_causes) > 1:
+            return _name_first_to_fail(suspects)
+
     is_card_fault = strongest is Evidence.CARD_FAULT
     if not _are_few(suspects, members):
         verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
         return Cause(reason=f"{who} failed, so {verdict}: {failure}")
-    reason, symptom = f"{who} failed: {failure}", node.report.symptom
-    return Cause(reason=reason, node=node, symptom=symptom, suspects=count, is_card_fault=is_card_fault)
+    return Cause(
+        reason=f"{who} failed: {failure}",
+        node=node,
+        symptom=node.report.symptom,
+        suspects=len(suspects),
+        is_card_fault=is_card_fault,
+    )
 
 
-def _first_to_fail(suspects: Sequence[Record]) -> Cause:
+def _have_all_others_lost_gloo(node: Record, members: Sequence[Record], round_number: int) -> bool:
+    """Whether there are other members, and each has failed with a lost connection of gloo."""
+    symptoms = (record.report_on(round_number).symptom for record in members if record is not node)
+    return len(members) > 1 and all(is_of_gloo(symptom) for symptom in symptoms)
+
+
+def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
     """Tell people where to look. The order is too weak as evidence, so it blames no host."""
     first = min(suspects, key=lambda record: (record.report.lasted, record.addr))
     advice = "the log of that node has the traceback (to get the cause here, add `import rdzv_core.worker`)"
     return Cause(reason=f"the workers on {first.addr} failed first: {first.report.failure}; {advice}")
 
 
-def stall_cause(members: Sequence[Record], number: int, *, has_all_reports: bool = True) -> Cause | None:
-    """Say where the workers are, if the round hangs, or if some members have stalled and the others are silent.
+def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Cause | None:
+    """Say where the workers are, if the round hangs or has stalled; otherwise return None.
 
     ``members`` are the live ones. Without ``has_all_reports``, another member lives that cannot report.
     """
-    working = [record for record in members if not record.has_finished(number)]
-    stalls = [(record, stall) for record in working if (stall := record.report_on(number).stall)]
-    has_stalled = (
-        stalls
-        and all(report.stall or report.silent for report in (record.report_on(number) for record in working))
-        and not any(record.report_on(number).just_ended for record in members if record.has_finished(number))
-    )
-    counts = read_counts(members, number, has_all_reports=has_all_reports)
-    if counts.is_hang or counts.is_overdue or (has_stalled and counts.is_complete):
-        return _cause_by_counts(counts, members)
-    return _cause_by_stacks(stalls, working) if has_stalled else None
+    standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
+    if standstills.is_hang or standstills.is_overdue:
+        return _cause_by_counts(standstills, members)
+
+    if not _has_stalled(members, round_number):
+        return None
+
+    # Counts of collectives show who is behind. The stacks allow only a guess.
+    if standstills.is_complete:
+        return _cause_by_counts(standstills, members)
+    unfinished = [record for record in members if not record.has_finished(round_number)]
+    return _cause_by_stacks(unfinished, round_number)
 
 
-def _cause_by_counts(counts: Counts, members: Sequence[Record]) -> Cause:
-    """A rank that has exited too early is the program's fault, and not that of its host."""
-    reason = describe_positions(counts.positions)
-    odd = [(record, position) for record, position in counts.positions if position.state and not position.waits]
-    by_rank = sorted(odd or counts.behind, key=lambda pair: -pair[1].rank)
-    suspects = list({record.node_id: (record, position) for record, position in by_rank}.values())
-    symptoms = {position.state or position.where for _, position in suspects}
-    if len(symptoms) != 1 or any(position.exited for _, position in suspects) or not _are_few(suspects, members):
+def _has_stalled(members: Sequence[Record], round_number: int) -> bool:
+    """Whether the steps of a member have stopped, and no member may still make any."""
+    reports = [record.report_on(round_number) for record in members if not record.has_finished(round_number)]
+    if not any(report.stall for report in reports):
+        return False
+
+    # A silent member has not begun to report steps, so it cannot know of a stall.
+    if not all(report.stall or report.silent for report in reports):
+        return False
+
+    # The others may have waited for a worker that has just ended.
+    finished = (record for record in members if record.has_finished(round_number))
+    return not any(record.report_on(round_number).just_ended for record in finished)
+
+
+def _cause_by_counts(standstills: Standstills, members: Sequence[Record]) -> Cause:
+    """Find the host to blame by how many collectives the workers have begun."""
+    reason = describe_positions(standstills.positions)
+    suspects = _suspects_by_counts(standstills)
+
+    # A rank that has exited too early is the program's fault, and not that of its host.
+    if any(position.exited for _, position in suspects):
         return Cause(reason=reason)
-    node, position = min(suspects, key=lambda pair: pair[0].addr)
-    if position.state or not position.where:
+
+    # A host is blamed only if the suspects are few, and all hang in the same way.
+    symptoms = {position.state or position.where for _, position in suspects}
+    if len(symptoms) != 1 or not _are_few(suspects, members):
+        return Cause(reason=reason)
+
+    node, position = min(suspects, key=_address_of_member)
+    if position.state or not position.where:  # the list of places would not show what is wrong with this rank
         reason = f"rank {position.rank} on {node.addr} is {position.state or 'behind'}; {reason}"
     return Cause(reason=reason, node=node, symptom=symptoms.pop() or "behind", suspects=len(suspects))
 
 
-def _cause_by_stacks(stalls: Sequence[tuple[Record, Stall]], members: Sequence[Record]) -> Cause:
-    """Where torch does not count, the stacks must show who waits."""
+def _suspects_by_counts(standstills: Standstills) -> list[tuple[Record, Position]]:
+    """Return the members that may keep the others waiting, each with the position of its lowest such rank."""
+    # A process that is stopped or stuck is better evidence than a count.
+    stuck = [(record, position) for record, position in standstills.positions if position.state and not position.waits]
+    suspects = stuck or standstills.behind
+
+    by_member: dict[str, tuple[Record, Position]] = {}
+    for record, position in sorted(suspects, key=lambda pair: -pair[1].rank):
+        by_member[record.node_id] = record, position  # the lowest rank comes last, and stays
+    return list(by_member.values())
+
+
+def _cause_by_stacks(members: Sequence[Record], round_number: int) -> Cause:
+    """Where torch does not count, the stacks must show who waits. ``members`` are those that have not finished."""
+    stalls = [(record, stall) for record in members if (stall := record.report_on(round_number).stall)]
     reason = describe_places([(record, place) for record, stall in stalls for place in stall.places])
-    reason = reason or f"the job stopped at step {max(stall.step for _, stall in stalls):,}"
-    suspects = [(record, stall) for record, stall in stalls if stall.state and not _only_waits(stall)]
+    if not reason:
+        last_step = max(stall.step for _, stall in stalls)
+        reason = f"the job stopped at step {last_step:,}"
+
+    # A process that is stopped or stuck is evidence by itself. A place is only if all members have told theirs.
+    not_waiting = [(record, stall) for record, stall in stalls if not _only_waits(stall)]
+    suspects = [(record, stall) for record, stall in not_waiting if stall.state]
     if not suspects and len(stalls) == len(members):
-        suspects = [(record, stall) for record, stall in stalls if not _only_waits(stall)]
-    symptoms = [stall.state or _elsewhere(stall) for _, stall in suspects]
-    if not suspects or not all(symptoms) or len(set(symptoms)) > 1 or not _are_few(suspects, members):
+        suspects = not_waiting
+
+    # A host is blamed only if the suspects are few, and all hang in the same, known way.
+    symptoms = {stall.state or _first_place_without_wait(stall) for _, stall in suspects}
+    if len(symptoms) != 1 or "" in symptoms or not _are_few(suspects, members):
         return Cause(reason=reason)
-    node, stall = min(suspects, key=lambda pair: pair[0].addr)
+
+    node, stall = min(suspects, key=_address_of_member)
     if stall.state:
         reason = f"rank {stall.rank} on {node.addr} is {stall.state}; {reason}"
-    return Cause(reason=reason, node=node, symptom=symptoms[0], suspects=len(suspects))
+    return Cause(reason=reason, node=node, symptom=symptoms.pop(), suspects=len(suspects))
 
 
-def _are_few(suspects: Sequence[object], members: Sequence[Record]) -> bool:
+def _address_of_member(suspect: tuple[Record, object]) -> str:
+    """The key that picks the same of several suspects in each round, so that its failures add up."""
+    record, _ = suspect
+    return record.addr
+
+
+def _are_few(suspects: Sized, members: Sized) -> bool:
+    """One, or fewer than half. What hits more hosts is not the fault of one."""
     return len(suspects) == 1 or 2 * len(suspects) < len(members)
 
 
@@ -136,5 +208,5 @@ def _only_waits(stall: Stall) -> bool:
     return bool(stall.places) and all(place.waits for place in stall.places)
 
 
-def _elsewhere(stall: Stall) -> str:
+def _first_place_without_wait(stall: Stall) -> str:
     return next((place.where for place in stall.places if place.where and not place.waits), "")

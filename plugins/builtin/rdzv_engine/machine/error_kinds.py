@@ -2,6 +2,8 @@
 
 Only phrases that libraries such as CUDA, NCCL or torch print belong in the table, each with a test. A common word
 does not: CUDA has errors about a "peer" too, and so has any program that reads its data from a server.
+
+A *sign* is one row of that table: what in an exception shows a certain kind.
 """
 
 from __future__ import annotations
@@ -38,10 +40,14 @@ class Sign:
 
     def line_of(self, error: Raised) -> str:
         """Return the line of an exception that shows this sign; empty if none does."""
-        is_elsewhere = self.folders and not any(folder in error.file for folder in self.folders)
-        if is_elsewhere or (self.types and error.name not in self.types):
+        if self.folders and not any(folder in error.file for folder in self.folders):
             return ""
-        return next((line for line in error.lines if not self.phrases or self.is_in(line)), "")
+        if self.types and error.name not in self.types:
+            return ""
+
+        if not self.phrases:  # the type is enough, and the first line has it
+            return error.lines[0] if error.lines else ""
+        return next((line for line in error.lines if self.is_in(line)), "")
 
     def is_in(self, line: str) -> bool:
         """Return whether a line has one of the phrases."""
@@ -133,7 +139,9 @@ SIGNS = (
 ABORT_STATUSES = (-6, 134)
 """SIGABRT, and what a shell turns it into."""
 
-_PIPE, _TERM = -13, -15
+_VAGUE_SIGNALS = (-13, -15)
+"""SIGPIPE and SIGTERM. They come from outside, and say nothing about the worker."""
+
 _FATAL_IN_SHELL = range(135, 140)
 """A shell turns SIGBUS to SIGSEGV into these statuses."""
 
@@ -168,13 +176,19 @@ def judge_status(status: int, last_error: str = "") -> Evidence:
     """Judge a worker that has left its exit status, or minus its signal, and after an abort its ``last_error``."""
     if status in ABORT_STATUSES:
         return judge_abort(last_error)
-    is_vague = status in (_PIPE, _TERM) or (status > 0 and status not in _FATAL_IN_SHELL)
-    return Evidence.UNEXPLAINED if is_vague else Evidence.OWN_ERROR
+    if status in _VAGUE_SIGNALS:
+        return Evidence.UNEXPLAINED
+
+    # Any other signal, such as SIGSEGV, has hit this worker itself. An exit status may be that of a victim.
+    has_exited = status > 0 and status not in _FATAL_IN_SHELL
+    return Evidence.UNEXPLAINED if has_exited else Evidence.OWN_ERROR
 
 
 def judge_words(text: str) -> Evidence:
     """Judge one line from an older node or a program. Nothing says where it was raised, so a hint of a peer counts."""
-    error = Raised(name=text.partition(":")[0].rpartition(".")[2], lines=(text,))
+    qualified_type = text.partition(":")[0]  # as in "torch.OutOfMemoryError: ..."
+    error = Raised(name=qualified_type.rpartition(".")[2], lines=(text,))
+
     known = next((sign.kind for sign in SIGNS if sign.line_of(error)), None)
     if known is not None:
         return known

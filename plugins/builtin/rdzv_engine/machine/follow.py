@@ -3,8 +3,9 @@
 ``follow`` implements rules 6, 7 and 13 of the protocol for one node: is it in the round, is it a spare, has the run
 ended? It reads no clock: ``now`` is this node's monotonic time.
 
-If several rules apply, this order decides: an end in the history; then an old register is replaced; then closed; then
-another life or round; then a lost member, even if this node is done.
+The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *life* is one
+job under a run id. A *page* is the part of a round's list of members on which a node finds its rank. A node is *at the
+barrier* when it is ready for the next round. The register's *bootstrap* is the address of rank 0's TCPStore.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ from rdzv_engine.machine.rules import Rules
 PAGE_PATIENCE = 3.0
 """Seconds that a page may be missing before the node gives the round up (rule 6)."""
 
+_MISSED_END = Closed(by="another node", outcome="failed", reason="the job was started again", at="an unknown time")
+"""The end of a life for a node that has not seen it, and finds the next life in its place."""
+
 
 class Assignment(Struct, frozen=True, kw_only=True):
-    """The round that a node is in."""
+    """The round that a node is in, and its rank there."""
 
     life: str
     round: int
@@ -166,47 +170,65 @@ class Mismatch(Answer, frozen=True, kw_only=True):
 
 def may_have_missed_end(stored: Register | None, known: Register | None) -> bool:
     """Whether the register of this node's life is gone. It may have been closed, and have expired since (rule 10)."""
-    return known is not None and known.closed is None and (stored is None or stored.life != known.life)
+    if known is None or known.closed is not None:
+        return False
+    return stored is None or stored.life != known.life
 
 
-def follow(me: OwnState, stored: Register | None, known: Register | None, page: PageLookup, now: float) -> Answer:
-    """Say what ``stored``, the register as just read, means for a node that knows ``known``.
+def follow(node: OwnState, stored: Register | None, known: Register | None, page: PageLookup, now: float) -> Answer:
+    """Say what the register means for a node. If several rules apply, the first paragraph below decides.
 
-    ``known`` is the newest register that this node has seen, except one that was closed before the node came.
+    Args:
+        node: What the node knows about itself.
+        stored: The register as it was just read from the store.
+        known: The newest register that the node has seen, except one that was closed before it came.
+        page: What the node knows of its page in the round of ``stored``.
+        now: Seconds on the node's monotonic clock.
     """
-    if known is not None and me.recorded_end is not None:
-        return _ended(me, known, me.recorded_end, page)
+    # The register of a job that has ended expires. A node that wrote it again would run the job again (rule 10).
+    if known is not None and node.recorded_end is not None:
+        return _ended(node, known, node.recorded_end, page)
+
+    # The store may lose data. Then a node that knows better writes its register again (rule 13).
     if stored is None:
-        if known is None:
-            return Wait(spare=False, why="no round has been formed yet")
-        if known.closed is not None and me.assignment is None:  # a node that has left does not keep the run closed
-            return _ended(me, known, known.closed, page)
-        return Republish(why=f"the backend has lost the register, revision {known.revision}")
+        return _without_register(node, known, page)
     if known is not None and stored.precedes(known):
         older = f"revision {stored.revision}" if stored.life == known.life else "the previous job, which has ended"
         return Republish(why=f"the backend fell back from revision {known.revision} to {older}")
-    if known is not None and stored.life != known.life and (known.closed is not None or stored.after == known.life):
-        # This node belongs to a life that has ended: the next one is not for it.
-        unseen = Closed(by="another node", outcome="failed", reason="the job was started again", at="an unknown time")
-        return _ended(me, known, known.closed or unseen, page)
+
+    # This node belongs to a life that has ended: the next one is not for it.
+    if known is not None and stored.life != known.life:
+        if known.closed is not None:
+            return _ended(node, known, known.closed, page)
+        if stored.after == known.life:
+            return _ended(node, known, _MISSED_END, page)
+
+    # A node that finds the run closed at its first look belongs to the next job. Only a close by hand refuses it.
     if stored.closed is not None:
-        if known is None and me.joining and not stored.closed.by_hand:
+        is_new = known is None and node.joining
+        if is_new and not stored.closed.by_hand:
             why = "its last job was stopped" if stored.is_abandoned else f"the run has ended: {stored.closed}"
             return BeginAnew(life=stored.life, why=why)
-        return _ended(me, stored, stored.closed, page)
-    if me.assignment is not None:
-        return _in_round(me.assignment, stored)
-    if me.joining:
-        return _at_barrier(me, stored, page, now - page.since)
+        return _ended(node, stored, stored.closed, page)
+
+    if node.assignment is not None:
+        return _in_round(node.assignment, stored)
+    if node.joining:
+        return _at_barrier(node, stored, page, now - page.since)
     return Wait(spare=False, why="this node has not joined")
 
 
-def _ended(me: OwnState, register: Register, closed: Closed, page: PageLookup) -> Ended:
-    return Ended(
-        closed=closed,
-        spare=me.joining and me.assignment is None and _not_needed(me, register, page),
-        why=str(closed),
-    )
+def _without_register(node: OwnState, known: Register | None, page: PageLookup) -> Answer:
+    if known is None:
+        return Wait(spare=False, why="no round has been formed yet")
+    if known.closed is not None and node.assignment is None:  # a node that has left does not keep the run closed
+        return _ended(node, known, known.closed, page)
+    return Republish(why=f"the backend has lost the register, revision {known.revision}")
+
+
+def _ended(node: OwnState, register: Register, closed: Closed, page: PageLookup) -> Ended:
+    is_at_barrier = node.joining and node.assignment is None
+    return Ended(closed=closed, spare=is_at_barrier and _is_spare(node, register, page), why=str(closed))
 
 
 def _in_round(assignment: Assignment, register: Register) -> Stay | Superseded:
@@ -214,22 +236,29 @@ def _in_round(assignment: Assignment, register: Register) -> Stay | Superseded:
         return Superseded(why="a new job has started with this run id")
     if register.round_id != assignment.round_id:
         return Superseded(why=f"round {assignment.round} was superseded by round {register.round}")
-    return Stay(
-        waiting=register.waiting + register.lost + register.restart,
-        why=register.reason if register.must_restart else f"round {assignment.round} goes on",
-    )
+
+    waiting = register.waiting + register.lost
+    if register.restart:  # a launcher restarts its workers only if this number is above 0
+        waiting += 1
+    why = register.reason if register.must_restart else f"round {assignment.round} goes on"
+    return Stay(waiting=waiting, why=why)
 
 
-def _at_barrier(me: OwnState, register: Register, page: PageLookup, waited: float) -> Answer:
-    if register.rules != me.rules:
-        return Mismatch(
-            theirs=register.rules,
-            why=f"the run uses other settings ({register.rules}) than this node ({me.rules})",
-        )
-    if register.drained and not me.may_be_next_job and (drained := register.drain_reason(me.node_id, me.addr)):
-        return Drained(why=drained.reason, kind=drained.kind)
-    if register.round <= me.last_round:
-        return Wait(spare=_not_needed(me, register, page), why=f"waiting for a round after {me.last_round}")
+def _at_barrier(node: OwnState, register: Register, page: PageLookup, waited: float) -> Answer:
+    """Answer a node that waits for a round. It first saw the register's round ``waited`` seconds ago."""
+    if register.rules != node.rules:
+        why = f"the run uses other settings ({register.rules}) than this node ({node.rules})"
+        return Mismatch(theirs=register.rules, why=why)
+
+    if register.drained and not node.may_be_next_job:  # the drains of a dead job do not bind the next one
+        exclusion = register.drain_reason(node.node_id, node.addr)
+        if exclusion is not None:
+            return Drained(why=exclusion.reason, kind=exclusion.kind)
+
+    if register.round <= node.last_round:
+        return Wait(spare=_is_spare(node, register, page), why=f"waiting for a round after {node.last_round}")
+
+    # There is a new round, and the page says whether this node is in it. The store may have lost that page.
     if page.state is PageState.UNREAD:
         return ReadPage(why=f"round {register.round} was formed")
     if page.state is PageState.MISSING:
@@ -237,48 +266,51 @@ def _at_barrier(me: OwnState, register: Register, page: PageLookup, waited: floa
             why = f"the page of round {register.round} was missing for {waited:.1f} s"
             return GiveUp(round=register.round, why=why)
         return ReadPage(why=f"the page of round {register.round} is not there yet")
+
     if page.rank is None:
-        return _passed_over(register)
-    return _assigned(me, register, page.rank, waited)
+        return _not_a_member(register)
+    return _assigned(node, register, page.rank, waited)
 
 
-def _not_needed(me: OwnState, register: Register, page: PageLookup) -> bool:
+def _is_spare(node: OwnState, register: Register, page: PageLookup) -> bool:
     """Whether there is a round without this node that does not have to restart."""
     if register.must_restart or not register.round_id:
         return False
-    if register.round > me.last_round:
+    if register.round > node.last_round:
         return page.state is PageState.READ and page.rank is None
-    return register.round_id != me.last_round_id
+
+    # The node has left a round of this number, or given it up without its page. Only in the first case was it a member.
+    return register.round_id != node.last_round_id
 
 
-def _passed_over(register: Register) -> Wait:
+def _not_a_member(register: Register) -> Wait:
     if register.must_restart:
         return Wait(spare=False, why=f"round {register.round} is about to end: {register.reason}")
     return Wait(spare=True, why=f"round {register.round} runs with {register.world} members without this node")
 
 
-def _assigned(me: OwnState, register: Register, rank: int, waited: float) -> Answer:
+def _assigned(node: OwnState, register: Register, rank: int, waited: float) -> Answer:
+    """Answer a node that has a rank in the register's round, and has not started its workers yet (rule 6)."""
+    number = register.round
     assignment = Assignment(
-        life=register.life,
-        round=register.round,
-        round_id=register.round_id,
-        rank=rank,
-        world=register.world,
+        life=register.life, round=number, round_id=register.round_id, rank=rank, world=register.world
     )
+
+    # The workers would wait for those of the lost member.
     if register.lost:
-        return GiveUp(round=register.round, why=f"round {register.round} lost a member: {register.reason}")
-    if (register.waiting or register.restart) and register.bootstrap is None:
-        why = f"round {register.round} ends before rank 0 has published its TCPStore: {register.reason}"
-        return GiveUp(round=register.round, why=why)
+        return GiveUp(round=number, why=f"round {number} lost a member: {register.reason}")
+
     if register.bootstrap is not None:
-        return Completed(
-            assignment=assignment,
-            bootstrap=register.bootstrap,
-            why=f"in round {register.round} as rank {rank} of {register.world}",
-        )
-    if waited >= me.bootstrap_timeout:
-        why = f"rank 0 of round {register.round} did not publish its TCPStore within {waited:.0f} s"
-        return GiveUp(round=register.round, why=why)
-    return Assigned(
-        assignment=assignment, why=f"round {register.round} has no TCPStore yet; rank {rank} of {register.world} here"
-    )
+        why = f"in round {number} as rank {rank} of {register.world}"
+        return Completed(assignment=assignment, bootstrap=register.bootstrap, why=why)
+
+    # Rank 0 may give up or die before it publishes its address. The others would wait forever.
+    if register.waiting or register.restart:
+        why = f"round {number} ends before rank 0 has published its TCPStore: {register.reason}"
+        return GiveUp(round=number, why=why)
+    if waited >= node.bootstrap_timeout:
+        why = f"rank 0 of round {number} did not publish its TCPStore within {waited:.0f} s"
+        return GiveUp(round=number, why=why)
+
+    why = f"round {number} has no TCPStore yet; rank {rank} of {register.world} here"
+    return Assigned(assignment=assignment, why=why)

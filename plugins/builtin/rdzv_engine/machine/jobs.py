@@ -1,12 +1,17 @@
 """Is this the same job? One value, and one comparison (rules 10 and 20).
 
 A run id does not always say: nobody may have given one, a script may have a fixed one, or a shell an exported one.
+
+A *record* is the value that a node writes about itself, and the *register* is the one value of a run that all nodes
+share. Both say which job they belong to. A *launch* is the nodes that were started together, as by one ``srun``. A
+job's *origin* is what was typed to start it under ``RDZV_OVERRIDE``, such as its *master*: the address and port at
+which torch would have let the nodes meet.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 from typing import Annotated, TypeAlias
@@ -26,7 +31,9 @@ from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.view import View
 
-LONGEST_NAME, MOST_ADDRESSES = 100, 4
+LONGEST_NAME = 100
+MOST_ADDRESSES = 4
+"""The limits of what is stored about a job."""
 
 _Name: TypeAlias = Annotated[str, Meta(max_length=LONGEST_NAME)]
 
@@ -58,8 +65,12 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def trimmed(self) -> Job:
         """Without what is too long to be stored."""
-        host, program = self.host[:LONGEST_NAME], self.program[:LONGEST_NAME]
-        return structs.replace(self, host=host, program=program, addresses=self.addresses[:MOST_ADDRESSES])
+        return structs.replace(
+            self,
+            host=self.host[:LONGEST_NAME],
+            program=self.program[:LONGEST_NAME],
+            addresses=self.addresses[:MOST_ADDRESSES],
+        )
 
     def attributes(self, *, fails_at_loss: bool, node_rank: int | None = None) -> dict[str, str]:
         """The attributes that a node of this job has in its record."""
@@ -77,14 +88,33 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return compare(self, other) is Relation.OTHER_LAUNCH
 
     @property
+    def has_origin(self) -> bool:
+        """Whether it says what was typed. That always includes a port."""
+        return bool(self.port)
+
+    @property
+    def has_own_launch(self) -> bool:
+        """Whether its :attr:`tag` names a launch: enough nodes for a job were started together."""
+        return bool(self.tag) and not self.tag.endswith("/")
+
+    @property
     def master(self) -> str:
         """For people."""
-        return f"{self.host or ('localhost' if self.local else next(iter(self.addresses), '?'))}:{self.port}"
+        if self.host:
+            host = self.host
+        elif self.local:
+            host = "localhost"
+        else:
+            host = self.addresses[0] if self.addresses else "?"
+        return f"{host}:{self.port}"
 
     @property
     def origin(self) -> str:
-        """What was typed, as it is stored. Older releases have their own places for the other two fields."""
-        return msgspec.json.encode(structs.replace(self, command="", tag="")).decode() if self.port else ""
+        """What was typed, as it is stored. Older releases have their own places for the command and the tag."""
+        if not self.has_origin:
+            return ""
+        typed = structs.replace(self, command="", tag="")
+        return msgspec.json.encode(typed).decode()
 
 
 class Relation(Enum):
@@ -104,51 +134,96 @@ class Relation(Enum):
 
 def compare(own: Job, job: Job, *, has_begun: bool = True) -> Relation:
     """Compare a node with a job that ``has_begun``, or with another node that waits for a first round."""
-    if own.port and job.port:
-        is_elsewhere = _is_elsewhere(own, job)
-        if is_elsewhere and not (own.named or job.named):
-            return Relation.OTHER_LAUNCH
-        # Nodes that were sent to one master may begin with different programs, as they may with torch.
-        if (is_elsewhere or has_begun) and _run_differently(own, job):
-            return Relation.OTHER_COMMAND
-        if is_elsewhere or _may_be_elsewhere(own, job):
-            return Relation.DOUBTFUL
-    elif own.tag and job.tag and not _share_a_part(own.tag, job.tag):
-        return Relation.LOOSE if own.tag.endswith("/") and job.tag.endswith("/") else Relation.OTHER_LAUNCH
-    return Relation.DOUBTFUL if has_begun and _differ(own.command, job.command) else Relation.SAME
-
-
-def _run_differently(one: Job, other: Job) -> bool:
-    ours, theirs = ([job.program, job.arguments, *job.numbers.split(",")] for job in (one, other))
-    return any(map(_differ, ours, theirs))
-
-
-def _is_elsewhere(one: Job, other: Job) -> bool:
-    """Whether torch would have sent these nodes to two masters. Where the endpoints cannot tell, the scheduler does."""
-    if one.port != other.port:
-        return True
-    if not set(one.addresses).isdisjoint(other.addresses):
-        return False
-    if one.host and other.host:  # a pod keeps its name when it gets a new address
-        shorter, longer = sorted((f"{one.host}.", f"{other.host}."), key=len)
-        are_two = not longer.startswith(shorter)
+    # What was typed is the best evidence. Tags count only if one of the two lacks it.
+    if own.has_origin and job.has_origin:
+        relation = _compare_origins(own, job, has_begun=has_begun)
     else:
-        are_two = bool(one.addresses and other.addresses) and not (one.local or other.local)
-    return are_two or _differ(one.scheduler, other.scheduler)
+        relation = _compare_tags(own, job)
+    if relation is not Relation.SAME:
+        return relation
+
+    # The command alone refuses nobody, because some jobs give each node its own arguments.
+    if has_begun and _differ(own.command, job.command):
+        return Relation.DOUBTFUL
+    return Relation.SAME
 
 
-def _may_be_elsewhere(one: Job, other: Job) -> bool:
+def _compare_origins(own: Job, job: Job, *, has_begun: bool) -> Relation:
+    if _have_different_masters(own, job):
+        # With torch these would be two jobs. Only a run id that the user has given can make them one.
+        if not own.named and not job.named:
+            return Relation.OTHER_LAUNCH
+        return Relation.OTHER_COMMAND if _run_differently(own, job) else Relation.DOUBTFUL
+
+    # Nodes that were sent to one master may begin with different programs, as they may with torch.
+    if has_begun and _run_differently(own, job):
+        return Relation.OTHER_COMMAND
+    return Relation.DOUBTFUL if _may_have_different_masters(own, job) else Relation.SAME
+
+
+def _compare_tags(own: Job, job: Job) -> Relation:
+    if not own.tag or not job.tag or _share_command_or_launch(own.tag, job.tag):
+        return Relation.SAME
+
+    # Nodes that were started one by one need each other, so they may differ.
+    if not own.has_own_launch and not job.has_own_launch:
+        return Relation.LOOSE
+    return Relation.OTHER_LAUNCH
+
+
+def _run_differently(first: Job, second: Job) -> bool:
+    """Whether their programs or arguments differ."""
+    if _differ(first.program, second.program) or _differ(first.arguments, second.arguments):
+        return True
+    numbers = zip(first.numbers.split(","), second.numbers.split(","), strict=False)
+    return any(_differ(ours, theirs) for ours, theirs in numbers)
+
+
+def _have_different_masters(first: Job, second: Job) -> bool:
+    """Whether torch would have sent these nodes to two masters."""
+    if first.port != second.port:
+        return True
+    if _share_an_address(first, second):
+        return False
+
+    if first.host and second.host:  # names come before addresses: a pod keeps its name when it gets a new address
+        are_two_hosts = not _is_same_host(first.host, second.host)
+    elif first.local or second.local:  # a name such as localhost says nothing about the machine that is meant
+        are_two_hosts = False
+    else:
+        are_two_hosts = bool(first.addresses and second.addresses)
+
+    # Where the endpoints cannot tell, the scheduler does.
+    return are_two_hosts or _differ(first.scheduler, second.scheduler)
+
+
+def _may_have_different_masters(first: Job, second: Job) -> bool:
     """A node calls itself the master, on another machine than the other's master, and no scheduler says why."""
-    are_apart = bool(one.addresses and other.addresses) and set(one.addresses).isdisjoint(other.addresses)
-    return are_apart and (one.local or other.local) and not (one.scheduler and other.scheduler)
+    if not first.local and not second.local:
+        return False
+    if first.scheduler and second.scheduler:
+        return False
+    return bool(first.addresses and second.addresses) and not _share_an_address(first, second)
+
+
+def _share_an_address(first: Job, second: Job) -> bool:
+    return not set(first.addresses).isdisjoint(second.addresses)
+
+
+def _is_same_host(first: str, second: str) -> bool:
+    """Whether the names are equal, or one only adds a domain to the other: ``gpu-1`` and ``gpu-1.example.com``."""
+    shorter, longer = sorted((f"{first}.", f"{second}."), key=len)
+    return longer.startswith(shorter)
 
 
 def _differ(ours: str, theirs: str) -> bool:
+    """Whether both are known, and are not equal."""
     return bool(ours and theirs and ours != theirs)
 
 
-def _share_a_part(one: str, other: str) -> bool:
-    return any(ours and ours == theirs for ours, theirs in zip(one.split("/"), other.split("/"), strict=False))
+def _share_command_or_launch(first_tag: str, second_tag: str) -> bool:
+    parts = zip(first_tag.split("/"), second_tag.split("/"), strict=False)
+    return any(ours and ours == theirs for ours, theirs in parts)
 
 
 def job_of(value: Record | Register) -> Job:
@@ -159,44 +234,84 @@ def job_of(value: Record | Register) -> Job:
 @lru_cache(256)
 def read_job(command: str, tag: str, origin: str) -> Job:
     """Put a job together from its stored parts."""
-    with suppress(msgspec.MsgspecError, ValueError, RecursionError):
-        return structs.replace(msgspec.json.decode(origin or "{}", type=Job), command=command, tag=tag)
-    return Job(command=command, tag=tag)
+    try:
+        typed = msgspec.json.decode(origin or "{}", type=Job)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        typed = Job()  # an origin that cannot be read is no evidence
+    return structs.replace(typed, command=command, tag=tag)
 
 
 def common_origin(members: Sequence[Record]) -> str:
-    """Return what the members of a job's first round have in common. One member alone shows no rule for programs."""
-    jobs = {job_of(record): None for record in members}
-    typed = [job for job in jobs if job.port]
-    if not typed:
+    """Return what the members of a job's first round have in common. Later nodes are compared with it."""
+    jobs = list(dict.fromkeys(job_of(record) for record in members))
+    with_origin = [job for job in jobs if job.has_origin]
+    if not with_origin:
         return ""
-    first = next((job for job in typed if not job.local), typed[0])
-    of_command = {"program", "arguments", "numbers"}
-    varying = {name for name in ("scheduler", *of_command) if len({getattr(job, name) for job in jobs}) > 1}
-    unknown = varying | (of_command if len(members) == 1 else set())
-    return structs.replace(first, **dict.fromkeys(unknown, "")).origin
+
+    # A master such as localhost says least, so another member's is better.
+    first = next((job for job in with_origin if not job.local), with_origin[0])
+
+    # What differs among the members is no evidence. One member alone does not show whether nodes run the same.
+    shows_program = len(members) > 1
+    common = structs.replace(
+        first,
+        scheduler=_common_value(job.scheduler for job in jobs),
+        program=_common_value(job.program for job in jobs) if shows_program else "",
+        arguments=_common_value(job.arguments for job in jobs) if shows_program else "",
+        numbers=_common_value(job.numbers for job in jobs) if shows_program else "",
+    )
+    return common.origin
+
+
+def _common_value(values: Iterable[str]) -> str:
+    """Return the value if all are equal, and otherwise an empty one."""
+    distinct = set(values)
+    return distinct.pop() if len(distinct) == 1 else ""
 
 
 def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, members: Collection[str]) -> list[Record]:
-    """Return the nodes that may be in the next round.
-
-    If ``members`` of the ``last`` round are among them, the job is theirs. Otherwise it is the first that has enough.
-    """
+    """Return the nodes that may be in the next round. ``members`` are the ids of those of the ``last`` one."""
+    # With a run id that the user has chosen, nothing tells jobs apart.
     if not any(record.job or record.origin for record in nodes):
         return list(nodes)
+
+    # The run stays with its job while one of the members is left.
     if last is not None and any(record.node_id in members for record in nodes):
         return [record for record in nodes if record.node_id in members or may_join(record, last)]
-    by_key: list[tuple[Job, list[Record]]] = []
+
+    # Otherwise it goes to the first job that has enough nodes.
+    jobs = _split_by_job(nodes)
+    return next((job_nodes for job_nodes in jobs if len(job_nodes) >= minimum), jobs[0])
+
+
+@dataclass(slots=True)
+class _WaitingJob:
+    """Nodes that may share a first round."""
+
+    job: Job
+    """What further nodes are compared with."""
+    nodes: list[Record]
+
+    def add(self, record: Record, own: Job) -> None:
+        """Add a node whose job is ``own``. That replaces :attr:`job` if it may say more about the master."""
+        self.nodes.append(record)
+        is_master_vague = self.job.local or not self.job.has_origin
+        if own.has_origin and is_master_vague:
+            self.job = own
+
+
+def _split_by_job(nodes: Sequence[Record]) -> list[list[Record]]:
+    """Group nodes that wait for a first round, in order of arrival. Each joins the first job that it fits."""
+    waiting_jobs: list[_WaitingJob] = []
     for record in nodes:
         own = job_of(record)
-        fitting = (index for index, (job, _) in enumerate(by_key) if compare(own, job, has_begun=False).may_join)
-        if (index := next(fitting, None)) is None:
-            by_key.append((own, [record]))
-            continue
-        job, group = by_key[index]
-        group.append(record)
-        by_key[index] = own if own.port and (job.local or not job.port) else job, group  # the one that says more
-    return next((group for _, group in by_key if len(group) >= minimum), by_key[0][1])
+        for waiting in waiting_jobs:
+            if compare(own, waiting.job, has_begun=False).may_join:
+                waiting.add(record, own)
+                break
+        else:
+            waiting_jobs.append(_WaitingJob(own, [record]))
+    return [waiting.nodes for waiting in waiting_jobs]
 
 
 def may_join(record: Record, register: Register) -> bool:
@@ -211,15 +326,24 @@ def has_other_command(record: Record, register: Register) -> bool:
 
 def nodes_of_job(view: View, own: Rules) -> list[Record]:
     """Return the records of the register's job, as a node with the rules ``own`` sees them: members and spares."""
-    register, members = view.register, view.members or {}
+    register = view.register
     assert register is not None
+    members = view.members or {}
     theirs = register.rules
-    # A record shows its --nnodes, but not its keep-alive options. If only these differ, only members are known.
-    has_same_size = (own.min_nodes, own.max_nodes) == (theirs.min_nodes, theirs.max_nodes)
-    only_members = has_same_size and own != theirs and (bool(members) or register.lost == register.world)
 
-    def is_alike(record: Record) -> bool:
-        has_same_work = not has_other_command(record, register) and may_join(record, register)
-        return not only_members and record.has_nnodes_of(theirs) and has_same_work
+    # A record shows its --nnodes, but not its keep-alive options. If only these differ, a spare of that job looks like
+    # a node of this one. Then only members count, provided that the register shows who they are or that none is left.
+    has_same_nnodes = (own.min_nodes, own.max_nodes) == (theirs.min_nodes, theirs.max_nodes)
+    only_keep_alives_differ = has_same_nnodes and own != theirs
+    are_members_known = bool(members) or register.lost == register.world
+    ignores_spares = only_keep_alives_differ and are_members_known
 
-    return [r for r in view.records if r.node_id in members or r.claim or r.report.round or is_alike(r)]
+    def belongs_to_job(record: Record) -> bool:
+        has_been_in_round = record.node_id in members or record.claim is not None or record.report.round > 0
+        if has_been_in_round:
+            return True
+        if ignores_spares or not record.has_nnodes_of(theirs):
+            return False
+        return not has_other_command(record, register) and may_join(record, register)
+
+    return [record for record in view.records if belongs_to_job(record)]

@@ -1,4 +1,8 @@
-"""The text of the join-timeout error: which nodes are here, and which are missing."""
+"""The text of the join-timeout error: which nodes are here, and which are missing.
+
+The *register* is the one value of a run that all nodes share, and names the current round. A *record* is the value that
+a node writes about itself. With a *segment*, a round takes exactly so many nodes of a *domain*, such as a rack.
+"""
 
 from __future__ import annotations
 
@@ -16,43 +20,53 @@ NAMED = 8
 
 def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
     """Say why no round formed, and what to do."""
+    # In a run that has ended, only the nodes of the next job count.
     leaving: Sequence[Record] = ()
     if view.register is not None and view.register.closed is not None:
         view, leaving = next_life(view)
-    groups, register = group_nodes(view, overstayed=False), view.register
-    present, others = split_by_nnodes((*groups.back_at_barrier, *groups.newcomers), rules)
-    parts = [f"waiting: {len(present)} of at least {rules.min_nodes} nodes ({_named(present)})"]
-    if view.register is None and view.withdrawn:
+
+    groups = group_nodes(view, overstayed=False)
+    waiting, with_other_nnodes = split_by_nnodes(groups.at_barrier, rules)
+    have_some_given_up = view.register is None and bool(view.withdrawn)  # before any round
+
+    parts = [f"waiting: {len(waiting)} of at least {rules.min_nodes} nodes ({_name_nodes(waiting)})"]
+    if have_some_given_up:
         parts.append(f"left a moment ago: {len(view.withdrawn)}")
-    if others:
-        ours = f"{rules.min_nodes}:{rules.max_nodes}"
-        parts.append(f"with an --nnodes other than {ours}: {len(others)} ({_named(others)})")
+    if with_other_nnodes:
+        nnodes = f"{rules.min_nodes}:{rules.max_nodes}"
+        parts.append(f"with an --nnodes other than {nnodes}: {_count_and_name(with_other_nnodes)}")
     if leaving:
-        parts.append(f"still leaving the run that has ended: {len(leaving)} ({_named(leaving)})")
-    if register is not None and groups.in_round:
-        parts.append(f"still in round {register.round}: {len(groups.in_round)} ({_named(groups.in_round)})")
-    if register is not None and groups.absent:
-        names = f" ({some([view.hosts.get(n, n) for n in view.gone], NAMED)})" if view.gone else ""
-        parts.append(f"gone from round {register.round}: {groups.absent}{names}")
-    if incomplete := incomplete_domains(present, segment):
+        parts.append(f"still leaving the run that has ended: {_count_and_name(leaving)}")
+    if groups.in_round:
+        parts.append(f"still in round {view.round}: {_count_and_name(groups.in_round)}")
+    if groups.absent:
+        hosts = f" ({some(view.hosts_of(view.gone), NAMED)})" if view.gone else ""  # their list may be lost
+        parts.append(f"gone from round {view.round}: {groups.absent}{hosts}")
+    if incomplete := incomplete_domains(waiting, segment):
         parts.append(f"domains with too few nodes: {some(incomplete, NAMED)}")
-    short = len(choose(present, rules.max_nodes, segment)) < rules.min_nodes
-    has_left = view.register is None and bool(view.withdrawn)
-    advice = _advice(bool(groups.in_round or leaving), bool(others), short, has_left)
+
+    advice = _advise(
+        do_nnodes_differ=bool(with_other_nnodes),
+        is_last_round_occupied=bool(groups.in_round or leaving),
+        are_too_few=len(choose(waiting, rules.max_nodes, segment)) < rules.min_nodes,
+        have_some_given_up=have_some_given_up,
+    )
     return f"{'; '.join(parts)}. {advice}"
 
 
-def _advice(occupied: bool, mixed: bool, short: bool, has_left: bool) -> str:
-    if mixed:
+def _advise(
+    *, do_nnodes_differ: bool, is_last_round_occupied: bool, are_too_few: bool, have_some_given_up: bool
+) -> str:
+    if do_nnodes_differ:
         return "Start all nodes with the same --nnodes."
-    if occupied:
+    if is_last_round_occupied:
         return (
             "A new round waits until all members have stopped their workers. See the logs of those that are still in "
             "the last round."
         )
-    if short and has_left:
+    if are_too_few and have_some_given_up:
         return "The node that gave up first may know the cause: see its log."
-    if short:
+    if are_too_few:
         return (
             "Nodes that are missing have not reached the backend, or have left: read their logs, check that every "
             "node uses this run id and endpoint, or raise join_timeout."
@@ -63,7 +77,11 @@ def _advice(occupied: bool, mixed: bool, short: bool, has_left: bool) -> str:
     )
 
 
-def _named(records: Sequence[Record]) -> str:
+def _count_and_name(records: Sequence[Record]) -> str:
+    return f"{len(records)} ({_name_nodes(records)})"
+
+
+def _name_nodes(records: Sequence[Record]) -> str:
     return some([record.who for record in records], NAMED) or "nobody"
 
 

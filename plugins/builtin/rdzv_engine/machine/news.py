@@ -1,4 +1,9 @@
-"""What a node knows about its round and its job, as one value. Other threads read it without a lock."""
+"""What a node knows about its round and its job, as one value. Other threads read it without a lock.
+
+It comes from the *register*: the one value of a run that all nodes share, which holds the leader's latest decision. A
+member is *unfit* if it fails its health checks. A *notice* is the warning that workers get before a planned restart or
+a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -47,15 +52,19 @@ class News(Struct, frozen=True, kw_only=True):
 
     def closed_error(self, run_id: str, closed_ttl: float) -> RendezvousClosedError:
         """Return the error for a node whose job has ended."""
-        if (closed := self.closed) is None:
+        closed = self.closed
+        if closed is None:
             return RendezvousClosedError(f"Run '{run_id}' has ended.")
+
         how = "" if closed.by_hand else f" ({closed.outcome})"
         end = f"Run '{run_id}' was closed at {closed.at}{how}: {closed.reason}."
         if self.outcome == "no progress":
             return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
-        remedy = "To run the job again, start torchrun again on all nodes."
+
         if closed.by_hand:
             remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."
+        else:
+            remedy = "To run the job again, start torchrun again on all nodes."
         return RendezvousClosedError(f"{end} {remedy}")
 
 
@@ -69,6 +78,10 @@ class Trouble(NamedTuple):
 def must_leave_unfit(news: News, unanswered: float, ttl: float) -> bool:
     """Whether a member that has reported a failed check must leave (rule 21).
 
-    ``unanswered`` is the time in which the leader could have answered. One of an older release never does.
+    ``unanswered`` is the time in which the leader could have answered.
     """
-    return news.is_over or news.unfit is Unfit.FEW or (news.unfit is None and unanswered > 2 * ttl)
+    if news.is_over:
+        return True
+    if news.unfit is None:  # a leader of an older release never answers
+        return unanswered > 2 * ttl
+    return news.unfit is Unfit.FEW

@@ -2,18 +2,22 @@
 
 A round succeeds or restarts as a whole. Success needs a report from every member, and a failure needs evidence too:
 while a member may be lost, the workers that have failed may only be its victims.
+
+The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
+value that a node writes about itself. It expires after a TTL without keep-alives, unless the node withdraws it before.
+A node is *at the barrier* when it is ready for the next round. A member is *done for good* if it has finished and joins
+no other round. A *notice* is the warning that workers get before a planned restart or a preemption.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.causes import failure_cause
 from rdzv_engine.machine.jobs import of_one_job
 from rdzv_engine.machine.placement import choose
-from rdzv_engine.machine.record import Record, all_have_ability
+from rdzv_engine.machine.record import all_have_ability
 from rdzv_engine.machine.register import Outlook, Register, Restart
 from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.machine.view import NodeGroups, View
@@ -36,33 +40,44 @@ def end_of_job(view: View, groups: NodeGroups, policy: Policy) -> End | None:
     if register is None or not register.round_id:
         return None
     if groups.done >= max(1, register.world):
-        return End(outcome="success", reason=_count_done(register, groups))
+        return End(outcome="success", reason=_describe_finished(register, groups))
+
+    # A silent member may still come back, or its loss may explain a failure.
     if not groups.are_all_absent_lost:
         return None
     return (
         _out_of_restarts(register, view, groups)
-        or _without_replacement(register, view, groups, policy)
-        or _unfinished_for_good(register, view, groups, policy)
+        or _lost_without_replacement(register, view, groups, policy)
+        or _finished_without_lost_members(register, view, groups, policy)
+        or _too_few_left_to_finish(register, view, groups, policy)
     )
 
 
 def outlook_of(view: View, groups: NodeGroups, policy: Policy) -> Outlook:
     """Tell the members of a round that must end whether a next one waits for them."""
     register = view.register
-    if register is None or not groups.in_round or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+
+    # The default is not stored. So it stands if nobody needs an outlook, or an older node could not read one.
+    if register is None or not groups.in_round:
         return Outlook.READY
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+        return Outlook.READY
+
     if _is_failing(register, groups):
         return Outlook.FAILING
-    return Outlook.SHORT if _is_short(view, register.rules, groups, policy) else Outlook.READY
+    return Outlook.SHORT if _lacks_nodes(view, register.rules, groups, policy) else Outlook.READY
 
 
 def losses_to_tell(view: View, groups: NodeGroups, rules: Rules, policy: Policy) -> int:
-    """Return the lost members of which the others are to know (rule 8)."""
-    if policy.restart_on_node_loss == "always" or _have_no_restart(groups):
+    """Return the number of lost members of which the others are to know, so that they restart (rule 8)."""
+    # A member with no restart left must learn of a loss under any policy: that may explain its failure.
+    if policy.restart_on_node_loss == "always" or _has_final_failure(groups):
         return groups.lost
     if policy.restart_on_node_loss == "never" or not groups.lost:
         return 0
-    return 0 if _is_short(view, rules, groups, policy) else groups.lost
+
+    # "if_possible"
+    return 0 if _lacks_nodes(view, rules, groups, policy) else groups.lost
 
 
 def describe_loss(view: View, groups: NodeGroups) -> str:
@@ -74,72 +89,106 @@ def _out_of_restarts(register: Register, view: View, groups: NodeGroups) -> End 
     """A member has failed with no restart left, and all have said how their workers ended."""
     if not _is_failing(register, groups):
         return None
+
+    # A victim often ends before the cause, and a member that does not report may turn out to be lost.
     if not all(record.done or record.report_on(register.round).stopped for record in groups.in_round):
         return None
-    cause = failure_cause(view.live_members or groups.failed, register.round)
+
+    members = view.live_members or groups.failed  # the store may have lost the list of members
+    cause = failure_cause(members, register.round)
     assert cause is not None
     return End(outcome="failed", reason=f"{cause.reason}; no restart was left", is_out_of_restarts=True)
 
 
-def _without_replacement(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
+def _lost_without_replacement(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
     """A member has vanished from a job that has a fixed size, no restarts and no spare."""
-    if not (groups.lost and register.fails_at_loss and view.live_members):
+    if not groups.lost or not register.fails_at_loss:
         return None
-    was_planned = register.excused or register.notice is not None or register.restart_kind is Restart.REQUEST
-    if was_planned or all(register.drain_reason(name, view.hosts.get(name, "")) for name in view.gone):
+    if not view.live_members:  # all have vanished, and new nodes may go on with the job
         return None
+    if _were_asked_to_leave(register, view):  # then the job waits for their replacements
+        return None
+
     # A silent member may still come back while the others run.
     is_certain = policy.restart_on_node_loss == "always" and view.withdrawn.issuperset(view.gone)
-    if (groups.in_round and not is_certain) or not _is_short(view, register.rules, groups, policy):
+    if groups.in_round and not is_certain:
         return None
+    if not _lacks_nodes(view, register.rules, groups, policy):  # a spare takes the place
+        return None
+
     cause = "a node was stopped with Ctrl-C" if view.is_interrupted else view.describe_loss()
     reason = f"{cause}; with --max-restarts=0, a job of fixed size waits for no replacement"
-    return End(outcome="failed", reason=reason, delay=_doubt(register.rules, groups))
+    return End(outcome="failed", reason=reason, delay=_time_to_rule_out_relaunch(register.rules, groups))
 
 
-def _unfinished_for_good(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """Members are done and will not restart, and the others cannot finish the job without them."""
-    rules = register.rules
-    delay = _doubt(rules, groups)
+def _were_asked_to_leave(register: Register, view: View) -> bool:
+    """Whether the members that are gone have left at a scheduler's signal, a notice, a request or a drain."""
+    if register.excused or register.notice is not None or register.restart_kind is Restart.REQUEST:
+        return True
+    return all(register.drain_reason(node_id, view.hosts.get(node_id, "")) for node_id in view.gone)
+
+
+def _finished_without_lost_members(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
+    """The policy has let the others go on without lost members, and they are done. That is no success."""
+    if not groups.in_round or not groups.lost:
+        return None
+    if register.must_restart or losses_to_tell(view, groups, register.rules, policy):
+        return None
+    if groups.done + groups.lost < register.world:  # some are still at work
+        return None
+    return _fail_unfinished(register, view, groups, _time_to_rule_out_relaunch(register.rules, groups))
+
+
+def _too_few_left_to_finish(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
+    """Members are done for good, and the others are too few for another round."""
     if groups.in_round:
-        goes_on_without = groups.lost and not register.must_restart and not losses_to_tell(view, groups, rules, policy)
-        if not goes_on_without or groups.done + groups.lost < register.world:
-            return None
-    else:
-        is_alone = not (groups.back_at_barrier or groups.newcomers) and any(r.is_done_for_good for r in view.records)
-        if not (groups.done_for_good or is_alone) or not _is_short(view, rules, groups, policy):
-            return None
-        delay = policy.last_call if groups.back_at_barrier else delay
+        return None
+
+    # A node that is done since an earlier round is in no group. It must not wait forever when all others are lost.
+    waits_alone = not groups.at_barrier and any(record.is_done_for_good for record in view.records)
+    if not groups.done_for_good and not waits_alone:
+        return None
+    if not _lacks_nodes(view, register.rules, groups, policy):
+        return None
+
+    # Members that want to go on get one last call, because new nodes may make up the number.
+    delay = policy.last_call if groups.back_at_barrier else _time_to_rule_out_relaunch(register.rules, groups)
+    return _fail_unfinished(register, view, groups, delay)
+
+
+def _fail_unfinished(register: Register, view: View, groups: NodeGroups, delay: float) -> End:
+    """Return the end of a job that only some members have finished, with what has stopped the others."""
     if groups.lost:
         cause = describe_loss(view, groups)
+    elif failure := failure_cause(view.live_members, register.round):
+        cause = failure.reason
     else:
-        failure = failure_cause(view.live_members, register.round)
-        cause = failure.reason if failure else "too few nodes can restart"
-    return End(outcome="failed", reason=f"{cause}; {_count_done(register, groups)}", delay=delay)
+        cause = "too few nodes can restart"
+    return End(outcome="failed", reason=f"{cause}; {_describe_finished(register, groups)}", delay=delay)
 
 
-def _doubt(rules: Rules, groups: NodeGroups) -> float:
+def _time_to_rule_out_relaunch(rules: Rules, groups: NodeGroups) -> float:
     """Seconds until the records of dead members have expired: if new nodes are here, the job may have begun again."""
     return rules.ttl + rules.interval if groups.newcomers else 0.0
 
 
 def _is_failing(register: Register, groups: NodeGroups) -> bool:
     """A member has no restart left for its failure, and nothing else explains that failure."""
-    is_explained = groups.lost or register.notice or register.restart_kind not in (None, Restart.FAILURE)
-    return _have_no_restart(groups) and not is_explained
+    restarts_for_other_reason = register.restart_kind not in (None, Restart.FAILURE)
+    is_explained = groups.lost > 0 or register.notice is not None or restarts_for_other_reason
+    return _has_final_failure(groups) and not is_explained
 
 
-def _have_no_restart(groups: NodeGroups) -> bool:
+def _has_final_failure(groups: NodeGroups) -> bool:
+    """Whether a member has failed with no restart left."""
     return any(record.report.final for record in groups.failed)
 
 
-def _is_short(view: View, rules: Rules, groups: NodeGroups, policy: Policy) -> bool:
+def _lacks_nodes(view: View, rules: Rules, groups: NodeGroups, policy: Policy) -> bool:
     """Too few nodes are here for a round, also when all members have left this one."""
-    here: Iterable[Record] = (*groups.in_round, *groups.back_at_barrier, *groups.newcomers)
-    nodes = [record for record in here if record.has_nnodes_of(rules) and not record.is_done_for_good]
-    nodes = of_one_job(nodes, rules.min_nodes, view.register, view.members or ())
-    return len(choose(nodes, rules.max_nodes, policy.segment)) < rules.min_nodes
+    candidates = of_one_job(groups.available(rules), rules.min_nodes, view.register, view.members or ())
+    return len(choose(candidates, rules.max_nodes, policy.segment)) < rules.min_nodes
 
 
-def _count_done(register: Register, groups: NodeGroups) -> str:
+def _describe_finished(register: Register, groups: NodeGroups) -> str:
     return f"{groups.done} of {register.world} members of round {register.round} have finished"

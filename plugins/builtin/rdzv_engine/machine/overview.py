@@ -1,7 +1,14 @@
-"""What a run is doing, for somebody who looks at it from outside."""
+"""What a run is doing, for somebody who looks at it from outside.
+
+The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
+value that a node writes about itself; it expires unless the node sends keep-alives. The *history* is the run's log of
+events, and outlasts both. A *drained* host must stay out of the next rounds, and an *unfit* one has failed a health
+check. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,7 +23,7 @@ from rdzv_engine.machine.record import Record, most_common_nnodes, split_by_nnod
 from rdzv_engine.machine.register import Closed, Outlook, Register, Unfit
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.verdicts import has_time_to_save
-from rdzv_engine.machine.view import View, group_nodes, next_life
+from rdzv_engine.machine.view import NodeGroups, View, group_nodes, next_life
 
 GAVE_UP = "gave up"
 """The outcome of a run whose nodes stopped waiting for a round."""
@@ -74,24 +81,27 @@ class Overview:
     @property
     def alive(self) -> int:
         """The number of live nodes."""
-        return sum(node.state not in ("lost", "stopped") for node in self.nodes)
+        return len([node for node in self.nodes if node.state not in ("lost", "stopped")])
 
     @property
     def rows(self) -> list[NodeOverview]:
         """For a table: the nodes, then those that are kept out, each once. A spare has the state ``spare``."""
-        drains = {out.node_id or out.host: out for out in self.kept_out if out.state == "drained"}
-        nodes, merged = [], set()
+        drains = {node.node_id or node.host: node for node in self.kept_out if node.state == "drained"}
+        rows = []
+        shown = set()
         for node in self.nodes:
-            if drain := drains.get(node.node_id) or drains.get(node.host):
-                merged.add(drain)
-                nodes.append(replace(node, state=drain.state, reason=drain.reason))
-            elif (self.state, node.state, node.rank) == ("running", "waiting", None):
-                nodes.append(replace(node, state="spare"))
-            elif (self.outcome, node.state) == (GAVE_UP, "stopped"):
-                nodes.append(replace(node, state=GAVE_UP))
+            drain = drains.get(node.node_id) or drains.get(node.host)
+            is_spare = self.state == "running" and node.state == "waiting" and node.rank is None
+            if drain is not None:
+                shown.add(drain)
+                rows.append(replace(node, state=drain.state, reason=drain.reason))
+            elif is_spare:
+                rows.append(replace(node, state="spare"))
+            elif self.outcome == GAVE_UP and node.state == "stopped":
+                rows.append(replace(node, state=GAVE_UP))
             else:
-                nodes.append(node)
-        return [*nodes, *(out for out in self.kept_out if out not in merged)]
+                rows.append(node)
+        return rows + [node for node in self.kept_out if node not in shown]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,184 +149,299 @@ class Past:
 
 def overview(view: View, past: Past | None = None) -> Overview:
     """Say what a run is doing, or how it has ended."""
-    past, register = past or Past(), view.register
+    past = past or Past()
+    register = view.register
+
     if past.was_interrupted and past.end is None and not view.records:
-        sentence = f"The job was stopped with Ctrl-C at {past.stopped_at}."
-        last = _nodes(view, {}) if register is not None and register.closed is None else ()
-        nodes = tuple(replace(node, state="stopped") for node in last)
-        seen = Overview(state="stopped", sentence=sentence, nodes=nodes, since=past.stopped_at)
+        run = _describe_interrupted_run(view, past)
     elif register is not None and register.closed is not None:
-        is_stopped = past.was_interrupted and register.closed.outcome == "failed"
-        stop = replace(register.closed, outcome="ended", reason="it was stopped with Ctrl-C")
-        seen = _closed(view, stop if is_stopped else register.closed)
+        run = _describe_closed_run(view, register.closed, past)
     elif not view.records:
-        seen = _without_nodes(view, past)
+        run = _describe_run_without_nodes(view, past)
     else:
-        seen = _with_nodes(view)
-    kept_out = (*(past.drained if register is None and not view.records else _drained(view)), *past.unfit)
-    reason = past.failure.reason if past.failure else ""
-    is_told = seen.state in ("waiting", "restarting") or reason in seen.sentence
-    remarks = {
-        "Hung": [node.host for node in seen.nodes if node.trouble == "stalled"],
-        "Slow": [node.host for node in seen.nodes if node.trouble == "slow"],
-        "Kept out": [node.host for node in kept_out if node.state == "drained"],
-        "Unfit": [node.host for node in kept_out if node.state == "unfit"],
-        "Last failure": [str(past.failure)] if past.failure and not is_told else [],
+        run = _describe_live_run(view)
+
+    # When the register has expired, and no new job has come, only the history knows the drains.
+    has_expired = register is None and not view.records
+    drained = past.drained if has_expired else _list_drained(view)
+    run = replace(run, kept_out=(*drained, *past.unfit))
+    return replace(run, sentence=" ".join([run.sentence, *_remarks(run, past)]))
+
+
+def _remarks(run: Overview, past: Past) -> list[str]:
+    """Return the sentences that follow the first: bad hosts, the last failure, and warnings."""
+    hosts_by_label = {
+        "Hung": [node.host for node in run.nodes if node.trouble == "stalled"],
+        "Slow": [node.host for node in run.nodes if node.trouble == "slow"],
+        "Kept out": [node.host for node in run.kept_out if node.state == "drained"],
+        "Unfit": [node.host for node in run.kept_out if node.state == "unfit"],
     }
-    more = "".join(f" {what}: {some(names, NAMED)}." for what, names in remarks.items() if names)
-    more += "".join(f" Warning: {sentence}" for sentence in past.warnings.values())
-    return replace(seen, sentence=seen.sentence + more, kept_out=kept_out)
+    remarks = [f"{label}: {some(hosts, NAMED)}." for label, hosts in hosts_by_label.items() if hosts]
+
+    # A run between two rounds has given its reason already. One that has ended may have named this failure too.
+    if past.failure is not None:
+        is_repetition = run.state in ("waiting", "restarting") or past.failure.reason in run.sentence
+        if not is_repetition:
+            remarks.append(f"Last failure: {past.failure}.")
+
+    return remarks + [f"Warning: {sentence}" for sentence in past.warnings.values()]
 
 
-def _with_nodes(view: View) -> Overview:
-    register, groups = view.register, group_nodes(view, overstayed=False)
-    waiting = (*groups.back_at_barrier, *groups.newcomers)
-    states = dict.fromkeys((r.node_id for r in view.records), "waiting")
-    states |= {r.node_id: "running" for r in groups.in_round}
-    states |= {r.node_id: "finished" for r in view.records if r.done}
-    nodes = _nodes(view, states)
+# --- a run with live nodes -----------------------------------------------------------------------------------
+
+
+def _describe_live_run(view: View) -> Overview:
+    register = view.register
+    groups = group_nodes(view, overstayed=False)
+
+    # Each line overrides the one before.
+    states = {record.node_id: "waiting" for record in view.records}
+    states |= {record.node_id: "running" for record in groups.in_round}
+    states |= {record.node_id: "finished" for record in view.records if record.done}
+    nodes = _list_nodes(view, states)
+
     if register is None or not register.round_id:
-        return Overview(state="waiting", sentence=_awaited(view, waiting, _rules(view)), nodes=nodes)
-    troubles = _troubles(view, register)
-    nodes = tuple(replace(n, trouble=t[0], reason=t[1]) if (t := troubles.get(n.node_id)) else n for n in nodes)
-    if has_time_to_save(view, groups) or not (register.must_restart or groups.has_dropouts):
-        sentence = f"Round {register.round} runs on {count_nodes(register.world)}."
-        silent = [node.host or node.node_id for node in nodes if node.state == "lost"]
-        if groups.cut_off:
-            sentence += f" At work, but cut off from the backend: {some(silent, NAMED)}."
-            nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
-        elif silent:
-            sentence += f" Not heard of any more: {some(silent, NAMED)}."
-        if delay := find_delay(view.live_members, register.round, has_all_reports=view.has_all_reports):
-            sentence += f" {delay.reason[0].upper()}{delay.reason[1:]}."
-        if waiting:
-            sentence += f" Waiting for a place: {_hosts(waiting)}."
-        if register.notice is not None:
-            more = ", or longer while they write" if register.notice.soft else ""
-            sentence += f" Its workers have {register.notice.seconds:.0f} s to save{more}: {register.notice.reason}."
-            if unsaved := [r for r in groups.in_round if not (r.done or r.report_on(register.round).saved)]:
-                sentence += f" Not saved yet: {_hosts(unsaved)}."
-        return Overview(state="running", sentence=sentence, nodes=nodes)
+        sentence = _describe_barrier(view, groups.at_barrier, _rules_of_most_nodes(view))
+        return Overview(state="waiting", sentence=sentence, nodes=nodes)
+    nodes = _with_troubles(nodes, view, register)
+
+    # During a notice the round goes on, even if members have dropped out.
+    is_intact = not register.must_restart and not groups.has_dropouts
+    if is_intact or has_time_to_save(view, groups):
+        return _describe_running_round(view, register, groups, nodes)
+    return Overview(state="restarting", sentence=_describe_restart(view, register, groups), nodes=nodes)
+
+
+def _describe_running_round(
+    view: View, register: Register, groups: NodeGroups, nodes: tuple[NodeOverview, ...]
+) -> Overview:
+    sentences = [f"Round {register.round} runs on {count_nodes(register.world)}."]
+
+    without_record = [node.host or node.node_id for node in nodes if node.state == "lost"]
+    if groups.cut_off:  # other members know that they live
+        sentences.append(f"At work, but cut off from the backend: {some(without_record, NAMED)}.")
+        nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
+    elif without_record:
+        sentences.append(f"Not heard of any more: {some(without_record, NAMED)}.")
+
+    if delay := find_delay(view.live_members, register.round, has_all_reports=view.has_all_reports):
+        sentences.append(f"{delay.reason[0].upper()}{delay.reason[1:]}.")
+    if groups.at_barrier:
+        sentences.append(f"Waiting for a place: {_name_hosts(groups.at_barrier)}.")
+
+    if (notice := register.notice) is not None:
+        extension = ", or longer while they write" if notice.soft else ""
+        sentences.append(f"Its workers have {notice.seconds:.0f} s to save{extension}: {notice.reason}.")
+        at_work = [record for record in groups.in_round if not record.done]
+        unsaved = [record for record in at_work if not record.report_on(register.round).saved]
+        if unsaved:
+            sentences.append(f"Not saved yet: {_name_hosts(unsaved)}.")
+
+    return Overview(state="running", sentence=" ".join(sentences), nodes=nodes)
+
+
+def _describe_restart(view: View, register: Register, groups: NodeGroups) -> str:
+    """Say why the round has ended, and what the next one waits for."""
+    this_round = f"Round {register.round}"
     reason = f" ({register.reason})" if register.reason else ""
+
     if register.outlook is Outlook.FAILING:
-        sentence = f"Round {register.round} has failed with no restart left{reason}. Its workers get time to end."
-    elif register.unfit is Unfit.MOST and (faults := [r.report.unfit for r in view.reporting if r.report.unfit]):
-        sentence = f"Round {register.round} is over. Most hosts fail their checks, and wait: {faults[0]}."
-    elif register.pause and not groups.absent:
-        sentence = f"Round {register.round} is over{reason}. The next one follows a pause of {register.pause:g} s."
-    elif groups.in_round:
-        sentence = f"Round {register.round} restarts{reason}. Still running: {_hosts(groups.in_round)}."
-    else:
-        sentence = f"Round {register.round} is over{reason}. {_awaited(view, waiting, register.rules)}"
-    return Overview(state="restarting", sentence=sentence, nodes=nodes)
+        return f"{this_round} has failed with no restart left{reason}. Its workers get time to end."
+
+    if register.unfit is Unfit.MOST:
+        failed_checks = [record.report.unfit for record in view.reporting if record.report.unfit]
+        if failed_checks:
+            return f"{this_round} is over. Most hosts fail their checks, and wait: {failed_checks[0]}."
+
+    if register.pause and not groups.absent:  # no pause follows a loss
+        return f"{this_round} is over{reason}. The next one follows a pause of {register.pause:g} s."
+    if groups.in_round:
+        return f"{this_round} restarts{reason}. Still running: {_name_hosts(groups.in_round)}."
+    return f"{this_round} is over{reason}. {_describe_barrier(view, groups.at_barrier, register.rules)}"
 
 
-def _without_nodes(view: View, past: Past) -> Overview:
-    nodes = _nodes(view, {})
-    if (end := past.end) is not None:
-        sentence = _describe_end(end)
-        if end.outcome == GAVE_UP:
-            nodes = tuple(node if node.node_id in past.gone else replace(node, state="stopped") for node in nodes)
-        if past.gave_up_at:
-            sentence += f" Nodes that came later formed no round, and gave up at {past.gave_up_at}."
-        return Overview(state="ended", sentence=sentence, nodes=nodes, outcome=end.outcome, since=end.at)
-    if past.members or (view.register is not None and view.register.round_id):
-        named = [node.host or node.node_id for node in nodes]
-        hosts = named if nodes and all(node.host for node in nodes) else past.members or named
-        known = past.stopped_at or past.lost_at
-        since = known or (past.last_heard and f"{past.last_heard} or later")
-        sentence = f"All nodes are lost{since and f' since {since}'}{': ' if hosts else ''}{some(hosts, NAMED)}."
-        return Overview(state="lost", sentence=sentence, nodes=nodes, since=known)
-    if past.unfit:
-        return Overview(state="unfit", sentence="No node is here.", nodes=())
-    sentence = "All nodes have left." if view.withdrawn else "No node has joined a run of this name."
-    return Overview(state="unknown", sentence=sentence, nodes=())
+def _describe_barrier(view: View, present: Sequence[Record], rules: Rules) -> str:
+    """Say whether the ``present`` nodes are enough for a round, and which of them do not count."""
+    with_same_nnodes, with_other_nnodes = split_by_nnodes(present, rules)
+    counted = of_one_job(with_same_nnodes, rules.min_nodes, view.register, view.members or ())
 
-
-def _closed(view: View, closed: Closed) -> Overview:
-    again, leaving = next_life(view)
-    sentence = _describe_end(closed)
-    if leaving:
-        sentence += f" These have not left yet: {_hosts(leaving)}."
-    if again.records:
-        sentence += f" It starts again. {_awaited(again, again.records, _rules(again))}"
-    states = dict.fromkeys((r.node_id for r in leaving), "leaving")
-    states |= dict.fromkeys((r.node_id for r in again.records), "waiting")
-    nodes = _nodes(again, states, leaving)
-    return Overview(state="closed", sentence=sentence, nodes=nodes, outcome=closed.outcome, since=closed.at)
-
-
-def _describe_end(end: Closed) -> str:
-    when = re.sub(r"\.[0-9]+", "", end.at)
-    return f"The job ended at {when} ({'by hand' if end.by_hand else end.outcome}): {end.reason.rstrip('.')}."
-
-
-def _troubles(view: View, register: Register) -> dict[str, tuple[str, str]]:
-    """What is wrong with live members, and why, by node id. Of members that all stall, only the cause counts."""
-    found = {n: ("slow", f"its steps take {factor:.1f} times the median") for n, factor in stragglers(view).items()}
-    cause = stall_cause(view.live_members, register.round, has_all_reports=view.has_all_reports)
-    for record in view.live_members:
-        report = record.report_on(register.round)
-        if exclusion := register.drain_reason(record.node_id, record.addr):
-            found[record.node_id] = "draining", exclusion.reason
-        elif report.failure:
-            found[record.node_id] = "failed", report.failure
-        elif cause is not None and cause.node is record and report.standstill:
-            found[record.node_id] = "stalled", cause.reason
-        elif report.stall and (cause is None or cause.node in (None, record)):
-            found[record.node_id] = "stalled", f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
-    return found
-
-
-def _drained(view: View) -> list[NodeOverview]:
-    """A host is drained by its address, or one of its nodes by its id."""
-    return [
-        NodeOverview(
-            state="drained",
-            rank=None,
-            host=view.hosts.get(name, name),
-            node_id=name if name in view.hosts else "",
-            pid=None,
-            reason=exclusion.reason,
-        )
-        for name, exclusion in (view.register.drained if view.register is not None else {}).items()
-    ]
-
-
-def _awaited(view: View, present: Sequence[Record], rules: Rules) -> str:
-    alike, others = split_by_nnodes(present, rules)
-    counted = of_one_job(alike, rules.min_nodes, view.register, view.members or ())
     missing = rules.min_nodes - len(counted)
     if missing > 0:
         sentence = f"It waits for {missing} more: {len(counted)} of at least {rules.min_nodes} nodes are here."
     else:
         nodes_are = "1 node is" if len(counted) == 1 else f"{len(counted)} nodes are"
         sentence = f"{nodes_are} here: enough for a round, which starts when the last call is over."
-    if len(counted) < len(alike):
-        ids = {record.node_id for record in counted}
-        sentence += f" Not counted, because of another job: {_hosts([r for r in alike if r.node_id not in ids])}."
-    if others:
-        sentence += f" Not counted, because it differs: {describe_nnodes(others)}."
+
+    if len(counted) < len(with_same_nnodes):
+        counted_ids = {record.node_id for record in counted}
+        of_other_job = [record for record in with_same_nnodes if record.node_id not in counted_ids]
+        sentence += f" Not counted, because of another job: {_name_hosts(of_other_job)}."
+    if with_other_nnodes:
+        sentence += f" Not counted, because it differs: {describe_nnodes(with_other_nnodes)}."
     return sentence
 
 
-def _rules(view: View) -> Rules:
-    """Those of most nodes; keep-alives do not matter here."""
-    low, high = most_common_nnodes(view.records)
-    return Rules(min_nodes=low, max_nodes=high, interval=1, ttl=3)
+def _rules_of_most_nodes(view: View) -> Rules:
+    """Before the first round, only the records show the rules. They have no keep-alives, which do not matter here."""
+    min_nodes, max_nodes = most_common_nnodes(view.records)
+    return Rules(min_nodes=min_nodes, max_nodes=max_nodes, interval=1, ttl=3)
 
 
-def _nodes(view: View, states: dict[str, str], leaving: Sequence[Record] = ()) -> tuple[NodeOverview, ...]:
+def _with_troubles(nodes: Sequence[NodeOverview], view: View, register: Register) -> tuple[NodeOverview, ...]:
+    """Add what is wrong with live members, and why."""
+    slowdowns = stragglers(view)
+    stall = stall_cause(view.live_members, register.round, has_all_reports=view.has_all_reports)
+    members = {record.node_id: record for record in view.live_members}
+
+    def with_trouble(node: NodeOverview) -> NodeOverview:
+        record = members.get(node.node_id)
+        if record is None:
+            return node
+        report = record.report_on(register.round)
+
+        if exclusion := register.drain_reason(record.node_id, record.addr):
+            return replace(node, trouble="draining", reason=exclusion.reason)
+        if report.failure:
+            return replace(node, trouble="failed", reason=report.failure)
+
+        # When one member hangs, all others stall too. So if the cause is known, only that member is marked.
+        blamed = stall.node if stall is not None else None
+        if stall is not None and blamed is record and report.standstill:
+            return replace(node, trouble="stalled", reason=stall.reason)
+        if report.stall and blamed in (None, record):
+            reason = f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
+            return replace(node, trouble="stalled", reason=reason)
+
+        if slowdown := slowdowns.get(node.node_id):
+            return replace(node, trouble="slow", reason=f"its steps take {slowdown:.1f} times the median")
+        return node
+
+    return tuple(with_trouble(node) for node in nodes)
+
+
+# --- a run that has ended, or has no nodes -------------------------------------------------------------------
+
+
+def _describe_interrupted_run(view: View, past: Past) -> Overview:
+    """All nodes have left at Ctrl-C."""
+    is_open = view.register is not None and view.register.closed is None
+    last_members = _list_nodes(view, {}) if is_open else ()
+    nodes = tuple(replace(node, state="stopped") for node in last_members)
+
+    sentence = f"The job was stopped with Ctrl-C at {past.stopped_at}."
+    return Overview(state="stopped", sentence=sentence, nodes=nodes, since=past.stopped_at)
+
+
+def _describe_closed_run(view: View, closed: Closed, past: Past) -> Overview:
+    # A leader closes a job as failed when it cannot go on after Ctrl-C. For the user, that is no failure.
+    if past.was_interrupted and closed.outcome == "failed":
+        closed = replace(closed, outcome="ended", reason="it was stopped with Ctrl-C")
+
+    next_job, leaving = next_life(view)
+    sentence = _describe_end(closed)
+    if leaving:
+        sentence += f" These have not left yet: {_name_hosts(leaving)}."
+    if next_job.records:
+        barrier = _describe_barrier(next_job, next_job.records, _rules_of_most_nodes(next_job))
+        sentence += f" It starts again. {barrier}"
+
+    states = {record.node_id: "leaving" for record in leaving}
+    states |= {record.node_id: "waiting" for record in next_job.records}
+    nodes = _list_nodes(next_job, states, leaving)
+    return Overview(state="closed", sentence=sentence, nodes=nodes, outcome=closed.outcome, since=closed.at)
+
+
+def _describe_run_without_nodes(view: View, past: Past) -> Overview:
+    """No node lives, and no register says that the run is closed."""
+    if past.end is not None:
+        return _describe_recorded_end(view, past, past.end)
+
+    has_had_round = bool(past.members) or (view.register is not None and bool(view.register.round_id))
+    if has_had_round:
+        return _describe_lost_run(view, past)
+
+    if past.unfit:
+        return Overview(state="unfit", sentence="No node is here.", nodes=())
+    sentence = "All nodes have left." if view.withdrawn else "No node has joined a run of this name."
+    return Overview(state="unknown", sentence=sentence, nodes=())
+
+
+def _describe_recorded_end(view: View, past: Past, end: Closed) -> Overview:
+    """Only the history says how the job has ended."""
+    nodes = _list_nodes(view, {})
+    if end.outcome == GAVE_UP:  # the members that stopped waiting have no record either, but were not lost
+        nodes = tuple(node if node.node_id in past.gone else replace(node, state="stopped") for node in nodes)
+
+    sentence = _describe_end(end)
+    if past.gave_up_at:
+        sentence += f" Nodes that came later formed no round, and gave up at {past.gave_up_at}."
+    return Overview(state="ended", sentence=sentence, nodes=nodes, outcome=end.outcome, since=end.at)
+
+
+def _describe_lost_run(view: View, past: Past) -> Overview:
+    """All members have vanished, and nobody has closed the run."""
+    nodes = _list_nodes(view, {})
+
+    # Name hosts rather than ids: those of the listed members if all are known, or else those in the history.
+    are_all_hosts_known = bool(nodes) and all(node.host for node in nodes)
+    names: Sequence[str] = [node.host or node.node_id for node in nodes]
+    if past.members and not are_all_hosts_known:
+        names = past.members
+
+    sentence = "All nodes are lost"
+    since = past.stopped_at or past.lost_at
+    if since:
+        sentence += f" since {since}"
+    elif past.last_heard:
+        sentence += f" since {past.last_heard} or later"
+    if names:
+        sentence += f": {some(names, NAMED)}"
+    return Overview(state="lost", sentence=f"{sentence}.", nodes=nodes, since=since)
+
+
+def _describe_end(end: Closed) -> str:
+    when = re.sub(r"\.[0-9]+", "", end.at)  # in whole seconds
+    how = "by hand" if end.by_hand else end.outcome
+    return f"The job ended at {when} ({how}): {end.reason.rstrip('.')}."
+
+
+# --- lists of nodes ------------------------------------------------------------------------------------------
+
+
+def _list_nodes(view: View, states: Mapping[str, str], leaving: Sequence[Record] = ()) -> tuple[NodeOverview, ...]:
+    """List the lost members and the live nodes by rank, and then those without one. ``states`` is by node id."""
     ranks = view.members or {}
-    live = [
-        NodeOverview(state=states[r.node_id], rank=ranks.get(r.node_id), host=r.addr, node_id=r.node_id, pid=r.pid)
-        for r in (*leaving, *view.records)
-    ]
     lost = [
-        NodeOverview(state="lost", rank=ranks[n], host=view.hosts.get(n, ""), node_id=n, pid=None) for n in view.gone
+        NodeOverview(state="lost", rank=ranks[node_id], host=view.hosts.get(node_id, ""), node_id=node_id, pid=None)
+        for node_id in view.gone
     ]
-    return tuple(sorted([*lost, *live], key=lambda node: (node.rank is None, node.rank or 0)))
+    live = [
+        NodeOverview(
+            state=states[record.node_id],
+            rank=ranks.get(record.node_id),
+            host=record.addr,
+            node_id=record.node_id,
+            pid=record.pid,
+        )
+        for record in (*leaving, *view.records)
+    ]
+    return tuple(sorted([*lost, *live], key=lambda node: math.inf if node.rank is None else node.rank))
 
 
-def _hosts(records: Sequence[Record]) -> str:
+def _list_drained(view: View) -> list[NodeOverview]:
+    """A host is drained by its address, or one of its nodes by its id."""
+    if view.register is None:
+        return []
+
+    drained = []
+    for name, exclusion in view.register.drained.items():
+        is_node_id = name in view.hosts
+        host = view.hosts[name] if is_node_id else name
+        node_id = name if is_node_id else ""
+        node = NodeOverview(state="drained", rank=None, host=host, node_id=node_id, pid=None, reason=exclusion.reason)
+        drained.append(node)
+    return drained
+
+
+def _name_hosts(records: Sequence[Record]) -> str:
     return some([record.addr for record in records], NAMED)

@@ -4,6 +4,9 @@
 ``sorted`` compares addresses as text. With ``stable``, members of the last round keep their ranks and new nodes fill
 the gaps. ``hint`` orders by the rank that each node asks for. With ``domain``, each domain has consecutive ranks, and
 keeps them if it can. Every leader gets the same order for the same members.
+
+A *record* is the value that a node writes about itself. Its *domain* is the part of the network that the node is in,
+such as a rack. With a *segment*, a round takes exactly so many nodes of a domain, or none.
 """
 
 from __future__ import annotations
@@ -22,13 +25,16 @@ def choose(candidates: Sequence[Record], most: int, segment: int) -> Sequence[Re
     """Take the first candidates, at most ``most``. With a ``segment``, take so many of a domain or none (rule 5)."""
     if not segment:
         return candidates[:most]
-    whole = [nodes[:segment] for nodes in _domains(candidates).values() if len(nodes) >= segment]
-    return [record for nodes in whole[: most // segment] for record in nodes]
+
+    domains = _group_by_domain(candidates).values()
+    segments = [nodes[:segment] for nodes in domains if len(nodes) >= segment]
+    most_segments = most // segment
+    return [record for nodes in segments[:most_segments] for record in nodes]
 
 
 def incomplete_domains(candidates: Sequence[Record], segment: int) -> list[str]:
     """Name the domains that have too few nodes for a round."""
-    domains = _domains(candidates).items()
+    domains = _group_by_domain(candidates).items()
     return [f"'{name}' has {len(nodes)} of {segment}" for name, nodes in domains if len(nodes) < segment]
 
 
@@ -43,87 +49,103 @@ def place(policy: str, members: Sequence[Record], previous: Mapping[str, int]) -
     Returns:
         The ids of the members; the index is the rank.
     """
-    if policy == "natural":
-        return _ids(sorted(members, key=_natural))
-    if policy == "stable":
-        return _stable(members, previous)
-    if policy == "domain":
-        return _by_domain(members, previous)
-    if policy == "hint":
-        return _ids(sorted(members, key=_hinted))
-    return _ids(sorted(members, key=_plain))
+    match policy:
+        case "natural":
+            return _ids(sorted(members, key=_natural_key))
+        case "stable":
+            return _keep_indexes(_ids(sorted(members, key=_text_key)), previous)
+        case "domain":
+            return _place_by_domain(members, previous)
+        case "hint":
+            return _ids(sorted(members, key=_hint_key))
+        case _:  # "sorted"
+            return _ids(sorted(members, key=_text_key))
 
 
 def shared_hints(members: Sequence[Record]) -> dict[int, tuple[str, ...]]:
     """Return the ranks that several members ask for, each with the ids of these members. In rank order."""
-    wishes: dict[int, list[str]] = {}
-    for record in sorted(members, key=_hinted):
+    ids_by_hint: dict[int, list[str]] = {}
+    for record in sorted(members, key=_hint_key):
         if record.rank_hint is not None:
-            wishes.setdefault(record.rank_hint, []).append(record.node_id)
-    return {hint: tuple(ids) for hint, ids in wishes.items() if len(ids) > 1}
+            ids_by_hint.setdefault(record.rank_hint, []).append(record.node_id)
+    return {hint: tuple(ids) for hint, ids in ids_by_hint.items() if len(ids) > 1}
 
 
 def _ids(members: Sequence[Record]) -> tuple[str, ...]:
-    return tuple(m.node_id for m in members)
+    return tuple(record.node_id for record in members)
 
 
-def _plain(record: Record) -> tuple[str, int, int, str]:
+def _text_key(record: Record) -> tuple[str, int, int, str]:
     return record.addr, record.pid, record.local_id, record.node_id
 
 
-def _natural(record: Record) -> tuple[tuple[str | int, ...], int, int, str]:
+def _natural_key(record: Record) -> tuple[tuple[str | int, ...], int, int, str]:
     return _words_and_numbers(record.addr), record.pid, record.local_id, record.node_id
 
 
 @lru_cache(maxsize=2**15)  # the next round has almost the same hosts
 def _words_and_numbers(addr: str) -> tuple[str | int, ...]:
+    """Split ``node8.a`` into ``("node", 8, ".a")``. Every second part is a number, so any two results compare."""
     parts: list[str | int] = [*_DIGITS.split(addr)]
     parts[1::2] = map(int, parts[1::2])
     return tuple(parts)
 
 
-def _hinted(record: Record) -> tuple[bool, int, tuple[str, int, int, str]]:
-    hint = record.rank_hint
-    return hint is None, 0 if hint is None else hint, _plain(record)
+def _hint_key(record: Record) -> tuple[float, tuple[str, int, int, str]]:
+    """Nodes without a hint come last."""
+    hint = math.inf if record.rank_hint is None else record.rank_hint
+    return hint, _text_key(record)
 
 
-def _stable(members: Sequence[Record], previous: Mapping[str, int]) -> tuple[str, ...]:
-    return _keep_places(_ids(sorted(members, key=_plain)), previous)
+def _place_by_domain(members: Sequence[Record], previous: Mapping[str, int]) -> tuple[str, ...]:
+    """Give each domain consecutive ranks. Domains, and the nodes within each, stay where they were if they can."""
+    by_domain = _group_by_domain(sorted(members, key=_natural_key))
+    domains = {name: _ids(nodes) for name, nodes in by_domain.items()}
 
-
-def _by_domain(members: Sequence[Record], previous: Mapping[str, int]) -> tuple[str, ...]:
-    domains = {name: _ids(nodes) for name, nodes in _domains(sorted(members, key=_natural)).items()}
-    lowest = {
-        name: min(ranks) for name, ids in domains.items() if (ranks := [previous[n] for n in ids if n in previous])
-    }
-    if len({len(ids) for ids in domains.values()}) == 1:  # a new domain can take the ranks of a lost one
-        order = _keep_places([*domains], {name: rank // len(domains[name]) for name, rank in lowest.items()})
-    else:
-        order = tuple(sorted(domains, key=lambda name: lowest.get(name, math.inf)))
     member_ids: list[str] = []
-    for name in order:
-        member_ids += _keep_places(
-            domains[name], {n: previous[n] - len(member_ids) for n in domains[name] if n in previous}
-        )
+    for name in _order_domains(domains, previous):
+        first_rank = len(member_ids)
+        old_offsets = {node_id: previous[node_id] - first_rank for node_id in domains[name] if node_id in previous}
+        member_ids += _keep_indexes(domains[name], old_offsets)
     return tuple(member_ids)
 
 
-def _domains(nodes: Sequence[Record]) -> dict[str, list[Record]]:
+def _order_domains(domains: Mapping[str, Sequence[str]], previous: Mapping[str, int]) -> Sequence[str]:
+    """Return the names of the domains in order of rank. ``domains`` has the ids of the members of each."""
+    lowest_old_rank: dict[str, int] = {}
+    for name, node_ids in domains.items():
+        old_ranks = [previous[node_id] for node_id in node_ids if node_id in previous]
+        if old_ranks:
+            lowest_old_rank[name] = min(old_ranks)
+
+    # If all have one size, a new domain can take the ranks of a lost one, and no other rank changes.
+    sizes = {len(node_ids) for node_ids in domains.values()}
+    if len(sizes) == 1:
+        size = sizes.pop()
+        old_indexes = {name: rank // size for name, rank in lowest_old_rank.items()}
+        return _keep_indexes(list(domains), old_indexes)
+
+    # Otherwise they only keep their order, and new ones come last.
+    return sorted(domains, key=lambda name: lowest_old_rank.get(name, math.inf))
+
+
+def _group_by_domain(nodes: Sequence[Record]) -> dict[str, list[Record]]:
     domains: dict[str, list[Record]] = {}
     for record in nodes:
         domains.setdefault(record.domain, []).append(record)
     return domains
 
 
-def _keep_places(names: Sequence[str], before: Mapping[str, int]) -> tuple[str, ...]:
-    """Put each name at its index of before, if that exists and is free. The others fill the gaps."""
+def _keep_indexes(names: Sequence[str], old_indexes: Mapping[str, int]) -> tuple[str, ...]:
+    """Put each name at its old index, if that exists and is free. The others fill the gaps, and new ones come last."""
     kept: dict[int, str] = {}
-    others = []
-    for name in sorted(names, key=lambda name: before.get(name, math.inf)):
-        index = before.get(name, -1)
+    moved = []
+    for name in sorted(names, key=lambda name: old_indexes.get(name, math.inf)):
+        index = old_indexes.get(name, -1)
         if 0 <= index < len(names) and index not in kept:
             kept[index] = name
         else:
-            others.append(name)
-    rest = iter(others)
-    return tuple(kept[index] if index in kept else next(rest) for index in range(len(names)))
+            moved.append(name)
+
+    fillers = iter(moved)
+    return tuple(kept[index] if index in kept else next(fillers) for index in range(len(names)))

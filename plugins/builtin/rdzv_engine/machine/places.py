@@ -1,4 +1,8 @@
-"""Says in one line of limited length where the workers of a round are."""
+"""Says in one line of limited length where the workers of a round are.
+
+A *place* says where some ranks are in their stacks. A *position* says that too, and more, such as whether they have
+exited. Each comes with the *record* of its node: the value that the node writes about itself.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +14,49 @@ from rdzv_engine.machine.report import MOST_PLACES, Place, Position, merged
 
 def describe_places(found: Sequence[tuple[Record, Place]]) -> str:
     """Group the workers by place. Those that do not wait come first."""
-    hosts = {place.rank: record.addr for record, place in found}
+    host_of_rank = {place.rank: record.addr for record, place in found}
     places = merged(place for _, place in found)
-    parts = [_describe(place, hosts[place.rank]) for place in places[:MOST_PLACES]]
-    if rest := sum(place.count for place in places[MOST_PLACES:]):
-        parts.append(f"{rest:,} more elsewhere")
+    parts = [_describe_place(place, host_of_rank[place.rank]) for place in places[:MOST_PLACES]]
+
+    ranks_elsewhere = sum(place.count for place in places[MOST_PLACES:])
+    if ranks_elsewhere:
+        parts.append(f"{ranks_elsewhere:,} more elsewhere")
     return "; ".join(parts)
 
 
 def describe_positions(found: Sequence[tuple[Record, Position]]) -> str:
-    """The same, after those that have exited."""
-    living = [(r, Place(rank=p.rank, count=p.count, where=p.where, waits=p.waits)) for r, p in found if not p.exited]
-    parts = [describe_places(living)] if living else []
-    if exited := [(record, position) for record, position in found if position.exited]:
-        record, first = min(exited, key=lambda pair: pair[1].rank)
-        who, count = f"rank {first.rank} on {record.addr}", sum(position.count for _, position in exited)
-        parts.insert(0, f"{who} has exited" if count == 1 else f"{count:,} ranks, such as {who}, have exited")
+    """Name the workers that have exited, and then group the others by place."""
+    exited = [(record, position) for record, position in found if position.exited]
+    running = [(record, _place_of(position)) for record, position in found if not position.exited]
+
+    parts = []
+    if exited:
+        parts.append(_describe_exits(exited))
+    if running:
+        parts.append(describe_places(running))
     return "; ".join(parts)
 
 
-def _describe(place: Place, host: str) -> str:
-    one, many = ("waits", "wait") if place.waits else ("is", "are")
-    who, verb = (f"rank {place.rank} on {host}", one) if place.count == 1 else (f"{place.count:,} ranks", many)
-    if place.count > 1 and not place.waits:
-        who += f", such as rank {place.rank} on {host},"
+def _place_of(position: Position) -> Place:
+    return Place(rank=position.rank, count=position.count, where=position.where, waits=position.waits)
+
+
+def _describe_exits(exited: Sequence[tuple[Record, Position]]) -> str:
+    record, lowest = min(exited, key=lambda pair: pair[1].rank)
+    who = f"rank {lowest.rank} on {record.addr}"
+    count = sum(position.count for _, position in exited)
+    return f"{who} has exited" if count == 1 else f"{count:,} ranks, such as {who}, have exited"
+
+
+def _describe_place(place: Place, host: str) -> str:
+    lowest = f"rank {place.rank} on {host}"
+    if place.count == 1:
+        who = lowest
+        verb = "waits" if place.waits else "is"
+    elif place.waits:
+        who = f"{place.count:,} ranks"
+        verb = "wait"
+    else:
+        who = f"{place.count:,} ranks, such as {lowest},"  # they may be the cause, so people need a host to look at
+        verb = "are"
     return f"{who} {verb} in {place.where}" if place.where else f"{who} gave no stack"

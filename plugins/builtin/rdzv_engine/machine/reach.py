@@ -1,4 +1,7 @@
-"""What follows when a member cannot connect to rank 0 (rule 6)."""
+"""What follows when a member cannot connect to rank 0 (rule 6).
+
+Such a member leaves the round, and says why in its *record*: the value that a node writes about itself.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,15 @@ LONGEST_RETRY = 30.0
 """Seconds between two rounds that fail in this way."""
 
 
-def unreachable(back_at_barrier: Sequence[Record]) -> str:
+def describe_unreachable(members: Sequence[Record]) -> str:
     """Say which of these members could not connect in their last round, and why; empty if all could."""
-    failed = _failed(back_at_barrier)
+    failed = _failed_to_connect(members)
     if not failed:
         return ""
+
+    first = failed[0]
     more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
-    return no_connection(failed[0].addr + more, failed[0].report.unreachable)
+    return no_connection(first.addr + more, first.report.unreachable)
 
 
 def no_connection(hosts: str, error: str) -> str:
@@ -26,14 +31,19 @@ def no_connection(hosts: str, error: str) -> str:
     return f"no connection to rank 0 from {hosts}: {error.rstrip('.')}"
 
 
-def retry_pause(back_at_barrier: Sequence[Record]) -> float:
-    """Seconds until the next round. The first retry is immediate: rank 0 may just have died."""
-    attempts = max((record.report.attempts for record in _failed(back_at_barrier)), default=0)
-    return min(2.0 ** min(attempts - 2, 10), LONGEST_RETRY) if attempts > 1 else 0.0
+def retry_pause(members: Sequence[Record]) -> float:
+    """Seconds until the next round: 0, 1, 2, 4, and so on."""
+    attempts = max((record.report.attempts for record in _failed_to_connect(members)), default=0)
+    if attempts <= 1:  # the first retry is immediate: rank 0 may just have died
+        return 0.0
+
+    doublings = min(attempts - 2, 10)  # a large power would overflow
+    return min(2.0**doublings, LONGEST_RETRY)
 
 
-def _failed(back_at_barrier: Sequence[Record]) -> list[Record]:
-    return [record for record in back_at_barrier if record.report.attempts and record.report.round == record.last_round]
+def _failed_to_connect(members: Sequence[Record]) -> list[Record]:
+    """Return those that could not connect in the round that they have left last."""
+    return [record for record in members if record.report.attempts and record.report.round == record.last_round]
 
 
 def ip_versions(records: Iterable[Record]) -> frozenset[int]:

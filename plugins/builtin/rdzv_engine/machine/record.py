@@ -1,4 +1,9 @@
-"""What a node says about itself."""
+"""What a node says about itself.
+
+A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *register* is
+the one value of a run that all nodes share. A *life* is one job under a run id. A node is *at the barrier* when it is
+ready for the next round.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,7 @@ class Record:
     addr: str
     pid: int
     local_id: int
+    """Tells the handlers of one process apart."""
     last_round: int = 0
     """The highest round that this node has left or given up."""
     claim: Claim | None = None
@@ -58,7 +64,9 @@ class Record:
     done: bool = False
     """This node's workers have finished by themselves."""
     rank_hint: int | None = None
+    """The rank that it asks for."""
     domain: str = ""
+    """The part of the network that it is in, such as a rack."""
     attrs: dict[str, str] = field(default_factory=dict)
     min_nodes: int
     max_nodes: int
@@ -74,13 +82,13 @@ class Record:
         """Whether this node's release is new enough for that."""
         return self.minor >= ability
 
-    def has_finished(self, number: int) -> bool:
+    def has_finished(self, round_number: int) -> bool:
         """Whether its workers have finished in this round. It may be back at the barrier by now."""
-        return self.done or self.report_on(number).rejoins
+        return self.done or self.report_on(round_number).rejoins
 
-    def report_on(self, number: int) -> Report:
+    def report_on(self, round_number: int) -> Report:
         """What this node says about that round."""
-        return self.report if self.report.round == number else NO_REPORT
+        return self.report if self.report.round == round_number else NO_REPORT
 
     @property
     def job(self) -> str:
@@ -106,7 +114,8 @@ class Record:
     @property
     def highest_round(self) -> int:
         """The highest round that this node says it was in."""
-        return max(self.last_round, self.claim.round if self.claim is not None else 0)
+        claimed = self.claim.round if self.claim is not None else 0
+        return max(self.last_round, claimed)
 
     def has_nnodes_of(self, rules: Rules) -> bool:
         """Whether this node has the same minimum and maximum of nodes."""
@@ -130,18 +139,18 @@ def all_have_ability(records: Sequence[Record], ability: Ability) -> bool:
 
 def able_to_lead(records: Sequence[Record], rules: Rules) -> frozenset[str]:
     """The ids of the nodes that reach the store fast. Older ones do not say, and do not count."""
-    return frozenset(
-        r.node_id for r in records if r.has_ability(Ability.REPORTS_LAG) and not r.lags and r.has_nnodes_of(rules)
-    )
+    fast = (record for record in records if record.has_ability(Ability.REPORTS_LAG) and not record.lags)
+    return frozenset(record.node_id for record in fast if record.has_nnodes_of(rules))
 
 
 def split_by_nnodes(records: Sequence[Record], rules: Rules) -> tuple[tuple[Record, ...], tuple[Record, ...]]:
     """Split records into those with the ``--nnodes`` of ``rules``, which count for a round, and the others."""
     same = tuple(record for record in records if record.has_nnodes_of(rules))
-    return same, tuple(record for record in records if not record.has_nnodes_of(rules))
+    others = tuple(record for record in records if not record.has_nnodes_of(rules))
+    return same, others
 
 
 def most_common_nnodes(records: Sequence[Record]) -> tuple[int, int]:
     """The minimum and maximum of nodes that most records have. In a tie the first one decides."""
     votes = Counter((record.min_nodes, record.max_nodes) for record in records)
-    return max(votes, key=votes.__getitem__)
+    return max(votes, key=lambda nnodes: votes[nnodes])

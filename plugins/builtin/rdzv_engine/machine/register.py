@@ -1,4 +1,11 @@
-"""The value that all nodes of a run agree on, and the pages with a round's members."""
+"""The value that all nodes of a run agree on, and the pages with a round's members.
+
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
+compare-and-set. A *life* is one job under a run id, from its first round to its end. A *page* is a part of the list of
+a round's members. A node is *at the barrier* when it is ready for the next round. To *drain* a host is to keep it out
+of the next rounds. A *notice* is the warning that workers get before a planned restart or a preemption, so that they
+can save.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +27,9 @@ leader reads all pages: 1,250 for 10,000 members."""
 
 MOST_NAMES = 32
 """The most entries of each list in the register."""
+
+NAMED_IN_REASON = 4
+"""The ``reason`` of the register names so many nodes of a group, and counts the others."""
 
 LISTED_RANKS = 16_000
 """The register has room to say of so many ranks whether they have finished."""
@@ -171,6 +181,7 @@ class Register:
     """
 
     life: str
+    """The random name of this job, so that an old one is never mistaken for a new one."""
     revision: int
     write_id: str
     rules: Rules
@@ -179,6 +190,7 @@ class Register:
     round: int = 0
     round_id: str = ""
     world: int = 0
+    """The number of members."""
     bootstrap: Bootstrap | None = None
     waiting: int = 0
     """Nodes at the barrier for which the round must restart."""
@@ -220,10 +232,19 @@ class Register:
         """Without the fields that nodes of this minor version do not know."""
         if minor >= Ability.ACCEPTS_NEW_FIELDS:
             return self
-        plain = replace(
-            self, asked=(), notice=None, ledger=None, done="", job="", origin="", outlook=Outlook.READY, excused=False
+        return replace(
+            self,
+            asked=(),
+            notice=None,
+            ledger=None,
+            done="",
+            job="",
+            origin="",
+            outlook=Outlook.READY,
+            excused=False,
+            pause=0,
+            unfit=None,
         )
-        return replace(plain, pause=0, unfit=None)
 
     @property
     def command(self) -> str:
@@ -258,7 +279,9 @@ class Register:
             return self.trouble or Restart.REQUEST
         if self.lost:
             return Restart.LOSS
-        return (self.trouble or Restart.ADMISSION) if self.waiting else None
+        if self.waiting:
+            return self.trouble or Restart.ADMISSION
+        return None
 
     @property
     def finished_ranks(self) -> frozenset[int]:
@@ -293,32 +316,40 @@ class Register:
 
         After a failover, two servers may each have continued the history. Then revisions say least.
         """
+        # Nothing undoes a close by hand, not even the next life.
         if self.is_closed_by_hand and not other.is_closed_by_hand:
             return False
+
+        # Lives have no order, except that each names the one before it.
         if self.life != other.life:
             return self.life == other.after
-        if self.is_closed_by_hand != other.is_closed_by_hand:
+
+        # Within a life, a close by hand wins, then the higher round.
+        if other.is_closed_by_hand and not self.is_closed_by_hand:
             return True
         if self.round_id != other.round_id:
             return self.round < other.round
-        return self._progress < other._progress
+        return self._order_in_round < other._order_in_round
 
     @property
-    def _progress(self) -> tuple[bool, bool, int]:
-        """Orders the writes of one round. A success rests on the reports of all members, so it beats another end."""
-        return self.closed is not None, self.closed is not None and self.closed.outcome == "success", self.revision
+    def _order_in_round(self) -> tuple[bool, bool, int]:
+        """A close beats any other write. A success rests on the reports of all members, so it beats another end."""
+        is_closed = self.closed is not None
+        is_success = self.closed is not None and self.closed.outcome == "success"
+        return is_closed, is_success, self.revision
 
 
 def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
     """The register with ``changes``, as one more write of the same life."""
-    if "reason" in changes:
+    if "reason" in changes:  # ``trouble`` is the kind of the old reason, and must not outlive it
         changes.setdefault("trouble", None)
     return replace(register, revision=register.revision + 1, write_id=write_id, **changes)
 
 
 def closing(register: Register, write_id: str, closed: Closed) -> Register:
     """The write that closes a run. It drops the newer fields if it can: the next job may have older nodes."""
-    if register.ledger is None or not register.ledger.gave_up:
+    has_given_up = register.ledger is not None and register.ledger.gave_up  # nodes learn that only from the ledger
+    if not has_given_up:
         register = register.for_minor(0)
     return rewritten(register, write_id, closed=closed, reason=closed.reason)
 
@@ -333,7 +364,7 @@ class Page:
 
 def page_count(world: int) -> int:
     """Return how many pages a round of ``world`` members has."""
-    return max(1, -(-world // PAGE_SIZE))
+    return max(1, (world + PAGE_SIZE - 1) // PAGE_SIZE)
 
 
 def page_index(node_id: str, count: int) -> int:

@@ -1,4 +1,8 @@
-"""What a member tells the leader about one round. It is part of the node's record."""
+"""What a member tells the leader about one round.
+
+This *report* is part of the node's *record*: the value that a node writes about itself. A *notice* is the warning that
+workers get before a planned restart or a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
-LONGEST_TEXT, LONGEST_SYMPTOM = 500, 200
+LONGEST_TEXT = 500
+LONGEST_SYMPTOM = 200
 """Bytes of a text in a report."""
 
 MOST_VOUCHED = 100
 """A member vouches for at most so many others."""
 
-MOST_PLACES, LONGEST_PLACE = 4, 100
+MOST_PLACES = 4
+LONGEST_PLACE = 100
 """A stall names so many places, with so many bytes each."""
 
 
@@ -28,11 +34,14 @@ class Evidence(IntEnum):
     HIDDEN = 3
     """It has exited with 1, and had no uncaught exception. Its program may have caught any kind."""
     UNEXPLAINED = 4
+    """It has exited with an error status, and no exception was recorded."""
     OWN_ERROR = 5
     """Its host or the program may be the cause."""
     PROGRAM = 6
+    """An error that only the program can cause, such as a device-side assert."""
     OUT_OF_MEMORY = 7
     CARD_FAULT = 8
+    """A fault of its GPU, such as an uncorrectable ECC error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,16 +196,25 @@ NO_REPORT = Report()
 
 def merged(places: Iterable[Place]) -> list[Place]:
     """Add up the workers at each place. Those that do not wait come first, and then the smaller groups."""
-    by_key: dict[tuple[str, bool], Place] = {}
+    totals: dict[tuple[str, bool], Place] = {}
     for place in places:
         key = place.where, place.waits
-        old = by_key.get(key)
-        by_key[key] = replace(old, rank=min(old.rank, place.rank), count=old.count + place.count) if old else place
-    return sorted(by_key.values(), key=lambda place: (place.waits, place.count, place.rank))
+        total = totals.get(key)
+        if total is None:
+            totals[key] = place
+        else:
+            totals[key] = replace(total, rank=min(total.rank, place.rank), count=total.count + place.count)
+    return sorted(totals.values(), key=lambda place: (place.waits, place.count, place.rank))
 
 
 def shortened(text: str, size: int) -> str:
     """Cut a printable text to so many bytes of JSON."""
-    while (excess := len(text.encode()) + text.count('"') + text.count("\\") - size) > 0:
-        text = text[: -max(1, excess // 4)]
+    while (excess := _size_in_json(text) - size) > 0:
+        characters = max(1, excess // 4)  # a character has at most four bytes, so this never cuts too many
+        text = text[:-characters]
     return text
+
+
+def _size_in_json(text: str) -> int:
+    escaped = text.count('"') + text.count("\\")  # each of these gets a backslash
+    return len(text.encode()) + escaped

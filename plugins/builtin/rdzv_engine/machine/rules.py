@@ -1,4 +1,8 @@
-"""The rules, which all nodes of a run must share, and the policy, which only the leader uses."""
+"""The rules, which all nodes of a run must share, and the policy, which only the leader uses.
+
+The *register* is the one value of a run that all nodes share. A node is *at the barrier* when it is ready for the next
+round. To *drain* a host is to keep it out of the next rounds.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class Rules:
         check_nodes(self.min_nodes, self.max_nodes)
         if self.interval <= 0:
             raise ValueError(f"The keep-alive interval ({self.interval} s) must be positive.")
-        if self.ttl < 3 * self.interval - 1e-9:
+        if self.ttl < 3 * self.interval - 1e-9:  # three intervals are enough, however they are rounded
             raise ValueError(
                 f"The TTL ({self.ttl} s) must be at least three keep-alive intervals ({3 * self.interval} s)."
             )

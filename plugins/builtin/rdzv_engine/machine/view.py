@@ -1,13 +1,21 @@
-"""Sorts the live nodes: in the current round, at the barrier, or adrift (rule 2)."""
+"""What a leader sees of a run, and how it sorts the live nodes: in the round, at the barrier, or adrift (rule 2).
+
+The *register* is the one value of a run that all nodes share, and names the current round. A *record* is the value that
+a node writes about itself. It expires unless the node sends keep-alives; a node that withdraws it leaves a *tombstone*.
+The *report* in a record is about the node's workers, and the *claim* says which round it is in.
+
+A node is *at the barrier* when it is ready for the next round, and *adrift* when it is in a round that the register
+does not name. A *life* is one job under a run id. A *drained* node must stay out of the next rounds.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from rdzv_core.text import some
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.register import NAMED_IN_REASON, Register
 from rdzv_engine.machine.rules import Rules
 
 
@@ -21,7 +29,7 @@ class View:
     withdrawn: frozenset[str] = frozenset()
     """Ids of nodes that left a tombstone."""
     members: Mapping[str, int] | None = None
-    """The members of the current round and their ranks; None if a page cannot be read."""
+    """The members of the current round and their ranks; None if their list cannot be read."""
     hosts: Mapping[str, str] = field(default_factory=dict)
     """The address of every node that this leader has seen, also of those that are gone."""
     seen_done: frozenset[str] = frozenset()
@@ -36,6 +44,11 @@ class View:
     """The leader leaves at Ctrl-C, and this is its last decision."""
 
     @property
+    def round(self) -> int:
+        """The number of the register's round; 0 if there is none."""
+        return self.register.round if self.register is not None else 0
+
+    @property
     def live_members(self) -> tuple[Record, ...]:
         """The records of the known members."""
         members = self.members or {}
@@ -44,18 +57,21 @@ class View:
     @property
     def unfinished(self) -> list[Record]:
         """The live members whose workers have not finished in the register's round."""
-        number = self.register.round if self.register is not None else 0
+        number = self.round
         return [record for record in self.live_members if not record.has_finished(number)]
 
     @property
     def has_all_reports(self) -> bool:
         """Whether each member that has not finished is live, so that the leader has its report."""
-        return self.register is not None and len(self.live_members) + len(self.finished_and_left) == self.register.world
+        if self.register is None:
+            return False
+        return len(self.live_members) + len(self.finished_and_left) == self.register.world
 
     @property
     def reporting(self) -> list[Record]:
         """The live members that have something to report about the register's round. Usually there are none."""
-        number, members = self.register.round if self.register is not None else 0, self.members or {}
+        number = self.round
+        members = self.members or {}
         return [record for record in self.records if record.report.round == number and record.node_id in members]
 
     @property
@@ -66,10 +82,13 @@ class View:
     @property
     def finished_and_left(self) -> set[str]:
         """The known members that have finished, and are not live any more."""
-        if self.register is None or self.members is None or not (self.register.finished_ranks or self.seen_done):
+        if self.register is None or self.members is None:
             return set()
+
         listed = self.register.finished_ranks
-        return {name for name in self._not_live if name in self.seen_done or self.members[name] in listed}
+        if not listed and not self.seen_done:  # the usual case needs no look at the records
+            return set()
+        return {node_id for node_id in self._not_live if node_id in self.seen_done or self.members[node_id] in listed}
 
     def hosts_of(self, node_ids: Iterable[str]) -> tuple[str, ...]:
         """Their addresses; the id of one whose address this leader does not know."""
@@ -77,12 +96,18 @@ class View:
 
     def describe_loss(self) -> str:
         """Name the members that are gone."""
-        ranks, silent = self.members or {}, {name: "" if name in self.withdrawn else ", silent" for name in self.gone}
-        return "lost: " + some([f"{self.hosts.get(n, n)} (rank {ranks[n]}{how})" for n, how in silent.items()], 4)
+        ranks = self.members or {}
+        names = []
+        for node_id in self.gone:
+            host = self.hosts.get(node_id, node_id)
+            remark = "" if node_id in self.withdrawn else ", silent"
+            names.append(f"{host} (rank {ranks[node_id]}{remark})")
+        return f"lost: {some(names, NAMED_IN_REASON)}"
 
     @property
     def _not_live(self) -> set[str]:
-        return (self.members or {}).keys() - [record.node_id for record in self.records]
+        members = self.members or {}
+        return members.keys() - [record.node_id for record in self.records]
 
 
 def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
@@ -93,9 +118,9 @@ def next_life(view: View) -> tuple[View, tuple[Record, ...]]:
         not left yet.
     """
     assert view.register is not None
-    ended = view.register.life
-    newcomers = tuple(r for r in view.records if r.after == ended)
-    leaving = tuple(r for r in view.records if r.after != ended)
+    ended_life = view.register.life
+    newcomers = tuple(record for record in view.records if record.after == ended_life)
+    leaving = tuple(record for record in view.records if record.after != ended_life)
     return replace(view, register=None, records=newcomers, members=None, seen_job=None), leaving
 
 
@@ -104,9 +129,9 @@ class NodeGroups:
     """The live nodes in groups, and the number of missing members."""
 
     in_round: tuple[Record, ...]
-    """In the round. The next round waits for them."""
+    """Members that have not left the round. The next round waits for them."""
     back_at_barrier: tuple[Record, ...]
-    """Members that are back at the barrier."""
+    """Members that have left the round."""
     newcomers: tuple[Record, ...]
     """At the barrier, and not members of the last round."""
     overstayers: tuple[Record, ...]
@@ -122,11 +147,11 @@ class NodeGroups:
     lost: int
     """How many of these count as lost."""
     cut_off: int = 0
-    """Members without a record for which another vouches. They are not absent while the round can go on (rule 8)."""
+    """Members that cannot reach the store, but have told another that they live. They are not absent (rule 8)."""
 
     @property
     def are_all_absent_lost(self) -> bool:
-        """All absent members count as lost."""
+        """No member is silent and may still come back."""
         return self.lost == self.absent
 
     @property
@@ -134,17 +159,64 @@ class NodeGroups:
         """A member has failed, has left the round or is lost."""
         return self.lost > 0 or bool(self.back_at_barrier or self.failed)
 
+    @property
+    def at_barrier(self) -> tuple[Record, ...]:
+        """The nodes that are ready for the next round. Members of the last one come first."""
+        return (*self.back_at_barrier, *self.newcomers)
+
+    def available(self, rules: Rules) -> list[Record]:
+        """The nodes that could be in the next round, once all members have left this one."""
+        present = (*self.in_round, *self.at_barrier)
+        return [record for record in present if record.has_nnodes_of(rules) and not record.is_done_for_good]
+
 
 def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
-    """Sort the live nodes into groups. ``overstayed`` says that ``leave_timeout`` is over."""
+    """Sort the live nodes into groups. ``overstayed`` says that the members' time to leave the round is over."""
+    register = view.register
+    in_round, done_for_good, back_at_barrier, newcomers = _sort_records(view)
+
+    number = view.round
+    failed = tuple(record for record in in_round if record.report.failure and record.report.round == number)
+    done_in_round = [record for record in in_round if record.done]
+    done_at_barrier = [record for record in back_at_barrier if record.report_on(number).rejoins]
+    done = len(done_in_round) + len(done_at_barrier) + len(done_for_good) + len(view.finished_and_left)
+
+    # Members that are only cut off from the store stay while the round goes on. They could not join the next one.
+    absent, lost = _count_missing(view)
+    cut_off = 0
+    round_ends = register is None or register.restart or bool(back_at_barrier or failed) or overstayed
+    if absent and not round_ends and _are_vouched_for(view, in_round):
+        cut_off = absent
+        absent = lost = 0
+
+    return NodeGroups(
+        in_round=() if overstayed else tuple(in_round),
+        back_at_barrier=tuple(back_at_barrier),
+        newcomers=tuple(newcomers),
+        overstayers=tuple(in_round) if overstayed else (),
+        done_for_good=tuple(done_for_good),
+        failed=failed,
+        done=done,
+        absent=absent,
+        lost=lost,
+        cut_off=cut_off,
+    )
+
+
+def _sort_records(view: View) -> tuple[list[Record], list[Record], list[Record], list[Record]]:
+    """Return the nodes that are in the round, done for good, back at the barrier, and new. The others do not count."""
     register = view.register
     in_round: list[Record] = []
+    done_for_good: list[Record] = []
     back_at_barrier: list[Record] = []
     newcomers: list[Record] = []
-    done_for_good: list[Record] = []
+
     for record in view.records:
         if register is not None and _is_in_round(record, register, view.members):
-            (done_for_good if record.is_done_for_good and register.must_restart else in_round).append(record)
+            if record.is_done_for_good and register.must_restart:  # it never comes back, so nobody waits for it
+                done_for_good.append(record)
+            else:
+                in_round.append(record)
         elif record.claim is not None or record.done:
             continue  # adrift, or done in an earlier round
         elif register is not None and register.drained and register.drain_reason(record.node_id, record.addr):
@@ -153,56 +225,44 @@ def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
             back_at_barrier.append(record)
         else:
             newcomers.append(record)
-    absent, lost = _missing(view)
-    number = register.round if register is not None else 0
-    done_here = sum(r.done for r in in_round) + sum(r.report_on(number).rejoins for r in back_at_barrier)
-    failed = tuple(record for record in in_round if record.report.failure and record.report.round == number)
-    goes_on = register is not None and not (register.restart or back_at_barrier or failed or overstayed)
-    cut_off = absent if absent and goes_on and _are_vouched_for(view, in_round, number) else 0
-    return NodeGroups(
-        in_round=() if overstayed else tuple(in_round),
-        back_at_barrier=tuple(back_at_barrier),
-        newcomers=tuple(newcomers),
-        overstayers=tuple(in_round) if overstayed else (),
-        done_for_good=tuple(done_for_good),
-        failed=failed,
-        done=done_here + len(done_for_good) + len(view.finished_and_left),
-        absent=absent - cut_off,
-        lost=0 if cut_off else lost,
-        cut_off=cut_off,
-    )
+    return in_round, done_for_good, back_at_barrier, newcomers
 
 
 def _is_in_round(record: Record, register: Register, members: Mapping[str, int] | None) -> bool:
+    # The node's own word comes first: the store may have lost its earlier record, or the list of members.
     if record.claim is not None:
         return record.claim.round_id == register.round_id
     return members is not None and record.node_id in members and record.last_round < register.round
 
 
-def _are_vouched_for(view: View, in_round: list[Record], number: int) -> bool:
-    """Whether each member without a record has told one of these that it lives."""
+def _are_vouched_for(view: View, in_round: Sequence[Record]) -> bool:
+    """Whether each member without a record has told one of these that it lives. A tombstone counts for more."""
     if view.members is None:
         return False
-    ranks = {rank for record in in_round for rank in record.report_on(number).vouches}
-    return all(view.members[name] in ranks and name not in view.withdrawn for name in view.gone)
+    number = view.round
+    vouched_ranks = {rank for record in in_round for rank in record.report_on(number).vouches}
+    return all(view.members[node_id] in vouched_ranks and node_id not in view.withdrawn for node_id in view.gone)
 
 
-def _missing(view: View) -> tuple[int, int]:
-    """Return how many members have no live record, and how many of these are known to be lost.
-
-    A member that withdrew has left a tombstone: it is lost. A member that is only silent counts as lost if this leader
-    is fit, that is, if it has reached the store without a gap for a TTL. A leader that is not fit keeps the
-    register's number of lost members.
-    """
+def _count_missing(view: View) -> tuple[int, int]:
+    """Return how many members have no live record, and how many of these are known to be lost."""
     register = view.register
     if register is None or not register.round_id:
         return 0, 0
+
     if view.members is None:
-        known = sum(1 for r in view.records if r.claim is not None and r.claim.round_id == register.round_id)
-        absent, proven = max(0, register.world - known), 0
+        # Without the list of members, only the claims show who is one.
+        claimed_ids = [record.claim.round_id for record in view.records if record.claim is not None]
+        absent = max(0, register.world - claimed_ids.count(register.round_id))
+        withdrawn = 0
     else:
         gone = view.gone
-        absent, proven = len(gone), sum(1 for node_id in gone if node_id in view.withdrawn)
+        absent = len(gone)
+        withdrawn = len(view.withdrawn.intersection(gone))
+
     if view.is_informed:
         return absent, absent
-    return absent, max(proven, min(register.lost, absent))
+
+    # This leader was cut off itself, so silence proves nothing. It believes only tombstones, and earlier leaders.
+    lost_before = min(register.lost, absent)
+    return absent, max(withdrawn, lost_before)

@@ -1,0 +1,70 @@
+"""What a leader does when the store has lost data: it *holds*, that is, it decides nothing for a while (rule 13).
+
+The *register* is the one value of a run that all nodes share, and names the current round. The list of that round's
+members is stored apart. A *record* is the value that a node writes about itself. If a node must write it again during a
+round, it adds a *claim*: the round that it is in. With a *roll call*, the leader asks all members to do that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rdzv_engine.machine.decision import Decision, Hold, Timers, WriteStamp
+from rdzv_engine.machine.register import Register, rewritten
+from rdzv_engine.machine.rules import Rules
+from rdzv_engine.machine.view import View
+
+HOLD_INTERVALS = 2.0
+"""Keep-alive intervals that a leader waits after a loss of data, so that nodes can write what they know."""
+
+
+def find_data_loss(view: View) -> str | None:
+    """Say what shows that the store has lost data; None if nothing does."""
+    register = view.register
+    if register is None:
+        if any(record.last_round > 0 or record.claim is not None for record in view.records):
+            return "the register is empty, yet nodes have been in rounds"
+        if view.seen_job:
+            return "the register is empty, and may have had a job"
+        return None
+
+    if register.round_id and view.members is None:
+        return f"the members of round {register.round} ({register.round_id}) cannot be read"
+
+    for record in view.records:
+        claim = record.claim
+        if claim is None or claim.round < register.round:  # a claim of an older round only shows a node that is late
+            continue
+        if claim.round_id != register.round_id:
+            return f"a node claims round {claim.round} ({claim.round_id}), which the register does not know"
+    return None
+
+
+def hold_after_data_loss(
+    cause: str, view: View, rules: Rules, timers: Timers, now: float, stamp: WriteStamp
+) -> Decision | None:
+    """Wait for the nodes to write what they know. None when that time is over: perhaps no node knows what was lost."""
+    why = f"holding: {cause}"
+    roll_call = _start_roll_call(view, stamp)
+
+    # Each loss gets one hold. So does each roll call: the last one may have been lost together with the register.
+    if timers.hold is None or timers.hold.cause != cause or roll_call is not None:
+        awaited_rules = view.seen_job or rules  # the nodes of that job write at its interval
+        hold = Hold(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.interval)
+        return Decision(register=roll_call, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)
+
+    if now < timers.hold.until:
+        return Decision(wake_at=timers.hold.until, timers=timers, why=why)
+    return None
+
+
+def _start_roll_call(view: View, stamp: WriteStamp) -> Register | None:
+    """Return the register with a roll call if the list of members is lost; None if it is not, or one has begun."""
+    register = view.register
+    if register is None or not register.round_id:
+        return None
+    if view.members is not None or register.rollcall:
+        return None
+
+    reason = "the list of members is lost: every member announces itself"
+    return rewritten(register, stamp.write_id, rollcall=True, reason=reason)

@@ -1,0 +1,47 @@
+"""When a leader acts on what the members report (rules 17, 19 and 21). :mod:`~rdzv_engine.machine.verdicts` says how.
+
+The *register* is the one value of a run that all nodes share. An *intervention* is a change to it during a round: for a
+hang, a slow host, failed health checks, or the time that workers get to save.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rdzv_engine.machine.decision import Decision, Hold, WriteStamp
+from rdzv_engine.machine.register import rewritten
+from rdzv_engine.machine.rules import Policy
+from rdzv_engine.machine.verdicts import Intervention, find_intervention, judge_unfit
+from rdzv_engine.machine.view import NodeGroups, View
+
+
+def intervene(
+    view: View, groups: NodeGroups, policy: Policy, idle: Decision, now: float, stamp: WriteStamp
+) -> Decision:
+    """Write what the reports of the members ask for, when its delay is over.
+
+    ``idle`` is the decision so far, which writes nothing. It stands until then.
+    """
+    timers = idle.timers
+    wanted = judge_unfit(view, groups) or find_intervention(view, groups, policy)
+    if wanted is None:
+        return replace(idle, timers=replace(timers, pending=None))
+
+    if wanted.delay:
+        pending = _schedule(wanted, timers.pending, now)
+        timers = replace(timers, pending=pending)
+        if now < pending.until:
+            return replace(idle, timers=timers).waking_by(pending.until)
+
+    return Decision(register=rewritten(wanted.register, stamp.write_id), timers=timers, why=wanted.register.reason)
+
+
+def _schedule(wanted: Intervention, pending: Hold | None, now: float) -> Hold:
+    """Return when an intervention is due. ``pending`` is the one that the last decision has scheduled."""
+    cause = f"{wanted.about} in {wanted.register.round_id}"
+    due = now + wanted.delay
+
+    # The same intervention is never put off. It may come sooner, as when a second node gives a shorter notice.
+    if pending is not None and pending.cause == cause:
+        due = min(due, pending.until)
+    return Hold(cause=cause, until=due)

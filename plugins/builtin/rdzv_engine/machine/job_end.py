@@ -1,0 +1,87 @@
+"""What a leader writes at the end of a job (rule 15). :mod:`~rdzv_engine.machine.outcome` says whether it has ended.
+
+The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
+value that a node writes about itself; it is gone when the node has left.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rdzv_engine.machine.abilities import Ability
+from rdzv_engine.machine.decision import Decision, Timers, WriteStamp
+from rdzv_engine.machine.outcome import End
+from rdzv_engine.machine.record import all_have_ability
+from rdzv_engine.machine.register import LISTED_RANKS, Closed, Register, closing, rewritten
+from rdzv_engine.machine.rules import Policy
+from rdzv_engine.machine.verdicts import restart_without_bad_host
+from rdzv_engine.machine.view import NodeGroups, View
+
+LIST_DELAY = 1.0
+"""Seconds before the register lists members that have finished, for each 1,000 members: a write wakes all nodes.
+Most jobs have ended by then."""
+
+
+def end_job(
+    end: End, view: View, groups: NodeGroups, policy: Policy, timers: Timers, now: float, stamp: WriteStamp
+) -> Decision:
+    """Close the run, when the delay of ``end`` is over."""
+    register = view.register
+    assert register is not None
+
+    # If one bad host has used up the restarts, the job goes on without it (rule 18).
+    if end.is_out_of_restarts:
+        restarted = restart_without_bad_host(register, view, groups, policy)
+        if restarted is not None:
+            timers = replace(timers, must_leave_since=None)  # only now must the members leave
+            return Decision(register=rewritten(restarted, stamp.write_id), timers=timers, why=restarted.reason)
+
+    since = now if timers.ending_since is None else timers.ending_since
+    due = since + end.delay
+    if now < due:
+        return Decision(wake_at=due, timers=replace(timers, ending_since=since), why=end.reason)
+    return close_run(register, end.outcome, end.reason, timers, stamp)
+
+
+def close_run(register: Register, outcome: str, why: str, timers: Timers, stamp: WriteStamp) -> Decision:
+    """Close the run now."""
+    closed = Closed(by=stamp.by, outcome=outcome, reason=why, at=stamp.at)
+    return Decision(register=closing(register, stamp.write_id, closed), timers=timers, why=why)
+
+
+def list_finished_members(view: View, groups: NodeGroups, idle: Decision, now: float, stamp: WriteStamp) -> Decision:
+    """List the members that have finished in the register, so that they may leave while others work.
+
+    ``idle`` is the decision so far, which writes nothing. It stands unless the list must be written now.
+    """
+    register = view.register
+    listed = register.finished_ranks if register is not None else frozenset()
+    unlisted = _ranks_to_list(view, groups) - listed
+    if register is None or not unlisted:
+        return replace(idle, timers=replace(idle.timers, unlisted_since=None))
+
+    since = now if idle.timers.unlisted_since is None else idle.timers.unlisted_since
+    decision = replace(idle, timers=replace(idle.timers, unlisted_since=since))
+    due = since + LIST_DELAY * max(1, register.world / 1000)
+
+    # Only this leader knows that members which have left had finished. A new leader would take them for lost.
+    members = view.members or {}
+    is_urgent = any(members[node_id] not in listed for node_id in view.finished_and_left)
+    if now < due and not is_urgent:
+        return decision.waking_by(due)
+
+    updated = rewritten(register.with_finished_ranks(listed | unlisted), stamp.write_id)
+    return replace(decision, register=updated, why=f"members that have finished: {groups.done}")
+
+
+def _ranks_to_list(view: View, groups: NodeGroups) -> set[int]:
+    """Return the ranks that have finished, as far as the register can list them."""
+    if not groups.done or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+        return set()
+
+    still_here = (record.node_id for record in (*groups.in_round, *groups.done_for_good) if record.done)
+    finished = view.finished_and_left.union(still_here)
+
+    members = view.members or {}  # no rank is known if the store has lost the list of members
+    ranks = (members[node_id] for node_id in finished if node_id in members)
+    return {rank for rank in ranks if rank < LISTED_RANKS}

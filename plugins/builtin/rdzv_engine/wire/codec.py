@@ -1,0 +1,102 @@
+"""Turns a value into JSON and back, by way of its *form*: the class that declares its stored fields and their limits.
+
+Each function takes ``what``, the name of the value for an error message.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+import msgspec
+
+from rdzv_core.errors import RendezvousStateError, visible
+from rdzv_engine.wire.forms import VERSION, Form
+from rdzv_engine.wire.signatures import WRONG_SIGNATURE, is_signed
+
+_T = TypeVar("_T")
+_F = TypeVar("_F", bound=Form)
+
+
+def encode(value: object, form: type[Form], limit: int, what: str, **stored: object) -> bytes:
+    """Encode a dataclass in at most ``limit`` bytes. ``stored`` has the fields whose stored value is another one."""
+    fields = {name: getattr(value, name) for name in type(value).__slots__}  # type: ignore[attr-defined]
+    versioned = SimpleNamespace(v=VERSION, **(fields | stored))
+
+    try:
+        checked = msgspec.convert(versioned, form, from_attributes=True)  # as each reader will check it
+        data = msgspec.json.encode(checked)
+    except (msgspec.MsgspecError, UnicodeEncodeError, OverflowError) as error:
+        raise _unwritable_error(what, str(error)) from error
+
+    if len(data) > limit:
+        raise _unwritable_error(what, f"{len(data)} bytes, of at most {limit}")
+    return data
+
+
+def _unwritable_error(what: str, why: str) -> RendezvousStateError:
+    return RendezvousStateError(
+        f"The {what} that this node would write could not be read by the others ({why}). Check the values from "
+        "--local-addr, --rdzv-conf and hook plugins."
+    )
+
+
+def decode(data: bytes, form: type[Form], kind: type[_T], limit: int, what: str) -> _T:
+    """Decode a dataclass of this ``kind`` whose fields are all stored as they are."""
+    return convert(read_form(data, form, limit, what), kind, what)
+
+
+def read_form(data: bytes, form: type[_F], limit: int, what: str) -> _F:
+    """Read and check at most ``limit`` bytes of JSON."""
+    if len(data) > limit:
+        raise RendezvousStateError(
+            f"The {what} in the backend is {len(data)} bytes long; at most {limit} are expected. It was not "
+            f"written by rdzv-core, or by one that is newer than this."
+        )
+
+    try:
+        stored = msgspec.json.decode(data, type=form)
+
+        # Texts get into logs, so they must have nothing that a terminal would obey. Plain ASCII needs no such care.
+        if b"\\" in data or not data.isascii():
+            printable = _make_printable(msgspec.to_builtins(stored))
+            stored = msgspec.convert(printable, type=form)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        advice = _explain_unreadable(data, error)
+        raise RendezvousStateError(f"The {what} in the backend cannot be read: {advice}") from error
+    return stored
+
+
+def convert(stored: Form, kind: type[_T], what: str) -> _T:
+    """Turn a form into the dataclass of this ``kind``."""
+    try:
+        return msgspec.convert(stored, kind, from_attributes=True)
+    except msgspec.ValidationError as error:  # the one check that is not in a form: Rules
+        raise RendezvousStateError(f"The {what} in the backend holds impossible rules: {error.__cause__}") from error
+
+
+def _make_printable(value: Any) -> Any:
+    """Return a JSON value with only printable characters in its texts and keys."""
+    if isinstance(value, dict):
+        return {_make_printable(key): _make_printable(entry) for key, entry in value.items()}
+    if isinstance(value, list | tuple):
+        return [_make_printable(entry) for entry in value]
+    return visible(value) if isinstance(value, str) else value
+
+
+def _explain_unreadable(data: bytes, error: Exception) -> str:
+    # The check of the signature leaves one of these if it fails: see mark_wrongly_signed().
+    if not data or data.startswith(WRONG_SIGNATURE):
+        return (
+            "it is empty, or not signed with the run key of this process. Set the RDZV_RUN_KEY of the run's nodes, "
+            "or remove it if they have none."
+        )
+
+    # A process with a key would have taken the signature off.
+    if is_signed(data):
+        return "it is signed with a run key, and this process has none. Set the RDZV_RUN_KEY of the run's nodes."
+
+    return (
+        f"{error}. It begins with {data[:40]!r}. Another version of rdzv-core wrote it, or another program. Use "
+        "another run id, or delete the run's keys."
+    )

@@ -1,0 +1,147 @@
+"""A node's record as bytes.
+
+A *record* is the value that a node writes about itself. The *report* in it is about the node's workers. Its ``attrs``
+are texts from hook plugins. Each record says which *minor version* of the stored format its node knows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+
+import msgspec
+
+from rdzv_core.errors import RendezvousStateError
+from rdzv_engine.machine.abilities import Ability
+from rdzv_engine.machine.error_kinds import judge_status, judge_words
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.report import NO_REPORT, Evidence, Report, WorkerFailure
+from rdzv_engine.wire import codec
+from rdzv_engine.wire.forms import MAX_RECORD, RecordForm, ReportForm
+
+OWN_ATTRIBUTE = "rdzv"
+"""Nodes of minor version 0 refuse a record with an unknown field. So later fields are stored in its ``attrs``: the
+minor version under this name, and each other field under this name, a full stop and its own."""
+
+_FIELD_PREFIX = f"{OWN_ATTRIBUTE}."
+
+_REPORT_DEFAULTS = msgspec.structs.asdict(ReportForm())
+
+_STORED_EVIDENCE = {
+    Evidence.LOST_PEER: (0, ""),
+    Evidence.WAITED: (0, "waited"),
+    Evidence.ABORTED: (1, "aborted"),
+    Evidence.HIDDEN: (1, "hidden"),
+    Evidence.UNEXPLAINED: (1, ""),
+    Evidence.OWN_ERROR: (2, ""),
+    Evidence.PROGRAM: (2, "program"),
+    Evidence.OUT_OF_MEMORY: (2, "memory"),
+    Evidence.CARD_FAULT: (2, "card"),
+}
+"""The fields ``evidence`` and ``kind`` of a report. Nodes of minor version 3 refuse any other number."""
+_READ_EVIDENCE = {stored: evidence for evidence, stored in _STORED_EVIDENCE.items()}
+
+_FAILURE_IN_WORDS = re.compile(
+    r"rank [^(]*\((?P<error>.*?)\)?"  # the closing bracket of a long text may have been cut off
+    r"|.*exited with status (?P<status>\d+)"
+    r"|.*killed by SIG(?P<signal>ABRT|TERM|PIPE)"
+)
+"""How nodes before minor version 4 describe the failure of a worker."""
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a node's record."""
+    attrs = _without_own_attributes(record.attrs)  # a hook must not be able to set them
+    if record.minor:
+        attrs[OWN_ATTRIBUTE] = str(record.minor)
+    if record.tls:
+        attrs[f"{_FIELD_PREFIX}tls"] = "true"
+    if record.lags:
+        attrs[f"{_FIELD_PREFIX}lags"] = "true"
+    if record.report != NO_REPORT:
+        attrs |= _encode_report(record.report)
+    return codec.encode(record, RecordForm, MAX_RECORD, "record", attrs=attrs)
+
+
+def _encode_report(report: Report) -> dict[str, str]:
+    """Return an attribute with JSON for each field that does not have its default."""
+    evidence, kind = _STORED_EVIDENCE[report.evidence]
+    data = codec.encode(report, ReportForm, MAX_RECORD, "report", evidence=evidence, kind=kind)
+
+    attrs = {}
+    for name, value in msgspec.json.decode(data).items():
+        is_default = value in (_REPORT_DEFAULTS[name], [])  # an empty tuple comes back from JSON as a list
+        if not is_default:
+            attrs[_FIELD_PREFIX + name] = msgspec.json.encode(value).decode()
+    return attrs
+
+
+def decode_record(data: bytes) -> Record:
+    """Decode a node's record."""
+    record = codec.decode(data, RecordForm, Record, MAX_RECORD, "record of a node")
+
+    stored_minor = record.attrs.get(OWN_ATTRIBUTE, "")
+    minor = int(stored_minor) if stored_minor.isdecimal() else 0
+
+    # Apart from two flags, the later fields are those of the report.
+    attrs = record.attrs
+    fields = {key.removeprefix(_FIELD_PREFIX): text for key, text in attrs.items() if key.startswith(_FIELD_PREFIX)}
+    tls = fields.pop("tls", None) is not None
+    lags = fields.pop("lags", None) is not None
+    report = _decode_report(fields) if fields else NO_REPORT
+    if report.failure:
+        report = _complete_older_report(report, minor)
+
+    return replace(record, attrs=_without_own_attributes(attrs), minor=minor, tls=tls, lags=lags, report=report)
+
+
+def _decode_report(fields: Mapping[str, str]) -> Report:
+    """Decode a report from the JSON of each field. One that cannot be read is empty: the node can do without it."""
+    data = msgspec.json.encode({name: msgspec.Raw(text) for name, text in fields.items()})
+    try:
+        stored = codec.read_form(data, ReportForm, MAX_RECORD, "report")
+
+        # A kind from a later release, which this node does not know, counts as its number alone.
+        without_kind = _READ_EVIDENCE[stored.evidence, ""]
+        stored.evidence = _READ_EVIDENCE.get((stored.evidence, stored.kind), without_kind)
+        return codec.convert(stored, Report, "report")
+    except RendezvousStateError:
+        return NO_REPORT
+
+
+def _complete_older_report(report: Report, minor: int) -> Report:
+    """Add what a node of this minor version cannot say about a failure, except in words."""
+    if minor >= Ability.REPORTS_ERROR_KIND:
+        return report
+
+    failure = read_failure(report.failure)
+    if minor < Ability.REPORTS_EVIDENCE:
+        return replace(report, evidence=failure.evidence, symptom=failure.symptom)
+
+    # The node has stored a number. Its words count only if they show a kind that it could not store.
+    _, kind = _STORED_EVIDENCE[failure.evidence]
+    return replace(report, evidence=failure.evidence) if kind else report
+
+
+def read_failure(text: str) -> WorkerFailure:
+    """Judge a failure that an older node, or a program, has described only in words."""
+    found = _FAILURE_IN_WORDS.fullmatch(text)
+    if found is None:
+        return WorkerFailure(text=text, evidence=judge_words(text), symptom=text)
+
+    error = found["error"]
+    if error is not None:
+        return WorkerFailure(text=text, evidence=judge_words(error), symptom=error)
+
+    if found["signal"] == "ABRT":
+        evidence = Evidence.ABORTED
+    elif found["signal"]:
+        evidence = Evidence.UNEXPLAINED
+    else:
+        evidence = judge_status(int(found["status"][:9]))  # int() refuses a very long number
+    return WorkerFailure(text=text, evidence=evidence, symptom=text)
+
+
+def _without_own_attributes(attrs: Mapping[str, str]) -> dict[str, str]:
+    return {key: text for key, text in attrs.items() if key != OWN_ATTRIBUTE and not key.startswith(_FIELD_PREFIX)}

@@ -1,0 +1,97 @@
+"""The register and the pages as bytes.
+
+The *register* is the one value of a run that all nodes share. It lists the hosts that are *drained*, that is, kept out
+of the next rounds, and has a *ledger* of the last failures. A *page* is a part of the list of a round's members.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from rdzv_core.errors import RendezvousStateError, visible
+from rdzv_engine.machine.register import Ledger, Page, Register
+from rdzv_engine.machine.report import shortened
+from rdzv_engine.wire import codec
+from rdzv_engine.wire.forms import LONGEST_LINE, MAX_PAGE, MAX_REGISTER, PageForm, RegisterForm
+from rdzv_engine.wire.reasons import decode_exclusion, decode_restart_kind, encode_exclusion, encode_restart_reason
+from rdzv_engine.wire.signatures import is_signed, without_signature
+
+_SHORTER_REASONS = (100, 20)
+"""If the register does not fit, the reasons in its lists are cut to so many bytes. Their kind is in the first 20."""
+
+
+def encode_register(register: Register) -> bytes:
+    """Encode the register. Long reasons are cut, and lose what is not printable, such as bytes of a file name."""
+    reason = _storable(encode_restart_reason(register.reason, register.trouble))
+    closed = register.closed
+    if closed is not None:
+        closed = replace(closed, reason=_storable(closed.reason))
+    full_drained = {name: encode_exclusion(exclusion) for name, exclusion in register.drained.items()}
+
+    def encode_with(drained: dict[str, str], ledger: Ledger | None) -> bytes:
+        stored = {"reason": reason, "closed": closed, "drained": drained, "ledger": ledger}
+        return codec.encode(register, RegisterForm, MAX_REGISTER, "register", **stored)
+
+    # Full lists with long names may not fit. Try again with shorter reasons; only the last try may raise.
+    drained = full_drained
+    ledger = register.ledger
+    for size in _SHORTER_REASONS:
+        with suppress(RendezvousStateError):
+            return encode_with(drained, ledger)
+        drained = {name: shortened(text, size) for name, text in full_drained.items()}
+        ledger = _with_shorter_reasons(register.ledger, size)
+    return encode_with(drained, ledger)
+
+
+def _storable(reason: str) -> str:
+    return visible(reason[:LONGEST_LINE])
+
+
+def _with_shorter_reasons(ledger: Ledger | None, size: int) -> Ledger | None:
+    if ledger is None:
+        return None
+    failures = tuple(replace(failure, reason=shortened(failure.reason, size)) for failure in ledger.failures)
+    return replace(ledger, failures=failures)
+
+
+def decode_register(data: bytes) -> Register:
+    """Decode a register."""
+    stored = codec.read_form(data, RegisterForm, MAX_REGISTER, "register")
+
+    # The kinds of the drains and of the restart are stored as words, so msgspec cannot convert them.
+    drained = {name: decode_exclusion(reason) for name, reason in stored.drained.items()}
+    stored.drained = {}
+    trouble = None if stored.closed else decode_restart_kind(stored.reason)  # a closed run does not restart
+
+    register = codec.convert(stored, Register, "register")
+    if drained or trouble:  # most registers have neither, and need no copy
+        register = replace(register, drained=drained, trouble=trouble)
+
+    parts_of_round = [register.round > 0, bool(register.round_id), register.world > 0]
+    if any(parts_of_round) and not all(parts_of_round):
+        raise RendezvousStateError(
+            f"The register in the backend contradicts itself: round {register.round}, round id '{register.round_id}', "
+            f"world {register.world}."
+        )
+    return register
+
+
+def peek_register(data: bytes) -> Register | None:
+    """Decode a register that has another run key than this process, without any check of it. None for other data."""
+    if not is_signed(data):
+        return None
+    try:
+        return decode_register(without_signature(data))
+    except RendezvousStateError:
+        return None
+
+
+def encode_page(page: Page) -> bytes:
+    """Encode a page of members."""
+    return codec.encode(page, PageForm, MAX_PAGE, "page of members")
+
+
+def decode_page(data: bytes) -> Page:
+    """Decode a page of members."""
+    return codec.decode(data, PageForm, Page, MAX_PAGE, "page of members")
