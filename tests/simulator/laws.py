@@ -640,7 +640,7 @@ class Laws:
             "an address of a member": stage.address is not None and stage.join is None,
             "a claim without a seat": stage.claims and stage.assignment is None,
             "done, and waits for a round": stage.done and stage.join is not None,
-            "leads, and is not in the store": session.lease.tenure is not None and not session.presence.is_there,
+            "leads, and is not in the store": session.lease.tenure is not None and not session.presence.is_announced,
             "a register without a token": replica.is_read
             and not replica.has_other_key
             and (replica.stored is None) != (replica.token is None),

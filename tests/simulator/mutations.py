@@ -157,7 +157,9 @@ MUTATIONS = {
     "a record keeps a job out": Mutation(
         rule="10",
         says="only a live node can keep a job out",
-        changes=lambda: (without(newcomer.Newcomer, "_look_for_life", ("isdisjoint(earlier)", "issubset(())")),),
+        changes=lambda: (
+            without(newcomer.Newcomer, "_check_whether_job_lives", ("isdisjoint(earlier)", "issubset(())")),
+        ),
         kinds=("next job after power",),
         laws=frozenset({"I11"}),
     ),
@@ -364,7 +366,7 @@ MUTATIONS = {
     "a lost register is not published again": Mutation(
         rule="13",
         says="a node publishes its register again if the store has none or an older one",
-        changes=lambda: (without(Follower, "_ask", ("self._replica.known", "None")),),
+        changes=lambda: (without(Follower, "_interpret_register", ("self._replica.known", "None")),),
         kinds=LOSSES,
         laws=frozenset({"I4", "I5", "I7"}),
     ),

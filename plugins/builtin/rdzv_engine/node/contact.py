@@ -3,6 +3,9 @@
 An *outage* lasts until the store answers any call. It ends a node after ``store_outage_timeout``. A *trouble* begins
 with an outage, but lasts until the call that failed works again: a full store reads, and refuses writes. People hear
 of each trouble once, and then each minute.
+
+A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, one in each
+*interval*. A *turn* is one pass of the session's loop.
 """
 
 from __future__ import annotations
@@ -35,8 +38,11 @@ LONGEST_GAP = 1.5
 FORGOTTEN_AFTER = 2
 """TTLs after which a failed call that was not needed again is no trouble any more. A leader tries again after one."""
 
-_IN_EACH_OUTAGE = ("keep_alive", "get_state")
-"""A turn that goes well has made these calls, or has not needed them."""
+_ROUTINE_CALLS = ("keep_alive", "get_state")
+"""A turn without a failure has made these calls, or has not needed them."""
+
+_LAG_POINTS = 2
+"""A node lags if its last six keep-alives have so many points. See :meth:`Contact.time_keep_alive`."""
 
 
 class Contact:
@@ -68,21 +74,26 @@ class Contact:
         self.at_risk_after = rules.ttl - 1.5 * rules.interval
         """Seconds after that keep-alive from which the record may soon expire."""
         self._report_at = 0.0
+        """When to report the trouble again."""
         self._kept_alive: deque[float] = deque()
         """When the keep-alives of the last TTL were sent, without those before a break."""
         self._call_seconds: deque[float] = deque(maxlen=9)
-        self._lags: deque[int] = deque(maxlen=6)
-        """For the last keep-alives: 1 if it was slow or followed a failed call, 2 if it took more than an interval."""
+        """How long the last calls took."""
+        self._lag_points: deque[int] = deque(maxlen=6)
+        """The points of the last keep-alives."""
 
     @property
     def delay(self) -> float:
         """Seconds that the store has needed for a call of late: the median."""
-        return sorted(self._call_seconds)[len(self._call_seconds) // 2] if self._call_seconds else 0.0
+        if not self._call_seconds:
+            return 0.0
+        return sorted(self._call_seconds)[len(self._call_seconds) // 2]
 
     @property
     def slowness(self) -> str:
         """A sentence for errors if the store was slow in most of the last calls; otherwise empty."""
-        if (usual := self.delay) <= SLOW:
+        usual = self.delay
+        if usual <= SLOW:
             return ""
         return (
             f" The backend is slow: a call takes {usual:.1f} s, and a round needs about seven in a row. Check the load "
@@ -112,23 +123,30 @@ class Contact:
         if self.outage_since is None:
             self.outage_since = now
         if self.trouble_since is None:
-            self.trouble_since = self._report_at = now
+            self.trouble_since = now
+            self._report_at = now
         if call != self.failed_call:
-            self.failed_call, self.failed_call_since = call, now
+            self.failed_call = call
+            self.failed_call_since = now
 
         self.attempts += 1
-        self.cause, self.failed_at = cause, now
-        self.retry_within(min(SLOWEST_RETRY, FIRST_RETRY * 2 ** min(self.attempts, 10)), now)
+        self.cause = cause
+        self.failed_at = now
+        doublings = min(self.attempts, 10)  # after thousands of attempts, the power would not fit into a float
+        self.retry_within(min(SLOWEST_RETRY, FIRST_RETRY * 2**doublings), now)
+
         if now < self._report_at:
             return False
         self._report_at = now + REMINDER
         return True
 
-    def went_well(self, now: float) -> float | None:
-        """A whole turn has had no failure. Returns the length of the trouble that this ends, if it ends one."""
+    def end_trouble(self, now: float) -> float | None:
+        """Call it after a turn without a failure. Returns the length of the trouble that this ends, if it ends one."""
         if self.trouble_since is None or self.outage_since is not None:
             return None
-        is_untried = self.failed_call not in ("", *_IN_EACH_OUTAGE)
+
+        # The turn proves nothing about a call that it has not made: a full store may still refuse that one.
+        is_untried = self.failed_call != "" and self.failed_call not in _ROUTINE_CALLS
         if is_untried and now < self.failed_at + FORGOTTEN_AFTER * self._rules.ttl:
             return None
 
@@ -141,7 +159,8 @@ class Contact:
     def begin_join(self) -> None:
         """Start ``connect_timeout`` again if the store has never answered."""
         if not self.has_succeeded:
-            self.outage_since = self.trouble_since = None
+            self.outage_since = None
+            self.trouble_since = None
 
     def retry_within(self, seconds: float, now: float) -> None:
         """Pause for half to all of ``seconds``, at random, so that not all nodes retry at the same moment."""
@@ -155,32 +174,50 @@ class Contact:
         """The store has renewed this node's record, for ``stretch`` times the run's TTL."""
         self.kept_alive_at = sent
         self.at_risk_after = stretch * (self._rules.ttl - 1.5 * self._rules.interval)
+
+        # Keep one keep-alive that is a TTL old or older: it shows that the contact has lasted for a whole TTL.
         self._kept_alive.append(sent)
         while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
             self._kept_alive.popleft()
 
     def time_keep_alive(self, sent: float, now: float) -> None:
-        """The store has answered a keep-alive. Call this before :meth:`kept_alive`."""
-        seconds, interval = now - sent, self._rules.interval
-        has_failed = self.failed_at > self.kept_alive_at > -math.inf
-        self._lags.append(2 if seconds > interval else int(seconds > LAG * interval or has_failed))
+        """Give an answered keep-alive its points for lag (rule 11). Call this before :meth:`kept_alive`."""
+        seconds = now - sent
+        interval = self._rules.interval
+        is_first = self.kept_alive_at == -math.inf
+        follows_failure = not is_first and self.failed_at > self.kept_alive_at
+
+        if seconds > interval:
+            points = _LAG_POINTS  # one of these is enough
+        elif seconds > LAG * interval or follows_failure:
+            points = 1
+        else:
+            points = 0
+        self._lag_points.append(points)
 
     @property
     def lags(self) -> bool:
         """Whether this node's way to the store is slow or lossy. One short outage does not count."""
-        return sum(self._lags) >= 2
+        return sum(self._lag_points) >= _LAG_POINTS
 
     def is_unanswered(self, now: float) -> bool:
         """Whether no call has been answered for so long that this node must not renew its record and lease blindly."""
         return self.outage_since is not None and now - self.outage_since > LONGEST_GAP * self._rules.interval
 
-    def break_off(self) -> None:
-        """The store holds no record of this node."""
+    def forget_keep_alives(self) -> None:
+        """The store holds no record of this node, so its time of unbroken contact starts again."""
         self._kept_alive.clear()
 
     def is_informed(self, now: float) -> bool:
-        """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3)."""
-        sent, longest = self._kept_alive, LONGEST_GAP * self._rules.interval
-        if not sent or sent[0] > now - self._rules.ttl or now - sent[-1] > longest:
+        """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3).
+
+        After an outage, all records have expired. The first node that returns must not take the others for dead.
+        """
+        sent = self._kept_alive
+        if not sent or sent[0] > now - self._rules.ttl:
             return False
-        return all(later - earlier <= longest for earlier, later in pairwise(sent))
+
+        longest_gap = LONGEST_GAP * self._rules.interval
+        if now - sent[-1] > longest_gap:
+            return False
+        return all(later - earlier <= longest_gap for earlier, later in pairwise(sent))

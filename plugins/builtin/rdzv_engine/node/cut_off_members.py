@@ -3,6 +3,9 @@
 Such a member says so on its connection to rank 0, again and again. Rank 0 then names its rank in its own record, and
 the leader does not count it as lost. For rank 0 itself, the next ranks do that. An open connection alone proves
 nothing: the kernel keeps that of a frozen launcher open too.
+
+That message is a *plea*, and the node that names the rank *vouches* for the member. A *record* is the value that a
+node writes about itself. It expires unless the node sends keep-alives.
 """
 
 from __future__ import annotations
@@ -36,16 +39,22 @@ class CutOffMembers:
 
         Another thread calls this, because the session may be waiting for the store.
         """
-        assignment, rules, silence = stage.member_of, self._settings.rules, now - self._contact.kept_alive_at
-        is_cut_off = self._contact.at_risk_after < silence < self._settings.store_outage_timeout + rules.ttl
-        if assignment is None or not is_cut_off or stage.own_report.failure:
+        assignment = stage.member_of
+        if assignment is None or stage.own_report.failure:
+            return None  # after a failure the round restarts, and a node without its store cannot join the next
+
+        silence = now - self._contact.kept_alive_at
+        gives_up_after = self._settings.store_outage_timeout + self._settings.rules.ttl
+        if not self._contact.at_risk_after < silence < gives_up_after:
             return None
+
         others = stage.own_report.vouches if assignment.rank == 0 else ()  # it cannot write their ranks itself
         return Plea(assignment.round_id, (assignment.rank, *others))
 
     def take(self, message: PeerCutOff, now: float) -> None:
         """Another member has said that it lives."""
-        if message.node_id in self._heard or len(self._heard) < MOST_VOUCHED:
+        has_room = len(self._heard) < MOST_VOUCHED
+        if message.node_id in self._heard or has_room:
             self._heard[message.node_id] = message.plea, now + self._settings.rules.interval
 
     def forget(self, node_id: str) -> None:
@@ -56,12 +65,17 @@ class CutOffMembers:
         """Return the ranks of this node's round for which it vouches now."""
         if not self._heard:
             return ()
-        self._heard = {name: (plea, until) for name, (plea, until) in self._heard.items() if now < until}
+        self._heard = {node_id: (plea, until) for node_id, (plea, until) in self._heard.items() if now < until}
+
         assignment = stage.member_of
-        pleas = (
-            plea for plea, _ in self._heard.values() if assignment is not None and plea.round_id == assignment.round_id
-        )
-        return tuple(sorted({rank for plea in pleas for rank in plea.ranks})[:MOST_VOUCHED])
+        if assignment is None:
+            return ()
+
+        ranks: set[int] = set()
+        for plea, _ in self._heard.values():
+            if plea.round_id == assignment.round_id:  # in another round, the same rank is another node
+                ranks.update(plea.ranks)
+        return tuple(sorted(ranks)[:MOST_VOUCHED])
 
     def wake_at(self) -> float | None:
         """When the next plea stops to hold."""

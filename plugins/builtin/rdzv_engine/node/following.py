@@ -1,6 +1,17 @@
 """What the register asks of a node: to take its rank in a round, to stay, to go back to the barrier, or to end.
 
 :func:`rdzv_engine.machine.follow.follow` says what the register means; each of its answers has a method here.
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set. ``replica.stored`` is the one that this node has last read, ``replica.known`` the newest one of
+  its own job, and ``register.bootstrap`` the address of rank 0's store.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. It may *claim*
+  a round: it then names the round that the node is in.
+* A *page* is a part of the list of a round's members and their ranks.
+* A *life* is one job under a run id, from its first round to its end.
+* A node is *at the barrier* when it is ready for the next round.
+* A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A node's
+  *own* notice says that this node must leave.
 """
 
 from __future__ import annotations
@@ -36,6 +47,7 @@ from rdzv_engine.machine.follow import (
     PAGE_PATIENCE,
     Answer,
     Assigned,
+    Assignment,
     BeginAnew,
     Completed,
     Drained,
@@ -54,11 +66,10 @@ from rdzv_engine.machine.follow import (
 )
 from rdzv_engine.machine.news import News, Trouble
 from rdzv_engine.machine.reach import no_connection
-from rdzv_engine.machine.register import Bootstrap, DrainKind, Restart, rewritten
+from rdzv_engine.machine.register import Bootstrap, Closed, DrainKind, Register, Restart, rewritten
 from rdzv_engine.machine.report import Notice
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.hosting import Hosting
-from rdzv_engine.node.leading import word
 from rdzv_engine.node.lease import Lease
 from rdzv_engine.node.member_events import MemberEvents
 from rdzv_engine.node.newcomer import Newcomer
@@ -77,6 +88,7 @@ from rdzv_engine.node.orders import (
     resolve,
 )
 from rdzv_engine.node.presence import Presence
+from rdzv_engine.node.random_ids import random_id
 from rdzv_engine.node.replica import GRACE, Replica
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.restoring import Restorer
@@ -86,6 +98,9 @@ from rdzv_engine.node.workers import Workers, storable
 
 PAGE_RETRY = 0.2
 """Seconds between two tries to read a page that the register names and the store does not show yet."""
+
+MOST_REACTIONS = 16
+"""How often :meth:`Follower.react` follows the register in a row. After that, the session's other work goes first."""
 
 
 class Follower:
@@ -114,14 +129,15 @@ class Follower:
         self.news = News()
         self.last_trouble = Trouble()
         self.newcomer = Newcomer(settings, clock, reporter)
-        self._entered = 0
-        """The last round that this node has returned from."""
+        self._entered_round = 0
+        """The last round that this node has entered as a member; 0 if there is none."""
         self._has_seen_loss = False
         """That round has lost a member."""
         self.workers = Workers(clock, reporter)
         self._fatal: RendezvousError | None = None
         """Why this node can never connect to rank 0. The join fails when the others have been told."""
-        self._paused_round = ""
+        self._paused_round_id = ""
+        """The round whose pause was last added to the join timeout."""
         self.paused_until = 0.0
         """When the last pause between two rounds ends."""
         self._page = PageLookup()
@@ -132,8 +148,9 @@ class Follower:
     # --- what users ask for ------------------------------------------------------------------------------
 
     def join(self, join: Join) -> None:
-        """``next_rendezvous()``."""
+        """Go to the barrier, for ``next_rendezvous()``."""
         self.fail(RendezvousError("Another next_rendezvous() of this handler was called, and replaces this call."))
+
         now = self._clock.monotonic()
         joining = Joining(promise=join.promise, since=now, deadline=now + join.timeout)
         self.stage = self.workers.end(self.stage).joins(joining)
@@ -157,33 +174,50 @@ class Follower:
             self.stage = self.stage.reports(replace(self.stage.own_report, vouches=ranks))
 
     def obey_own_notice(self) -> None:
-        """Leave at the barrier. As a member, stop the workers in time, also if leader or store is away (rule 19)."""
-        own = self.workers.own_notice
-        if own is not None and self.stage.join is not None:
-            self._drained(Drained(why=own.reason))
-        elif own is not None and self._is_at_work and self.workers.are_out_of_time:
-            self.news = News(waiting=1, restart=Restart.REQUEST, reason=own.reason)
+        """If this node must leave, keep it out of the next round, and stop its workers in time (rule 19)."""
+        own_notice = self.workers.own_notice
+        if own_notice is None:
+            return
+
+        if self.stage.join is not None:
+            self._drained(Drained(why=own_notice.reason))
+        elif self._is_at_work and self.workers.are_out_of_time:
+            # The leader should have restarted the round by now. It may be away, or the store may be.
+            self.news = News(waiting=1, restart=Restart.REQUEST, reason=own_notice.reason)
 
     @property
     def _is_at_work(self) -> bool:
         """This node is a member, and nothing has told its workers to stop."""
-        return self.stage.member_of is not None and not (self.stage.done or self.waiting or self.news.is_over)
+        if self.stage.member_of is None:
+            return False
+        return not (self.stage.done or self.waiting or self.news.is_over)
 
     def excuse(self, leave: Leave) -> Steps[None]:
-        """Before a member leaves at a scheduler's request: keep a job without restarts from failing (rule 15)."""
-        if leave.kind != "preempted" and self.workers.own_notice is None:
+        """Before a member leaves at a scheduler's request: keep a job without restarts from failing (rule 15).
+
+        Such a job fails when it loses a member, unless the register says ``excused``. Then it waits for a replacement.
+        """
+        is_requested = leave.kind == "preempted" or self.workers.own_notice is not None
+        if not is_requested:
             return
-        while (register := self._replica.stored) is not None and register.fails_at_loss and self._page.rank is not None:
+
+        while True:  # another node may write first
+            register = self._replica.stored
+            is_member = self._page.rank is not None
+            if register is None or not register.fails_at_loss or not is_member:
+                return
             if register.excused or register.closed is not None:
                 return
-            yield from self._replica.write(rewritten(register, word(self._chance), excused=True))
+            yield from self._replica.write(rewritten(register, random_id(self._chance), excused=True))
 
     def fail(self, error: RendezvousError) -> None:
         """End the join, if there is one, with an error."""
         joining = self.stage.join
         if joining is None:
             return
-        self.stage, self._fatal = self.stage.leaves(), None
+        self.stage = self.stage.leaves()
+        self._fatal = None
+
         self._reporter.note(f"the join ends: {error.message}")
         waited = self._clock.monotonic() - joining.since
         self._reporter.tell(JoinGivenUp, error=type(error).__name__, reason=error.message, waited=waited)
@@ -192,27 +226,30 @@ class Follower:
     def abandon(self) -> None:
         """The join was interrupted: give up the rank, so that the others do not wait for this node."""
         self.fail(RendezvousError("The wait for a round was interrupted."))
-        self.stage, self.news = self.stage.leaves(), structs.replace(self.news, waiting=0, restart=None)
+        self.stage = self.stage.leaves()  # the join may have completed just before
+        self.news = structs.replace(self.news, waiting=0, restart=None)
         self._reporter.note("the caller was interrupted and no longer waits for a round")
 
     def finish(self, message: Finish) -> None:
         """The workers have succeeded. If those of all members have, so has the job (rule 15)."""
         self.stage = self.stage.finishes(rejoins=message.rejoins)
-        assignment, known = self.stage.member_of, self._replica.known
-        if (
-            assignment is not None
-            and known is not None
-            and known.round_id == assignment.round_id
-            and message.count >= assignment.world
-        ):
+
+        assignment = self.stage.member_of
+        known = self._replica.known
+        if assignment is None or known is None or known.round_id != assignment.round_id:
+            return  # only the job's last round decides its outcome
+        if message.count >= assignment.world:
             self.news = structs.replace(self.news, outcome=self.news.outcome or "success")
 
     @property
     def may_depart(self) -> bool:
         """This node has finished, and the others would not take it for lost if it left."""
-        assignment, known = self.stage.member_of, self._replica.known
-        if assignment is None or known is None or self.news.is_over or self.news.outcome:
-            return True
+        assignment = self.stage.member_of
+        known = self._replica.known
+        if assignment is None or known is None:
+            return True  # it is in no round
+        if self.news.is_over or self.news.outcome:
+            return True  # its round or its job has ended
         return assignment.rank in known.finished_ranks
 
     def claim(self) -> None:
@@ -229,28 +266,50 @@ class Follower:
         """Follow the register until it asks for nothing more."""
         if self._fatal is not None:
             yield from self._report_and_fail(self._fatal)
-        for _ in range(16):
+
+        for _ in range(MOST_REACTIONS):
             yield from self._restorer.look_for_end()
-            self._note_new_round()
-            if self._replica.is_read and self.newcomer.see(self._presence.identity, self._replica.stored):
-                self._replica.remember(own=True)
-            answer = self._ask()
-            if isinstance(answer, Assigned | Completed):
-                self.newcomer.belongs(answer.assignment.life)
-            is_outside = isinstance(answer, Republish | Mismatch) or self.newcomer.may_be_next_job
-            if not is_outside and self._restorer.recorded_end is None:
-                self._replica.remember()
-            if not (yield from self._act(answer)):
+            self._note_register()
+            self._compare_with_job()
+            answer = self._interpret_register()
+            self._remember_if_own_job(answer)
+
+            must_follow_again = yield from self._act(answer)
+            if not must_follow_again:
                 return
+
+    def _compare_with_job(self) -> None:
+        """A new node may find a dead job in the register. If that job ends itself, it was alive, and is this node's."""
+        if not self._replica.is_read:
+            return
+        has_ended_itself = self.newcomer.see(self._presence.identity, self._replica.stored)
+        if has_ended_itself:
+            self._replica.remember(own=True)
+
+    def _remember_if_own_job(self, answer: Answer) -> None:
+        """Remember the register if it is this node's. After a loss of data, a node writes that one again (rule 13)."""
+        if isinstance(answer, Assigned | Completed):
+            self.newcomer.note_membership(answer.assignment.life)
+
+        if isinstance(answer, Republish):
+            return  # it is missing, or older than the known one
+        if isinstance(answer, Mismatch) or self.newcomer.may_be_next_job:
+            return  # it may be that of another job
+        if self._restorer.recorded_end is None:  # else the history says that this node's job is over
+            self._replica.remember()
 
     def react_without_store(self) -> None:
         """Follow a register that a peer has sent, as far as that needs no call: stop the workers, or end (rule 8)."""
-        self._note_new_round()
-        answer = self._ask()
+        self._note_register()
+        answer = self._interpret_register()
         self._replica.remember()
-        must_stop = isinstance(answer, Superseded | Ended) or (isinstance(answer, Stay) and answer.waiting)
-        if must_stop and not (self.waiting or self.news.is_over):
+
+        must_restart = isinstance(answer, Stay) and answer.waiting
+        must_stop = must_restart or isinstance(answer, Superseded | Ended)
+        knew_already = self.waiting or self.news.is_over
+        if must_stop and not knew_already:
             self._reporter.tell(NewsRelayed, addr=self._presence.identity.addr)
+
         match answer:
             case Stay():
                 self._stay(answer)
@@ -259,20 +318,35 @@ class Follower:
             case Ended():
                 self._ended(answer)
 
-    def _note_new_round(self) -> None:
-        """Begin anew if the register names another round than before."""
-        stored, stage = self._replica.stored, self.stage
+    def _note_register(self) -> None:
+        """Note drained hosts and lost members. If the register names a new round, drop the rank in the last one."""
+        stored = self._replica.stored
+        stage = self.stage
         if stored is None:
             return
-        self._events.tell_drained(stored, self._presence.identity.addr)
-        if self._entered and (stored.lost if stored.round == self._entered else stored.follows_loss):
-            self._has_seen_loss |= stored.round <= self._entered + 1
+
+        self._events.emit_drained_hosts(stored, self._presence.identity.addr)
+        if self._shows_loss_in_entered_round(stored):
+            self._has_seen_loss = True
+
         if stored.round_id != self._page.round_id:
             self._page = PageLookup(round_id=stored.round_id, since=self._clock.monotonic())
-        if stage.join is not None and stage.assignment is not None and stage.assignment.round_id != stored.round_id:
+
+        # Only a node that still joins drops its rank. A member keeps it until its workers have stopped.
+        has_old_rank = stage.assignment is not None and stage.assignment.round_id != stored.round_id
+        if stage.join is not None and has_old_rank:
             self.stage = stage.loses_assignment()
 
-    def _ask(self) -> Answer:
+    def _shows_loss_in_entered_round(self, register: Register) -> bool:
+        if not self._entered_round:
+            return False
+        if register.round == self._entered_round:
+            return bool(register.lost)
+
+        # A round says only whether the one just before it has lost a member.
+        return register.follows_loss and register.round <= self._entered_round + 1
+
+    def _interpret_register(self) -> Answer:
         stage = self.stage
         me = OwnState(
             node_id=self._node_id,
@@ -290,18 +364,23 @@ class Follower:
 
     def _act(self, answer: Answer) -> Steps[bool]:
         """Do what the register asks for; returns True if it is to be followed again at once."""
+        # The join timeout pauses only while a node is a spare.
         joining = self.stage.join
-        if joining is not None and joining.spare_since is not None and not (isinstance(answer, Wait) and answer.spare):
+        was_spare = joining is not None and joining.spare_since is not None
+        is_spare = isinstance(answer, Wait) and answer.spare
+        if was_spare and not is_spare:
             self.stage = self.stage.becomes_needed(self._clock.monotonic())
+
         match answer:
             case ReadPage():
                 return (yield from self._read_page(answer))
             case Completed():
                 yield from self._connect(answer)
             case Assigned():
-                return (yield from self._sit_down(answer))
+                return (yield from self._assigned(answer))
             case Wait():
-                if not (yield from self._is_refused(is_spare=answer.spare)):
+                is_refused = yield from self._fail_if_refused(is_spare=answer.spare)
+                if not is_refused:
                     self._wait(answer)
             case GiveUp():
                 self._give_up(answer.round, answer.why)
@@ -323,21 +402,31 @@ class Follower:
                 return True
             case Mismatch():
                 self._reporter.note(answer.why)
-                yield from self._is_refused()
+                yield from self._fail_if_refused()
         return False
 
     def wake_at(self) -> list[float | None]:
         """When time alone changes what is to be done."""
-        joining, assignment, page = self.stage.join, self.stage.assignment, self._page
+        joining = self.stage.join
         if joining is None:
-            own = self.workers.own_notice
-            return [own.deadline] if own is not None and self._is_at_work else []
-        times = [self._steady_at()] if assignment is None else []
-        if joining.spare_since is None and self.stage.is_join_timed:
+            # A member waits for no time, except to stop its workers when its own notice ends.
+            own_notice = self.workers.own_notice
+            return [own_notice.deadline] if own_notice is not None and self._is_at_work else []
+
+        times: list[float | None] = []
+        assignment = self.stage.assignment
+        if assignment is None:
+            times.append(self._steady_at())
+        if joining.spare_since is None and self.stage.is_join_timed:  # a spare has no timeout
             times.append(joining.deadline)
+
+        check_at = self.newcomer.wake_at
+        if check_at is not None and check_at > self._clock.monotonic():
+            times.append(check_at)
+
+        # A round that this node has not given up yet may lack the page, or the address of rank 0's store (rule 6).
         stored = self._replica.stored
-        if (look_at := self.newcomer.wake_at) is not None and look_at > self._clock.monotonic():
-            times.append(look_at)
+        page = self._page
         if stored is not None and stored.closed is None and stored.round > self.stage.last_round:
             if page.state is PageState.MISSING:
                 times.append(page.retry_at)
@@ -347,181 +436,256 @@ class Follower:
 
     # --- at the barrier ----------------------------------------------------------------------------------
 
-    def _is_refused(self, *, is_spare: bool = False) -> Steps[bool]:
-        """End the join if a live job keeps this node out. A leader ends a dead one, and this node begins anew."""
-        register = self._replica.stored
-        is_refused = self.stage.join is not None and (yield from self.newcomer.is_refused(register, is_spare=is_spare))
+    def _fail_if_refused(self, *, is_spare: bool = False) -> Steps[bool]:
+        """End the join if a live job keeps this node out, and return whether it did.
+
+        A dead job keeps nobody out: a leader closes it, and this node begins the next one.
+        """
+        if self.stage.join is None:
+            return False
+
+        is_refused = yield from self.newcomer.is_refused(self._replica.stored, is_spare=is_spare)
         if is_refused:
             self.fail(self.newcomer.refusal())
         return is_refused
 
     def _wait(self, answer: Wait) -> None:
-        now, joining = self._clock.monotonic(), self.stage.join
+        now = self._clock.monotonic()
+        joining = self.stage.join
         steady_at = self._steady_at()
-        if joining is not None and not self.newcomer.may_be_next_job:
+
+        if joining is not None and not self.newcomer.may_be_next_job:  # the pause of a dead job binds nobody
             self._note_pause(joining, now)
         if answer.spare and joining is not None and joining.spare_since is None:
-            self.stage = self.stage.becomes_spare(now)
-            assert self._replica.stored is not None
-            admitted_in = steady_at - now if steady_at is not None and not self._settings.policy.segment else None
-            if not self.newcomer.is_stranger:
-                self._reporter.tell(NodeSpare, round=self._replica.stored.round, admitted_in=admitted_in)
-                if self.newcomer.has_run is False:
-                    self._reporter.tell(CommandDiffers, round=self._replica.stored.round)
+            self._become_spare(now, steady_at)
+
         self._reporter.note(answer.why)
-        self._events.tell_restart(self._replica.stored, self.stage.report, is_news=False)
+        self._events.emit_restart(self._replica.stored, self.stage.report, is_news=False)
         if steady_at is not None and now >= steady_at:
             self.stage = self.stage.becomes_steady()
 
+    def _become_spare(self, now: float, steady_at: float | None) -> None:
+        self.stage = self.stage.becomes_spare(now)
+        register = self._replica.stored
+        assert register is not None
+        if self.newcomer.is_stranger:
+            return  # it may not join this job, so it is no spare of it
+
+        # With segments, a node is admitted only when its domain is complete. Nobody knows when that is (rule 5).
+        admitted_in = None
+        if steady_at is not None and not self._settings.policy.segment:
+            admitted_in = steady_at - now
+        self._reporter.tell(NodeSpare, round=register.round, admitted_in=admitted_in)
+
+        if self.newcomer.has_run is False:  # it has seen only rounds with another command
+            self._reporter.tell(CommandDiffers, round=register.round)
+
     def _steady_at(self) -> float | None:
-        """When this newcomer becomes steady (rule 7); None if that would change nothing."""
-        register, stage, page = self._replica.stored, self.stage, self._page
-        if register is None or register.closed or stage.join is None or stage.steady or self.newcomer.is_stranger:
+        """Return when this new node becomes *steady*; None if that would change nothing.
+
+        Only a steady node restarts a running round. A pod that crashes again and again never gets so far (rule 7).
+        """
+        register = self._replica.stored
+        stage = self.stage
+        if register is None or register.closed or not register.round_id:
+            return None  # no round runs
+        if stage.join is None or stage.steady:
             return None
-        if register.round_id in ("", stage.last_round_id) or register.world >= self._settings.rules.max_nodes:
-            return None  # no round to disturb, or a member of it, who counts at once, or no room
-        if register.round > stage.last_round and (page.state is not PageState.READ or page.rank is not None):
+        if self.newcomer.is_stranger:
+            return None  # it may not join this job
+        if register.round_id == stage.last_round_id:
+            return None  # a member that is back at the barrier counts at once
+        if register.world >= self._settings.rules.max_nodes:
+            return None  # the round is full
+
+        may_be_on_page = self._page.state is not PageState.READ or self._page.rank is not None
+        if register.round > stage.last_round and may_be_on_page:
             return None  # it may be a member yet
         return stage.join.since + self._settings.scale_up_delay
 
     def _note_pause(self, joining: Joining, now: float) -> None:
-        """A pause does not count against the join timeout."""
+        """After failed rounds, the leader may delay the next. Add that pause to the join timeout, once (rule 18)."""
         register = self._replica.stored
-        if register is not None and register.pause and register.round_id != self._paused_round:
-            self._paused_round, self.paused_until = register.round_id, now + register.pause
-            self.stage = self.stage.waits_until(joining.deadline + register.pause)
-            self._reporter.tell(RoundPaused, round=register.round, seconds=register.pause)
+        if register is None or not register.pause or register.round_id == self._paused_round_id:
+            return
+
+        self._paused_round_id = register.round_id
+        self.paused_until = now + register.pause
+        self.stage = self.stage.waits_until(joining.deadline + register.pause)
+        self._reporter.tell(RoundPaused, round=register.round, seconds=register.pause)
 
     def _begin_anew(self, answer: BeginAnew) -> None:
-        self.newcomer.begins_anew()
+        """The run had ended when this node came. Its record names that life, and it waits for the next (rule 10)."""
+        self.newcomer.note_end_of_job()
         self._reporter.note(answer.why)
-        if self.stage.after != answer.life:
-            self.stage = self.stage.comes_after(answer.life)
-            self._reporter.tell(RunBeginsAnew, reason=answer.why)
-            stored = self._replica.stored
-            if stored is not None and stored.round and (end := stored.closed) and end.by == self._node_id:
-                which = {"life": stored.life, "round": stored.round}  # for a member that was only cut off
-                self._reporter.record(RunClosed, by=end.by, outcome=end.outcome, reason=end.reason, **which)
+        if self.stage.after == answer.life:
+            return  # the record says it already
+        self.stage = self.stage.comes_after(answer.life)
+        self._reporter.tell(RunBeginsAnew, reason=answer.why)
+
+        # If this node has closed the old job, it writes that into the history, for a member that was only cut off.
+        stored = self._replica.stored
+        if stored is None or not stored.round:
+            return
+        end = stored.closed
+        if end is not None and end.by == self._node_id:
+            self._reporter.record(
+                RunClosed, by=end.by, outcome=end.outcome, reason=end.reason, life=stored.life, round=stored.round
+            )
 
     def _read_page(self, answer: ReadPage) -> Steps[bool]:
-        now, page, register = self._clock.monotonic(), self._page, self._replica.stored
+        """Find out this node's rank in the register's round, if it has one. Return whether the page was read."""
+        now = self._clock.monotonic()
+        lookup = self._page
+        register = self._replica.stored
         assert register is not None
-        if page.state is PageState.MISSING and now < page.retry_at:
+        is_retry = lookup.state is PageState.MISSING
+        if is_retry and now < lookup.retry_at:
             return False
+
         self._reporter.note(answer.why)
-        found = yield from read_page(register, self._node_id)
-        if found is None:
+        page = yield from read_page(register, self._node_id)
+        if page is None:
             retry_at = now + PAGE_RETRY
-            if page.state is PageState.MISSING:
-                retry_at = min(retry_at, page.since + PAGE_PATIENCE)
-            self._page = page.missing(retry_at)
-            self._replica.read_soon()
+            if is_retry:
+                retry_at = min(retry_at, lookup.since + PAGE_PATIENCE)  # then the node gives the round up
+            self._page = lookup.missing(retry_at)
+            self._replica.read_soon()  # a newer round may have replaced this one
             return False
-        rank = found.ranks.get(self._node_id) if found.round_id == register.round_id else None
-        self._page = page.found(rank)
-        if rank is not None and register.bootstrap is not None and self._clock.monotonic() - now > GRACE:
-            # The store may have moved on while the page was read. Without a bootstrap a newer one comes by itself.
+
+        rank = page.ranks.get(self._node_id) if page.round_id == register.round_id else None
+        self._page = lookup.found(rank)
+
+        # A node must not connect to a round that has ended while its page was slow to come. Without the address of
+        # rank 0's store it does not connect yet, and a newer register comes by itself.
+        connects_next = rank is not None and register.bootstrap is not None
+        if connects_next and self._clock.monotonic() - now > GRACE:
             yield from self._replica.read()
         return True
 
-    def has_rank(self, rank: int) -> None:
+    def set_own_rank(self, rank: int) -> None:
         """This node has written the pages as leader, and need not read its own."""
-        self._note_new_round()
+        self._note_register()
         self._page = self._page.found(rank)
 
     # --- on the way into a round -------------------------------------------------------------------------
 
-    def _sit_down(self, answer: Assigned) -> Steps[bool]:
-        """Returns True if this node has published its store."""
+    def _assigned(self, answer: Assigned) -> Steps[bool]:
+        """Take the rank; rank 0 also opens the round's store. Return True if it has published the address."""
         self._take_assignment(answer)
         self._answer_rollcall()
-        return answer.assignment.rank == 0 and (yield from self._hosting.host(answer.assignment))
+        if answer.assignment.rank != 0:
+            return False
+        return (yield from self._hosting.host(answer.assignment))
 
     def _take_assignment(self, answer: Assigned | Completed, address: Bootstrap | None = None) -> None:
         assignment = answer.assignment
         if assignment != self.stage.assignment:
             self._reporter.tell(RankAssigned, round=assignment.round, rank=assignment.rank, world=assignment.world)
-        self.stage = self.stage.sits_down(assignment, address)
+        self.stage = self.stage.gets_assignment(assignment, address)
         self._reporter.note(answer.why)
 
     def hosted(self, message: Hosted) -> None:
         """Rank 0's store is open, or could not be opened."""
-        if self.stage.join is not None and (error := self._hosting.take(message)) is not None:
+        if self.stage.join is None:
+            return
+        error = self._hosting.take(message)
+        if error is not None:
             self.fail(_as_rendezvous_error(error))
 
     def _connect(self, answer: Completed) -> Steps[None]:
-        if self.stage.address is None:
-            self._take_assignment(answer, answer.bootstrap)
-            self.workers.begin(self._replica.changed_at)
-            yield Connect(answer.assignment, answer.bootstrap)
+        if self.stage.address is not None:
+            return  # it is connecting already
+        self._take_assignment(answer, answer.bootstrap)
+        self.workers.begin(self._replica.changed_at)
+        yield Connect(answer.assignment, answer.bootstrap)
 
     def connected(self, message: Connected) -> None:
         """The store of the round is connected, or could not be."""
-        joining, assignment, address, register = (
-            self.stage.join,
-            self.stage.assignment,
-            self.stage.address,
-            self._replica.stored,
-        )
+        joining = self.stage.join
+        assignment = self.stage.assignment
+        address = self.stage.address
         if joining is None or assignment is None or address is None or message.round_id != assignment.round_id:
-            return
+            return  # too late: this node has given that round up
+
+        register = self._replica.stored
         if register is not None and (register.round_id != assignment.round_id or register.closed is not None):
             return  # too late: the register names another round by now, or is closed
+
         if message.error is not None:
-            self._give_up(
-                assignment.round, f"the TCPStore of round {assignment.round} could not be reached: {message.error}"
-            )
-            self.stage = self.stage.cannot_connect(storable(str(message.error)))
-            if isinstance(message.error, RendezvousStateError) or getattr(message.error, "permanent", False):
-                self._fatal = _as_rendezvous_error(message.error)
+            self._give_up_unreachable(assignment.round, message.error)
             return
+
+        follows_loss = self._has_seen_loss
+        self._enter(assignment, joining)
+        joined = Joined(assignment, message.address or address, message.store, joining.was_spare, follows_loss)
+        resolve(joining.promise, joined)
+
+    def _enter(self, assignment: Assignment, joining: Joining) -> None:
+        """Become a member of the round."""
         self.stage = self.stage.enters()
         self.newcomer.has_run = True
         self._events.entered(assignment.round_id)
-        follows_loss, self._entered, self._has_seen_loss = self._has_seen_loss, assignment.round, False
-        waited = self._clock.monotonic() - joining.since
-        place = {
-            "round": assignment.round,
-            "round_id": assignment.round_id,
-            "rank": assignment.rank,
-            "world": assignment.world,
-        }
-        self._reporter.tell(RoundCompleted, **place, waited=waited, addr=self._presence.identity.addr)
-        joined = Joined(assignment, message.address or address, message.store, joining.was_spare, follows_loss)
-        resolve(joining.promise, joined)
+        self._entered_round = assignment.round
+        self._has_seen_loss = False
+
+        self._reporter.tell(
+            RoundCompleted,
+            round=assignment.round,
+            round_id=assignment.round_id,
+            rank=assignment.rank,
+            world=assignment.world,
+            waited=self._clock.monotonic() - joining.since,
+            addr=self._presence.identity.addr,
+        )
+
+    def _give_up_unreachable(self, number: int, error: Exception) -> None:
+        """Give up a round whose rank 0 cannot be reached, and say why in the record (rule 6)."""
+        self._give_up(number, f"the TCPStore of round {number} could not be reached: {error}")
+        self.stage = self.stage.cannot_connect(storable(str(error)))
+
+        # Some causes stay in each round, such as TLS on one side only.
+        if isinstance(error, RendezvousStateError) or getattr(error, "permanent", False):
+            self._fatal = _as_rendezvous_error(error)
 
     def _report_and_fail(self, error: RendezvousError) -> Steps[None]:
         """Write the cause into the register: this node's record may be gone before the leader has read it."""
         register = self._replica.stored
-        if (
-            register is not None
-            and register.round == self.stage.last_round
-            and not (register.must_restart or register.closed)
-        ):
-            reason = no_connection(self._presence.identity.addr, self.stage.report.unreachable)
-            changes = {"restart": True, "reason": reason, "trouble": Restart.UNREACHABLE}
-            yield from self._replica.write(rewritten(register, word(self._chance), **changes))
+        if register is not None and register.round == self.stage.last_round:  # the round that it has just given up
+            has_other_reason = register.must_restart or register.closed is not None
+            if not has_other_reason:
+                reason = no_connection(self._presence.identity.addr, self.stage.report.unreachable)
+                write_id = random_id(self._chance)
+                changed = rewritten(register, write_id, restart=True, reason=reason, trouble=Restart.UNREACHABLE)
+                yield from self._replica.write(changed)
         self.fail(error)
 
     def _give_up(self, number: int, why: str) -> None:
+        """Go back to the barrier, because the round with this number cannot start."""
         self.stage = self.stage.gives_up(number)
-        register = self._replica.stored
         self._hosting.forget()
-        self.last_trouble = Trouble(why, register.trouble if register and register.must_restart else None)
+
+        register = self._replica.stored
+        kind = register.trouble if register is not None and register.must_restart else None
+        self.last_trouble = Trouble(why, kind)
         self._reporter.note(f"gives up round {number}: {why}")
         self._reporter.tell(RoundGivenUp, round=number, reason=why)
 
     # --- in a round --------------------------------------------------------------------------------------
 
     def _stay(self, answer: Stay) -> None:
+        """The register names this member's round. Pass on what it says: a restart, a notice, or nothing."""
         register = self._replica.stored
         assert register is not None
-        is_news = bool(answer.waiting and not self.waiting)
-        if is_news:
+        is_new_restart = bool(answer.waiting) and not self.waiting
+        if is_new_restart:
             self.last_trouble = Trouble(answer.why, register.trouble)
-        self._events.tell_restart(self._replica.stored, self.stage.report, is_news=is_news)
+        self._events.emit_restart(register, self.stage.report, is_news=is_new_restart)
         self.workers.read_notice(register)
-        if answer.waiting or self.stage.done or not self.workers.are_out_of_time:  # else its own notice stops it
+
+        # When its own notice is over, this node stops its workers. A register without a restart must not undo that.
+        stops_by_itself = not answer.waiting and not self.stage.done and self.workers.are_out_of_time
+        if not stops_by_itself:
             self.news = News(
                 waiting=answer.waiting,
                 restart=register.restart_kind,
@@ -532,69 +696,121 @@ class Follower:
                 outcome=self.news.outcome,
                 has_soft_notice=self.workers.is_notice_soft,
             )
+
         self._answer_rollcall()
         self._reporter.note(answer.why)
 
     def _answer_rollcall(self) -> None:
+        """Claim the round if the leader has lost its pages (rule 13), or if a peer doubts that this node lives."""
         stored = self._replica.stored
         if stored is not None and (stored.rollcall or self._node_id in stored.asked):
             self.claim()
 
     def _superseded(self, answer: Superseded) -> None:
-        assert self.stage.assignment is not None
-        if self.waiting == 0 or not self.stage.claims:
-            self._reporter.tell(NodeSuperseded, round=self.stage.assignment.round, reason=answer.why)
-        self.claim()
-        stored, outcome = self._replica.stored, self.news.outcome
-        if self.stage.done and stored is not None and stored.life != self.stage.assignment.life:
-            outcome = outcome or "ended"  # nobody remembers how
+        """The others have gone on without this member, so its workers must stop."""
+        assignment = self.stage.assignment
+        assert assignment is not None
+
+        # Each turn comes here until the workers have stopped. The first one sets both of these.
+        is_repeated = self.waiting != 0 and self.stage.claims
+        if not is_repeated:
+            self._reporter.tell(NodeSuperseded, round=assignment.round, reason=answer.why)
+        self.claim()  # or the leader would take this node for a new one (rule 2)
+
+        stored = self._replica.stored
+        outcome = self.news.outcome
+        has_next_job_begun = stored is not None and stored.life != assignment.life
+        if self.stage.done and has_next_job_begun and not outcome:
+            outcome = "ended"  # nobody remembers how
         self.news = News(waiting=1, restart=Restart.LOSS, reason=answer.why, is_over=True, outcome=outcome)
         self._reporter.note(answer.why)
 
+    # --- the end -----------------------------------------------------------------------------------------
+
     def _drained(self, answer: Drained) -> None:
+        """End the join of a node that must stay out. The kind of error decides how its launcher exits."""
         self._reporter.tell(NodeDrained, reason=answer.why)
-        kind: type[RendezvousError] = RendezvousGracefulExitError
+
+        kind: type[RendezvousError]
         if self._settings.fail_when_drained:
             kind = RendezvousVetoError
         elif answer.kind is DrainKind.FAILURES:
             kind = RendezvousDrainedError
+        else:
+            kind = RendezvousGracefulExitError
         self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
     def _ended(self, answer: Ended) -> None:
-        closed, stage, run = answer.closed, self.stage, self._settings.run_id
-        assignment, known = stage.member_of, self._replica.known
-        self._reporter.note(answer.why)
+        """The job has ended: say how, stop the workers if they must not go on, and end a join."""
+        closed = answer.closed
+        stage = self.stage
+        assignment = stage.member_of
         stored = self._replica.stored
+        self._reporter.note(answer.why)
+
         if assignment is not None and stored is not None and stored.life != assignment.life:
-            self.claim()  # adrift: the next life must not take this node for a newcomer
-        if self.news.closed is None:
-            which = {"life": known.life, "round": known.round} if known is not None else {}
-            self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which)
-        is_superseded = (
-            assignment is not None and known is not None and (known.round_id != assignment.round_id or not known.closed)
-        )
-        must_stop = assignment is not None and not stage.done and (closed.stops_workers or is_superseded)
-        gave_up = known is not None and known.ledger is not None and known.ledger.gave_up
-        is_own = assignment is None or known is None or known.life == assignment.life
-        outcome = "no progress" if gave_up else closed.outcome if is_own else "ended"
-        has_not_run = self.newcomer.is_stranger or (self.newcomer.has_run is False and outcome == "success")
+            self.claim()  # the next life must not take this node for a new one
+        if self.news.closed is None:  # only the first time
+            self._emit_run_closed(closed)
+
+        # After a success in their own round, workers may come to their end.
+        is_left_behind = self._is_left_behind(assignment)
+        has_running_workers = assignment is not None and not stage.done
+        must_stop = has_running_workers and (closed.stops_workers or is_left_behind)
+
+        # A node must not report the success of another program as its own (rule 20).
+        outcome = self._outcome(closed, assignment)
+        ran_other_program = self.newcomer.has_run is False and outcome == "success"
+        is_other_job = self.newcomer.is_stranger or ran_other_program
+
         self.news = News(
-            waiting=int(must_stop),
+            waiting=1 if must_stop else 0,
             reason=answer.why,
             is_over=True,
-            is_left_behind=is_superseded,
+            is_left_behind=is_left_behind,
             closed=closed,
-            outcome=None if has_not_run else outcome,
+            outcome=None if is_other_job else outcome,
         )
-        if has_not_run:
-            self.fail(self.newcomer.refusal())
-        elif answer.spare and not gave_up:
-            text = (
+        self.fail(self.newcomer.refusal() if is_other_job else self._error_at_end(answer))
+
+    def _emit_run_closed(self, closed: Closed) -> None:
+        known = self._replica.known
+        which_job = {"life": known.life, "round": known.round} if known is not None else {}
+        self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which_job)
+
+    def _is_left_behind(self, assignment: Assignment | None) -> bool:
+        """Whether the job may have gone on without this member. What its workers save would then replace the result."""
+        known = self._replica.known
+        if assignment is None or known is None:
+            return False
+        if known.closed is None:
+            return True  # it has missed the closed register, so it cannot know the job's last round
+        return known.round_id != assignment.round_id
+
+    @property
+    def _has_ended_without_progress(self) -> bool:
+        """The leader has closed the run, because its rounds failed again and again (rule 18)."""
+        known = self._replica.known
+        return known is not None and known.ledger is not None and known.ledger.gave_up
+
+    def _outcome(self, closed: Closed, assignment: Assignment | None) -> str:
+        if self._has_ended_without_progress:
+            return "no progress"
+
+        known = self._replica.known
+        if assignment is not None and known is not None and known.life != assignment.life:
+            return "ended"  # ``closed`` is the end of a later job
+        return closed.outcome
+
+    def _error_at_end(self, answer: Ended) -> RendezvousError:
+        """Return the error for a join. A spare exits cleanly, unless the job has ended for lack of progress."""
+        run = self._settings.run_id
+        closed = answer.closed
+        if answer.spare and not self._has_ended_without_progress:
+            return RendezvousGracefulExitError(
                 f"This node was a spare of run '{run}', which has ended without it ({closed.outcome}): {closed.reason}."
             )
-            self.fail(RendezvousGracefulExitError(text))
-        else:
-            self.fail(self.news.closed_error(run, self._settings.closed_ttl))
+        return self.news.closed_error(run, self._settings.closed_ttl)
 
 
 def _as_rendezvous_error(error: Exception) -> RendezvousError:

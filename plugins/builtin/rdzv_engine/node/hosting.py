@@ -1,21 +1,19 @@
-"""Rank 0's part in a new round: it opens the round's store, and publishes the address (rule 14)."""
+"""Rank 0's part in a new round: it opens the round's store, and publishes the address (rule 14).
+
+The address goes into the *register*, the one value of a run that all nodes share, as its ``bootstrap``. The register
+is written by compare-and-set.
+"""
 
 from __future__ import annotations
 
 from random import Random
 
-from rdzv_engine.machine.follow import (
-    Assignment,
-)
+from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.reach import ip_versions
 from rdzv_engine.machine.register import Bootstrap, Restart, rewritten
-from rdzv_engine.node.leading import word
 from rdzv_engine.node.node_lists import read_roster, readable_records
-from rdzv_engine.node.orders import (
-    Host,
-    Hosted,
-    Steps,
-)
+from rdzv_engine.node.orders import Host, Hosted, Steps
+from rdzv_engine.node.random_ids import random_id
 from rdzv_engine.node.replica import GRACE, Replica
 from rdzv_engine.node.reporter import Reporter
 
@@ -24,7 +22,9 @@ class Hosting:
     """Knows the store that this node opens as rank 0."""
 
     def __init__(self, replica: Replica, chance: Random, reporter: Reporter) -> None:
-        self._replica, self._chance, self._reporter = replica, chance, reporter
+        self._replica = replica
+        self._chance = chance
+        self._reporter = reporter
         self._hosted: Hosted | None = None
         """It has no address until it is open."""
         self._versions: frozenset[int] = frozenset()
@@ -44,24 +44,31 @@ class Hosting:
         """Take the next step. Returns True if that has published the address."""
         hosted = self._hosted
         if hosted is None or hosted.round_id != assignment.round_id:
+            # Each round gets a new store: workers that find the keys of the last round would hang.
             versions = yield from self._ip_versions()
             self._hosted = Hosted(assignment.round_id, None)
             yield Host(assignment, versions)
-        elif hosted.address is not None:
-            return (yield from self._publish_bootstrap(hosted.address))
-        return False
+            return False
+
+        if hosted.address is None:
+            return False  # it is still being opened
+        return (yield from self._publish_address(hosted.address))
 
     def _ip_versions(self) -> Steps[frozenset[int]]:
         """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
         assert self._replica.stored is not None
         if self._replica.stored.trouble is Restart.UNREACHABLE:
-            self._versions = ip_versions(readable_records((yield from read_roster())))
+            roster = yield from read_roster()
+            self._versions = ip_versions(readable_records(roster))
         return self._versions if len(self._versions) > 1 else frozenset()
 
-    def _publish_bootstrap(self, address: Bootstrap) -> Steps[bool]:
+    def _publish_address(self, address: Bootstrap) -> Steps[bool]:
         assert self._replica.stored is not None
-        if not (yield from self._replica.write(rewritten(self._replica.stored, word(self._chance), bootstrap=address))):
+        register = rewritten(self._replica.stored, random_id(self._chance), bootstrap=address)
+        is_written = yield from self._replica.write(register)
+        if not is_written:  # another node has written first
             self._replica.read_soon(GRACE)
             return False
+
         self._reporter.note(f"as rank 0 published the TCPStore at {address.addr}:{address.port}")
         return True

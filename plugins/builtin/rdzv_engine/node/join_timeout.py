@@ -1,20 +1,21 @@
-"""Ends a join that has run out of time, unless a round has taken the node at the last moment (rule 9)."""
+"""Ends a join that has run out of time, unless a round has taken the node at the last moment (rule 9).
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* A *page* is a part of the list of a round's members and their ranks.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from rdzv_core.errors import (
-    RendezvousTimeoutError,
-    see,
-)
+from rdzv_core.errors import RendezvousTimeoutError, see
 from rdzv_engine.machine.register import page_count
+from rdzv_engine.machine.view import View
 from rdzv_engine.node.contact import Contact
 from rdzv_engine.node.following import Follower
 from rdzv_engine.node.node_lists import read_page, read_view
-from rdzv_engine.node.orders import (
-    Steps,
-)
+from rdzv_engine.node.orders import Steps
 from rdzv_engine.node.presence import Presence
 from rdzv_engine.node.replica import Replica
 from rdzv_engine.node.reporter import Reporter
@@ -26,7 +27,7 @@ NAMED_WORLD = 256
 
 
 class JoinTimeout:
-    """``be_present`` renews this node's record if that is due, and ``withdraw`` removes it."""
+    """Ends a join. ``maintain_record`` renews this node's record if that is due, and ``withdraw`` removes it."""
 
     def __init__(
         self,
@@ -38,52 +39,71 @@ class JoinTimeout:
         contact: Contact,
         waiting: WaitReports,
         reporter: Reporter,
-        be_present: Callable[[], Steps[None]],
+        maintain_record: Callable[[], Steps[None]],
         withdraw: Callable[[], Steps[None]],
     ) -> None:
-        self._settings, self._reporter, self._waiting = settings, reporter, waiting
-        self._replica, self._presence, self._follower, self._contact = replica, presence, follower, contact
-        self._be_present, self._withdraw = be_present, withdraw
+        self._settings = settings
+        self._replica = replica
+        self._presence = presence
+        self._follower = follower
+        self._contact = contact
+        self._waiting = waiting
+        self._reporter = reporter
+        self._maintain_record = maintain_record
+        self._withdraw = withdraw
 
     def give_up(self) -> Steps[None]:
-        """Look, withdraw, look once more, and only then give up.
-
-        The first look spares the others a member that seems to leave; only the second one can be relied on.
-        On a slow store the record must outlast these calls, because the node may have a rank.
-        """
-        if self._follower.newcomer.is_kept_out:
+        """Look for a rank, withdraw, look once more, and only then give up."""
+        if self._follower.newcomer.is_kept_out:  # another job has the run, which says more than a timeout
             raise self._follower.newcomer.refusal()
-        register = self._replica.stored
-        calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
-        can_name = calls * self._contact.delay < self._presence.interval
-        view = yield from read_view(register, largest=NAMED_WORLD if can_name else 0)
-        yield from self._stay_present()
+
+        view = yield from self._read_view_for_error()
+        yield from self._renew_record()
+
+        # If this node has a rank, a withdrawal would make the others restart.
         if (yield from self._find_assignment()):
             return
-        if self._presence.is_there:
+        if self._presence.is_announced:
             yield from self._withdraw()
-        if not (yield from self._find_assignment()):
-            text = yield from self._waiting.explain_timeout(view)
-            text += self._contact.last_refusal + self._contact.slowness
-            self._follower.fail(RendezvousTimeoutError(f"{text} {see('It waits')}"))
+
+        # Only this look can be relied on: until the withdrawal, a leader could still choose this node.
+        if (yield from self._find_assignment()):
+            return
+
+        text = yield from self._waiting.explain_timeout(view)
+        text += self._contact.last_refusal + self._contact.slowness
+        self._follower.fail(RendezvousTimeoutError(f"{text} {see('It waits')}"))
+
+    def _read_view_for_error(self) -> Steps[View]:
+        """Read which nodes are there. Skip the last round's members if their pages would delay a keep-alive."""
+        register = self._replica.stored
+        calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
+        has_time = calls * self._contact.delay < self._presence.interval
+        return (yield from read_view(register, largest=NAMED_WORLD if has_time else 0))
 
     def _find_assignment(self) -> Steps[bool]:
         """Look whether a round lists this node by now; if so, give it the time to go into it."""
         yield from self._replica.read()
         register = self._replica.stored
+        stage = self._follower.stage
         if register is None or register.closed is not None or register.lost:
-            return False
-        if register.round <= self._follower.stage.last_round or self._follower.stage.report.attempts:
-            return False
+            return False  # no round can start
+        if register.round <= stage.last_round:
+            return False  # this node has left that round
+        if stage.report.attempts:
+            return False  # it could not connect to rank 0 before, so a new rank does not extend its time (rule 6)
+
         page = yield from read_page(register, self._reporter.node_id)
         if page is None or self._reporter.node_id not in page.ranks:
             return False
+
         self._reporter.note("got a rank just before the timeout; continuing")
         self._follower.extend(self._settings.bootstrap_timeout)
-        yield from self._stay_present()
+        yield from self._renew_record()
         yield from self._follower.react()
         return True
 
-    def _stay_present(self) -> Steps[None]:
-        if self._presence.is_there:
-            yield from self._be_present()
+    def _renew_record(self) -> Steps[None]:
+        """On a slow store the record must outlast the calls of this class, because the node may have a rank."""
+        if self._presence.is_announced:
+            yield from self._maintain_record()

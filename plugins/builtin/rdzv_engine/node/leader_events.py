@@ -1,4 +1,9 @@
-"""The events that only the leader reports: what it has decided, and what it finds odd."""
+"""The events that only the leader reports: what it has decided, and what it finds odd.
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A *record* is the value that a node writes about itself. A *view* has the register and the records of all live nodes.
+* A *delay* is a time in which ranks wait or the job does not move, but which is no reason for a restart.
+"""
 
 from __future__ import annotations
 
@@ -32,84 +37,114 @@ class LeaderEvents:
         self._settings = settings
         self._node_id = reporter.node_id
         self._reporter = reporter
-        self._tell = reporter.tell
-        self._round_id, self._faults = "", RoundFaults(0, reporter)
-        self._has_told_of_crowd = False
+        self._emit = reporter.tell
+
+        self._faults = RoundFaults(0, reporter)
+        self._faults_round_id = ""
+        """The round that ``_faults`` is about."""
+        self._has_warned_of_crowded_host = False
         self._slow: set[tuple[int, str]] = set()
         """Round and id of the nodes that were reported as slow."""
-        self._delay: tuple[int, float] | None = None
-        """The round of the present delay, and after how many seconds it is told; never, once it was."""
+
+        self._delay_round: int | None = None
+        """The round of the present delay; None if there is none."""
+        self._delay_limit = math.inf
+        """After how many seconds that delay is reported; never, once it was."""
         self._was_idle = False
+        """At the last delay that this leader saw, no rank showed a sign of work."""
 
     def saw(self, view: View, now: float) -> None:
         """Warn of slow nodes, of long waits and of too many launchers."""
         register = view.register
         if register is not None and register.closed is not None:
             return  # old nodes may still be leaving
-        self._crowd(view)
+        self._warn_of_crowded_host(view)
         if register is None:
             return
+
         self._faults_of(register).saw(register, view, now)
-        if register.must_restart:
-            return
+        if not register.must_restart:  # else the workers are being stopped anyway
+            self._warn_of_stragglers(register.round, view)
+            self._warn_of_delay(register.round, view)
+
+    def _warn_of_stragglers(self, number: int, view: View) -> None:
+        """Name each slow node once in a round."""
         for node_id, factor in stragglers(view).items():
-            if (register.round, node_id) not in self._slow:
-                self._slow.add((register.round, node_id))
+            if (number, node_id) not in self._slow:
+                self._slow.add((number, node_id))
                 reason = f"its steps take {factor:.1f} times as long as those of the others"
-                self._tell(NodeSlow, round=register.round, host=view.hosts[node_id], reason=reason)
-        self._tell_delay(register.round, view)
+                self._emit(NodeSlow, round=number, host=view.hosts[node_id], reason=reason)
 
-    def _tell_delay(self, number: int, view: View) -> None:
-        """Tell of a delay once: when all have reported, or when it has lasted twice as long as at the first report.
-
-        Tell of it again when nobody works any more.
-        """
-        delay = find_delay(view.live_members, number, has_all_reports=view.has_all_reports) if view.reporting else None
+    def _warn_of_delay(self, number: int, view: View) -> None:
+        """Report a delay once, and again when nobody works any more."""
+        delay = None
+        if view.reporting:  # usually no member has anything to report
+            delay = find_delay(view.live_members, number, has_all_reports=view.has_all_reports)
         if delay is None:
-            self._delay = None
+            self._delay_round = None
             return
-        due = self._delay[1] if self._delay and self._delay[0] == number else 2 * delay.seconds
-        has_stopped, self._was_idle = delay.is_idle and not self._was_idle, delay.is_idle
-        if has_stopped or (due < math.inf and (delay.is_complete or delay.seconds >= due)):
-            due = math.inf
-            self._tell(RanksWaiting, round=number, host=delay.node.addr if delay.node else "", reason=delay.reason)
-        self._delay = number, due
+
+        # The reason is final only when all members have reported. They get as long again as the first one has waited.
+        if self._delay_round != number:
+            self._delay_round = number
+            self._delay_limit = 2 * delay.seconds
+        is_reported = self._delay_limit == math.inf
+        is_due = not is_reported and (delay.is_complete or delay.seconds >= self._delay_limit)
+
+        has_become_idle = delay.is_idle and not self._was_idle
+        self._was_idle = delay.is_idle
+        if is_due or has_become_idle:
+            self._delay_limit = math.inf
+            host = delay.node.addr if delay.node is not None else ""
+            self._emit(RanksWaiting, round=number, host=host, reason=delay.reason)
 
     def wrote(self, register: Register, view: View, member_ids: Sequence[str], now: float) -> None:
         """Report the write that followed from ``view``. ``member_ids`` are the members of a new round."""
-        before, faults = view.register, RoundFaults(0, self._reporter)
-        if before is not None and before.closed is None:
+        before = view.register
+        if before is None or before.closed is not None:
+            faults = RoundFaults(0, self._reporter)  # a new job has no earlier round
+        else:
             faults = self._faults_of(before)
-            if register.round != before.round or register.closed is not None:
-                faults.end(before, view, self._settings.policy, is_closed=register.closed is not None)
+            is_closed = register.closed is not None
+            if is_closed or register.round != before.round:
+                faults.end(before, view, self._settings.policy, is_closed=is_closed)
             else:
                 faults.wrote(before, register, view, now)
-            for name in register.drained.keys() - before.drained.keys():
-                self._tell(HostDrained, round=before.round, host=name, reason=register.drained[name].reason)
-        if member_ids:
-            self._round(register, view, member_ids, faults)
 
-    def hints(self, number: int, view: View, member_ids: Sequence[str]) -> None:
+            for name in register.drained.keys() - before.drained.keys():
+                self._emit(HostDrained, round=before.round, host=name, reason=register.drained[name].reason)
+
+        if member_ids:
+            self._emit_new_round(register, view, member_ids, faults)
+
+    def warn_of_shared_hints(self, number: int, view: View, member_ids: Sequence[str]) -> None:
         """Warn if members of a new round ask for the same rank."""
         chosen = set(member_ids)
-        for hint, node_ids in shared_hints([r for r in view.records if r.node_id in chosen]).items():
-            self._tell(HintShared, round=number, rank_hint=hint, node_ids=node_ids)
+        members = [record for record in view.records if record.node_id in chosen]
+        for hint, node_ids in shared_hints(members).items():
+            self._emit(HintShared, round=number, rank_hint=hint, node_ids=node_ids)
 
-    def _crowd(self, view: View) -> None:
-        """Somebody may have started a launcher for each GPU."""
-        most = self._settings.rules.max_nodes
-        if self._has_told_of_crowd or len(view.records) <= most:
+    def _warn_of_crowded_host(self, view: View) -> None:
+        """With more nodes than the maximum, somebody may have started a launcher for each GPU."""
+        max_nodes = self._settings.rules.max_nodes
+        if self._has_warned_of_crowded_host or len(view.records) <= max_nodes:
             return
-        host, launchers = Counter(record.addr for record in view.records).most_common(1)[0]
-        if launchers > 1 and not is_loopback(host):
-            self._has_told_of_crowd = True
-            self._tell(HostCrowded, host=host, launchers=launchers, max_nodes=most)
 
-    def _round(self, register: Register, view: View, member_ids: Sequence[str], last: RoundFaults) -> None:
+        launchers_by_host = Counter(record.addr for record in view.records)
+        host, launchers = launchers_by_host.most_common(1)[0]
+        if launchers > 1 and not is_loopback(host):  # with a loopback address, all nodes must share one machine
+            self._has_warned_of_crowded_host = True
+            self._emit(HostCrowded, host=host, launchers=launchers, max_nodes=max_nodes)
+
+    def _emit_new_round(self, register: Register, view: View, member_ids: Sequence[str], last: RoundFaults) -> None:
+        # In the first round of a job all members are new, whichever job had the run before.
         is_same_job = view.register is not None and view.register.life == register.life
-        old = (view.members or {}) if is_same_job else {}
-        joined = sorted((n for n in member_ids if n not in old), key=view.hosts.__getitem__)
-        self._tell(
+        old_members = view.members if is_same_job and view.members else {}
+
+        joined = [node_id for node_id in member_ids if node_id not in old_members]
+        joined.sort(key=lambda node_id: view.hosts[node_id])
+        left = old_members.keys() - member_ids
+        self._emit(
             RoundDecided,
             round=register.round,
             round_id=register.round_id,
@@ -117,14 +152,15 @@ class LeaderEvents:
             reason=register.reason,
             joined=view.hosts_of(joined),
             joined_ids=tuple(joined),
-            left=tuple(sorted(view.hosts_of(old.keys() - member_ids))),
+            left=tuple(sorted(view.hosts_of(left))),
             addr=view.hosts.get(self._node_id, ""),
             keep=self._settings.keep,
-            idle=round(last.idle, 3),
-            short=round(last.short, 3),
+            idle=round(last.idle_seconds, 3),
+            short=round(last.short_seconds, 3),
         )
 
     def _faults_of(self, register: Register) -> RoundFaults:
-        if register.round_id != self._round_id:
-            self._round_id, self._faults = register.round_id, RoundFaults(register.round, self._reporter)
+        if register.round_id != self._faults_round_id:
+            self._faults_round_id = register.round_id
+            self._faults = RoundFaults(register.round, self._reporter)
         return self._faults

@@ -2,6 +2,14 @@
 
 What only a leader remembers (the roster, the members of the present round, timers) is forgotten when the lease goes.
 The rules are those of :func:`rdzv_engine.machine.decide.decide`.
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* The *roster* is the list of all live records. The store pushes its changes to the leader.
+* A *page* is a part of the list of a round's members and their ranks. The pages are published before the register.
+* A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
+  member as lost.
 """
 
 from __future__ import annotations
@@ -27,6 +35,7 @@ from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.leader_events import LeaderEvents
 from rdzv_engine.node.node_lists import publish, read_hosts, read_page_at, readable_record
 from rdzv_engine.node.orders import Place, Steps, WatchRoster, ask
+from rdzv_engine.node.random_ids import random_id
 from rdzv_engine.node.replica import Replica
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
@@ -42,6 +51,10 @@ STALE = 2.0
 """Seconds; if the roster is older than this at the write, plus the store's delay, the leader decides again (rule 3)."""
 
 
+MOST_DECISIONS = 8
+"""How often a leader decides in a row while the roster keeps changing. After that, its next wake-up decides."""
+
+
 class _Draft(Struct, frozen=True, kw_only=True):
     """A round whose pages are published, and that the register does not name yet."""
 
@@ -54,59 +67,67 @@ class _Draft(Struct, frozen=True, kw_only=True):
 
     def fits(self, decision: Decision) -> bool:
         """Whether the pages are right for this decision too."""
-        return (
-            decision.register is not None
-            and decision.member_ids == self.decided
-            and facts_of(decision.register.round_id) == facts_of(self.members.round_id)
-        )
+        if decision.register is None or decision.member_ids != self.decided:
+            return False
+
+        # The pages are stored under the round's id, and that also says facts about the round.
+        return facts_of(decision.register.round_id) == facts_of(self.members.round_id)
 
 
 class Tenure:
     """A leader's memory and work, from when it takes the lease until it loses it."""
 
     def __init__(
-        self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter, held: Page | None
+        self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter, members: Page | None
     ) -> None:
         self._settings = settings
         self._node_id = reporter.node_id
         self._clock = clock
         self._chance = chance
         self._reporter = reporter
+
         self._roster: Roster | None = None
         self._roster_at = 0.0
-        self._asked_at = 0.0
+        """When the roster was last known to be current, by a read or a push."""
+        self._roster_read_at = 0.0
         """When this leader last read the roster itself."""
         self._read_seconds = (0.0, 0.0)
         """How long its last two reads of the roster took. The call that took the lease counts as the first."""
-        self._late: Decision | None = None
-        """The last decision, if it was not written because its roster had become old."""
-        self._draft: _Draft | None = None
-        self._round = 0
-        """The register's round when this leader last decided."""
+        self._roster_growth: tuple[int, float] | None = None
+        """From when this leader was not informed until the roster stops growing: its size, and when that last grew."""
+
         self._decoded: dict[str, tuple[bytes, Record | None]] = {}
+        """By node id: the stored bytes and their record, so that only changed ones are decoded again."""
         self._records: tuple[Record, ...] | None = ()
         """Those of the roster; None until they are needed."""
         self.hosts: dict[str, str] = {}
         """The address of every node seen, by id."""
         self._done_in: dict[str, str] = {}
         """The round in which each node has said that it is done. It may leave before the register lists it."""
-        self.held = held
+
+        self.members = members
         """The members of the round that the register names, if they could be read; else of one before."""
-        self._members_of = ""
-        """The round whose members this leader has last tried to read."""
-        self._members_retry_at = 0.0
+        self._pages_round_id = ""
+        """The round whose pages this leader has last tried to read."""
+        self._pages_retry_at = 0.0
         self._pages: list[Page] = []
         """The first pages of that round, while the others are still to be read."""
-        self._returning: tuple[int, float] | None = None
-        """From when this leader was not informed until the roster stops growing: its size, and when that last grew."""
+
+        self._round = 0
+        """The register's round when this leader last decided."""
         self.decision = Decision(timers=Timers(), why="")
         """The last one."""
+        self._late_decision: Decision | None = None
+        """The last decision, if it was not written because its roster had become old."""
+        self._draft: _Draft | None = None
         self.wake_at: float | None = None
         """When to decide again even if nothing has changed."""
+
+        # The session sets these three for the next decision. View explains them.
         self.may_be_next_job = False
         self.seen_job: Rules | None = None
         self.is_interrupted = False
-        """For these three, see :class:`View`."""
+
         self._events = LeaderEvents(settings, reporter)
 
     @property
@@ -131,51 +152,37 @@ class Tenure:
             self._records = self._decode_roster()
         return self._records
 
-    def _decode_roster(self) -> tuple[Record, ...]:
-        entries = self._roster.records if self._roster is not None else ()
-        decoded: dict[str, tuple[bytes, Record | None]] = {}
-        for entry in entries:
-            known = self._decoded.get(entry.node_id)
-            if known is None or known[0] != entry.record:
-                record, newest = self._read_record(entry.node_id, entry.record), known[1] if known is not None else None
-                if record is not None and newest is not None and record.seq < newest.seq:
-                    record = newest
-                known = entry.record, record
-                if record is not None:
-                    self.hosts[entry.node_id] = record.addr
-                    if record.done and record.claim is not None:
-                        self._done_in[entry.node_id] = record.claim.round_id
-            decoded[entry.node_id] = known
-        self._decoded = decoded
-        return tuple([record for _, record in decoded.values() if record is not None])
-
     def saw_roster(self, roster: Roster, at: float) -> None:
         """Take in a complete roster, unless a newer one is known."""
         if self._roster is not None and at < self._roster_at:
             return
-        self._roster, self._roster_at, self._records = roster, at, None
+        self._roster = roster
+        self._roster_at = at
+        self._records = None
 
-    def kept_alive_in(self, seconds: float) -> None:
-        """The call that took or renewed the lease has taken so long."""
+    def time_keep_alive(self, seconds: float) -> None:
+        """Until the first roster is read, the call that took or renewed the lease shows how slow the store is."""
         if self._roster is None:
-            self._read_seconds = 0.0, seconds
+            self._read_seconds = (0.0, seconds)
 
-    def finished(self, round_id: str) -> None:
+    def note_own_finish(self, round_id: str) -> None:
         """This node is done in that round, whether or not its record has reached the store."""
         self._done_in[self._node_id] = round_id
 
     def refresh(self) -> Steps[bool]:
         """Read what has changed in the roster; returns True if anything has."""
-        seen = self._roster.version if self._roster is not None else None
-        asked_at = self._clock.monotonic()
-        changed = yield from ask(CoordinationBackend.roster, seen, 0.0)
-        self._asked_at = asked_at
-        self._read_seconds = self._read_seconds[1], self._clock.monotonic() - asked_at
-        if changed is None:
-            self._roster_at = asked_at
+        known_version = self._roster.version if self._roster is not None else None
+        sent = self._clock.monotonic()
+        changes = yield from ask(CoordinationBackend.roster, known_version, 0.0)
+        self._roster_read_at = sent
+        self._read_seconds = (self._read_seconds[1], self._clock.monotonic() - sent)
+
+        if changes is None:
+            self._roster_at = sent
             return False
-        self.saw_roster(changed.onto(self._roster), asked_at)
-        if seen is None:
+
+        self.saw_roster(changes.onto(self._roster), sent)
+        if known_version is None:  # the first read: from now on, the changes are pushed
             yield WatchRoster(on=True, roster=self._roster)
         return True
 
@@ -193,38 +200,78 @@ class Tenure:
         began = self._clock.monotonic()
         if self._roster is None:
             yield from self.refresh()
+
         register = replica.stored
         self._round = register.round if register is not None else 0
-        if not (yield from self._read_members(register, until=began + STALE)):
-            return self._go_on_soon()
-        for _ in range(8):  # the roster may change under us; then the next wake-up decides
+        has_read_pages = yield from self._read_members(register, until=began + STALE)
+        if not has_read_pages:
+            self._continue_in_next_turn()
+            return ()
+
+        for _ in range(MOST_DECISIONS):
             now = self._clock.monotonic()
-            view = self._view(register, not self._awaits_returns(now, is_informed=is_informed), leaving)
+            trusts_silence = self._trusts_silence(now, is_informed=is_informed)
+            view = self._view(register, is_informed=trusts_silence, leaving=leaving)
             self._events.saw(view, now)
             decision = self._decide(view, now)
-            if decision.register is None:
-                self._review_late(decision)
+            if decision.register is None:  # nothing to write
+                self._review_late_decision(decision)
                 return ()
-            # A push may have waited while this process was stopped. Read before a silent member is left out.
-            is_risky = bool(decision.member_ids) and not view.withdrawn.issuperset(view.gone)
-            age = now - self._asked_at if is_risky else self.roster_age
-            if age > FRESH_ENOUGH + self.delay:
-                if self._asked_at >= began and now > began + STALE:
-                    return self._go_on_soon()
-                if (yield from self.refresh()):
+
+            if self._needs_newer_roster(decision, view, now):
+                has_read_roster = self._roster_read_at >= began
+                if has_read_roster and now > began + STALE:  # more slow reads would delay the keep-alive
+                    self._continue_in_next_turn()
+                    return ()
+                has_changed = yield from self.refresh()
+                if has_changed:
                     continue
-            self._review_late(decision)
+
+            self._review_late_decision(decision)
             return (yield from self._write(decision, view, replica))
         return ()
 
-    def _go_on_soon(self) -> tuple[()]:
-        """Go on in a new turn of the session. On a slow store, a keep-alive may be due first."""
+    def _needs_newer_roster(self, decision: Decision, view: View, now: float) -> bool:
+        """Whether to read the roster again before the decision is written (rule 3)."""
+        # A push may have waited while this process was stopped. So only a read may leave a silent member out.
+        omits_silent_member = bool(decision.member_ids) and not view.withdrawn.issuperset(view.gone)
+        age = now - self._roster_read_at if omits_silent_member else self.roster_age
+        return age > FRESH_ENOUGH + self.delay
+
+    def _continue_in_next_turn(self) -> None:
+        """Let the session's loop run first. On a slow store, a keep-alive may be due."""
         self.wake_at = self._clock.monotonic()
-        return ()
 
-    # --- seeing ------------------------------------------------------------------------------------------
+    # --- the records -------------------------------------------------------------------------------------
 
-    def _read_record(self, node_id: str, data: bytes) -> Record | None:
+    def _decode_roster(self) -> tuple[Record, ...]:
+        entries = self._roster.records if self._roster is not None else ()
+        decoded: dict[str, tuple[bytes, Record | None]] = {}
+        for entry in entries:
+            cached = self._decoded.get(entry.node_id)
+            if cached is None or cached[0] != entry.record:  # a new node, or new bytes
+                previous = cached[1] if cached is not None else None
+                cached = (entry.record, self._take_record(entry.node_id, entry.record, previous))
+            decoded[entry.node_id] = cached
+
+        self._decoded = decoded
+        return tuple([record for _, record in decoded.values() if record is not None])
+
+    def _take_record(self, node_id: str, data: bytes, previous: Record | None) -> Record | None:
+        """Return the newer of a node's two records, and note what must be known after the node has gone."""
+        record = self._decode_record(node_id, data)
+        if record is None:
+            return None
+        if previous is not None and record.seq < previous.seq:
+            record = previous  # the store has fallen back to an older one (rule 13)
+
+        self.hosts[node_id] = record.addr
+        if record.done and record.claim is not None:
+            self._done_in[node_id] = record.claim.round_id
+        return record
+
+    def _decode_record(self, node_id: str, data: bytes) -> Record | None:
+        """Return None, with a warning, for a record that cannot be read or cannot be true (rule 11)."""
         try:
             record = readable_record(node_id, data)
         except RendezvousStateError as error:
@@ -233,60 +280,100 @@ class Tenure:
             if record.highest_round <= self._round + MOST_ROUNDS_AHEAD:
                 return record
             reason = f"It says that it was in round {record.highest_round}; the run is in round {self._round}."
+
         self._reporter.tell(RecordIgnored, ignored=visible(node_id), reason=reason)
         return None
 
+    # --- the members of the present round ----------------------------------------------------------------
+
     def _read_members(self, register: Register | None, until: float) -> Steps[bool]:
-        """Returns False if pages are left to read at the time ``until``. The next call goes on with them."""
-        if register is None or not register.round_id or register.closed is not None or self._members(register):
+        """Read the pages of a round that another leader has formed.
+
+        Returns False if pages are left to read at the time ``until``. The next call goes on with them.
+        """
+        if register is None or not register.round_id or register.closed is not None:
+            return True  # no round runs
+        if self._ranks_in(register):
             return True
-        if self._members_of != register.round_id:
-            self._members_of, self._members_retry_at, self._pages = register.round_id, 0.0, []
-        if self._clock.monotonic() < self._members_retry_at:
-            return True
+
+        if self._pages_round_id != register.round_id:
+            self._pages_round_id = register.round_id
+            self._pages_retry_at = 0.0
+            self._pages = []
+        if self._clock.monotonic() < self._pages_retry_at:
+            return True  # a page was missing at the last try: decide without the members
+
         count = page_count(register.world)
-        while len(self._pages) < count and (page := (yield from read_page_at(register, len(self._pages)))):
+        while len(self._pages) < count:
+            page = yield from read_page_at(register, len(self._pages))
+            if page is None:
+                break
             self._pages.append(page)
             if len(self._pages) < count and self._clock.monotonic() > until:
                 return False
-        ranks, self._pages = {name: rank for page in self._pages for name, rank in page.ranks.items()}, []
-        self._members_retry_at = self._clock.monotonic() + self._settings.rules.interval
-        if len(ranks) == register.world:
-            self.held = Page(round_id=register.round_id, ranks=ranks)
-            if ranks.keys() - {record.node_id for record in self.records} - self.hosts.keys():
-                self.hosts = (yield from read_hosts()) | self.hosts  # such as that of the last leader
+
+        ranks = {node_id: rank for page in self._pages for node_id, rank in page.ranks.items()}
+        self._pages = []
+        self._pages_retry_at = self._clock.monotonic() + self._settings.rules.interval
+        if len(ranks) == register.world:  # no page is missing
+            self.members = Page(round_id=register.round_id, ranks=ranks)
+            yield from self._find_hosts(ranks)
         return True
 
-    def _members(self, register: Register | None) -> Mapping[str, int] | None:
-        if register is None or self.held is None or self.held.round_id != register.round_id:
+    def _find_hosts(self, ranks: Mapping[str, int]) -> Steps[None]:
+        """Look in the history for members that had gone before this node led, such as the last leader."""
+        live = {record.node_id for record in self.records}
+        unknown = ranks.keys() - live - self.hosts.keys()
+        if unknown:
+            from_history = yield from read_hosts()
+            self.hosts = from_history | self.hosts
+
+    def _ranks_in(self, register: Register | None) -> Mapping[str, int] | None:
+        """Return the members of the register's round with their ranks; None if this leader does not know them."""
+        if register is None or self.members is None or self.members.round_id != register.round_id:
             return None
-        return self.held.ranks
+        return self.members.ranks
 
-    def _awaits_returns(self, now: float, *, is_informed: bool) -> bool:
-        """Whether silence proves nothing yet. After an outage, a busy store may let the nodes in one by one."""
-        if is_informed and self._returning is None:
-            return False
+    # --- deciding and writing ----------------------------------------------------------------------------
+
+    def _trusts_silence(self, now: float, *, is_informed: bool) -> bool:
+        """Whether a silent member may count as lost.
+
+        After an outage, a busy store may let the nodes in one by one. So a leader that has just become informed also
+        waits until the roster has not grown for two intervals (rule 3).
+        """
+        if is_informed and self._roster_growth is None:
+            return True
+
         size = len(self.records)
-        largest, grew_at = self._returning or (size, -math.inf)
-        grew_at = now if size > largest else grew_at
-        is_over = is_informed and now - grew_at > 2 * self._settings.rules.interval
-        self._returning = None if is_over else (max(size, largest) if is_informed else size, grew_at)
-        return not is_over
+        largest, grew_at = self._roster_growth or (size, -math.inf)
+        if size > largest:
+            grew_at = now
 
-    def _view(self, register: Register | None, is_informed: bool, leaving: bool) -> View:
+        if not is_informed:
+            self._roster_growth = (size, grew_at)  # records may still expire, so growth counts from the present size
+            return False
+        if now - grew_at > 2 * self._settings.rules.interval:
+            self._roster_growth = None
+            return True
+        self._roster_growth = (max(size, largest), grew_at)
+        return False
+
+    def _view(self, register: Register | None, *, is_informed: bool, leaving: bool) -> View:
         records = self.records
         withdrawn = self._roster.withdrawn if self._roster is not None else frozenset()
-        if leaving:
-            records = tuple(r for r in records if r.node_id != self._node_id)
+        if leaving:  # as if this node had already withdrawn
+            records = tuple(record for record in records if record.node_id != self._node_id)
             withdrawn |= {self._node_id}
         elif not self.sees_itself:
             is_informed = False  # the store has lost our record, and may have lost those of others
+
         round_id = register.round_id if register is not None else ""
         return View(
             register=register,
             records=records,
             withdrawn=withdrawn,
-            members=self._members(register),
+            members=self._ranks_in(register),
             hosts=self.hosts,
             seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
             is_informed=is_informed,
@@ -295,67 +382,97 @@ class Tenure:
             is_interrupted=self.is_interrupted,
         )
 
-    # --- deciding and writing ----------------------------------------------------------------------------
-
     def _decide(self, view: View, now: float) -> Decision:
-        life, round_id, write_id = (word(self._chance) for _ in range(3))
-        fresh = WriteStamp(life=life, round_id=round_id, write_id=write_id, by=self._node_id, at=self._clock.wall())
-        decision = decide(view, self._settings.rules, self._settings.policy, self.decision.timers, now, fresh)
-        self.decision, self.wake_at = decision, decision.wake_at
+        # decide() is a pure function, so it gets all the random ids that it may need.
+        stamp = WriteStamp(
+            life=random_id(self._chance),
+            round_id=random_id(self._chance),
+            write_id=random_id(self._chance),
+            by=self._node_id,
+            at=self._clock.wall(),
+        )
+        decision = decide(view, self._settings.rules, self._settings.policy, self.decision.timers, now, stamp)
+        self.decision = decision
+        self.wake_at = decision.wake_at
+
+        # If pages of a running round are missing, wake up in time to read them again.
         register = view.register
-        if register is not None and register.round_id and register.closed is None and view.members is None:
-            self.wake_at = min(self.wake_at or self._members_retry_at, self._members_retry_at)
+        has_round = register is not None and bool(register.round_id) and register.closed is None
+        if has_round and view.members is None:
+            retry_at = self._pages_retry_at
+            self.wake_at = min(self.wake_at, retry_at) if self.wake_at else retry_at
         return decision
 
-    def _review_late(self, decision: Decision) -> None:
+    def _review_late_decision(self, decision: Decision) -> None:
         """Keep the pages of a late decision if the new one has the same members. Report it if the new one differs."""
-        late, self._late = self._late, None
         if self._draft is not None and not self._draft.fits(decision):
             self._draft = None
-        if late is not None and (decision.register is None or decision.member_ids != late.member_ids):
+
+        late = self._late_decision
+        self._late_decision = None
+        if late is None:
+            return
+        is_confirmed = decision.register is not None and decision.member_ids == late.member_ids
+        if not is_confirmed:
             self._reporter.note(f"as leader dropped a late decision: {late.why}")
             self._reporter.tell(DecisionDropped, dropped=late.why, reason=decision.why)
 
     def _write(self, decision: Decision, view: View, replica: Replica) -> Steps[tuple[str, ...]]:
+        """Write the decision. Return the members in order of rank if that has formed a round."""
         register = decision.register
         assert register is not None
+
+        # The pages come first, so that each node that reads the register finds them.
         if decision.member_ids and self._draft is None:
             self._draft = yield from self._publish(register.round_id, decision.member_ids, view)
+
+        # That may have taken long. The next decision keeps the pages if it has the same members.
         if self.roster_age > STALE + self.delay:
             self._reporter.note(f"as leader checks a decision again: its roster is {self.roster_age:.1f} s old")
-            self._late = decision
-            return self._go_on_soon()
-        draft, self._draft = self._draft, None  # a round id is written at most once
-        if draft is not None:
-            register = replace(register, round_id=draft.members.round_id)
-        if not (yield from replica.write(register, draft.audience if draft is not None else None)):
+            self._late_decision = decision
+            self._continue_in_next_turn()
             return ()
+
+        draft = self._draft
+        self._draft = None  # a round id is written at most once
+        audience = None
+        if draft is not None:
+            register = replace(register, round_id=draft.members.round_id)  # an earlier decision may have published
+            audience = draft.audience
+
+        is_written = yield from replica.write(register, audience)
+        if not is_written:
+            return ()  # another node has written first
         self._reporter.note(f"as leader wrote revision {register.revision}: {decision.why}")
+
         member_ids: tuple[str, ...] = ()
         if draft is not None:
-            self.held, member_ids = draft.members, draft.member_ids
+            self.members = draft.members
+            member_ids = draft.member_ids
         self._events.wrote(register, view, member_ids, self._clock.monotonic())
-        if member_ids and member_ids == decision.member_ids and self._settings.policy.placement == "hint":
-            self._events.hints(register.round, view, member_ids)
+
+        # The hints have given the ranks only if no hook has changed the order.
+        is_placed_by_hints = self._settings.policy.placement == "hint" and member_ids == decision.member_ids
+        if member_ids and is_placed_by_hints:
+            self._events.warn_of_shared_hints(register.round, view, member_ids)
         return member_ids
 
     def _publish(self, round_id: str, decided: tuple[str, ...], view: View) -> Steps[_Draft]:
-        member_ids = yield from self._placed(decided, view)
+        """Give each member its rank, and store the pages."""
+        member_ids = yield from self._order_by_hook(decided, view)
         members = Page(round_id=round_id, ranks={node_id: rank for rank, node_id in enumerate(member_ids)})
         pages = yield from publish(members, self._settings.keep)
-        audience = Audience(first=member_ids[0], group=round_id, readers=[[*page.ranks] for page in pages])
+
+        audience = Audience(first=member_ids[0], group=round_id, readers=[list(page.ranks) for page in pages])
         return _Draft(decided=decided, member_ids=member_ids, members=members, audience=audience)
 
-    def _placed(self, member_ids: tuple[str, ...], view: View) -> Steps[tuple[str, ...]]:
+    def _order_by_hook(self, member_ids: tuple[str, ...], view: View) -> Steps[tuple[str, ...]]:
+        """Let the placement hook order the members. If it gives no order, the decided one stays."""
         records = {record.node_id: record for record in view.records}
-        ordered = tuple(map(records.__getitem__, member_ids))
-        placed = yield from Place(members=ordered, previous=dict(view.members or {})).ask()
-        if placed.failure is not None:
+        members = tuple([records[node_id] for node_id in member_ids])
+        placed = yield from Place(members=members, previous=dict(view.members or {})).ask()
+
+        if placed.failure is not None:  # a broken hook must not keep the round from forming
             self._reporter.tell(PlacementFailed, reason=placed.failure)
-            return place("sorted", ordered, {})
+            return place("sorted", members, {})
         return placed.order or member_ids
-
-
-def word(chance: Random) -> str:
-    """A random word of 48 bits; names a life, a round or a write among the few of one run."""
-    return f"{chance.getrandbits(48):012x}"

@@ -1,4 +1,11 @@
-"""Whether this node leads the run (rule 11)."""
+"""Whether this node leads the run (rule 11).
+
+* The leader has a *lease* in the store. The first node that sends a keep-alive while the lease is free takes it.
+* A *tenure* is what a node knows and does while it holds the lease.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
+  member as lost. A node *lags* if its keep-alives are slow, or often fail.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +49,12 @@ class Lease:
         self._decided_on = -1
         """``Replica.changes`` at the last decision."""
         self._pause_until = 0.0
+        """Until then, news alone does not wake the leader."""
 
     @property
     def members(self) -> Page | None:
         """The members of a round, if this node leads or once led."""
-        return self.tenure.held if self.tenure is not None else self._members
+        return self.tenure.members if self.tenure is not None else self._members
 
     def forget_members(self) -> None:
         """They were published once more, and are not needed again."""
@@ -65,31 +73,35 @@ class Lease:
 
     def give_way_if_slow(self, addr: str, contact: Contact) -> None:
         """Before a keep-alive: let a faster node lead if this one cannot stay informed. If all are slow, stay."""
-        rules, now = self._settings.rules, self._clock.monotonic()
+        rules = self._settings.rules
+        now = self._clock.monotonic()
         if self.tenure is None or not contact.lags:
             self._faster_since = {}
             return
+
         faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
+
         # If the store has become slow for all, the others need this time to find that out, and to say so.
-        is_certain = now >= min(self._faster_since.values(), default=now) + rules.ttl + rules.interval
-        if is_certain and not contact.is_informed(now) and self.is_wanted:
+        faster_since = min(self._faster_since.values(), default=now)
+        has_faster_node = now >= faster_since + rules.ttl + rules.interval
+        if has_faster_node and not contact.is_informed(now) and self.is_wanted:
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
             self._reporter.tell(LeaderGaveWay, addr=addr)
 
-    def took(self, *, leads: bool) -> Steps[None]:
+    def update(self, *, leads: bool) -> Steps[None]:
         """A keep-alive was answered: this node holds the lease, or does not."""
-        if leads and self.tenure is None:
-            self._begin()
-        elif not leads:
+        if not leads:
             yield from self.end("another node has the lease")
+        elif self.tenure is None:
+            self._begin()
         self._has_news = True
 
     def _begin(self) -> None:
         self._reporter.note("leads the run now")
         self._reporter.tell(LeaderChanged, leads=True)
         self.tenure = Tenure(
-            self._settings, clock=self._clock, chance=self._chance, reporter=self._reporter, held=self._members
+            self._settings, clock=self._clock, chance=self._chance, reporter=self._reporter, members=self._members
         )
         self.tenure.hosts |= self.hosts
 
@@ -98,7 +110,9 @@ class Lease:
         if self.tenure is None:
             return
         yield WatchRoster(on=False)
-        self._members, self.tenure = self.tenure.held, None
+        self._members = self.tenure.members  # to publish them again if the store loses them
+        self.tenure = None
+
         self._reporter.note(f"stops leading: {why}")
         self._reporter.tell(LeaderChanged, leads=False)
 
@@ -110,16 +124,19 @@ class Lease:
         """When to decide next; None if nothing is to be decided."""
         if self.tenure is None or not replica.is_read:
             return None
-        # In a storm of joins, a pause as long as the last decision lets the next one see more of them.
-        times = [self.tenure.wake_at, self._pause_until if self._is_news(replica) else None]
-        return min([at for at in times if at is not None], default=None)
+
+        timer = self.tenure.wake_at
+        if not self._is_news(replica):
+            return timer
+        return self._pause_until if timer is None else min(timer, self._pause_until)
 
     def is_due(self, replica: Replica) -> bool:
         """Whether this node leads and is to decide now."""
         if self.tenure is None or not replica.is_read:
             return False
-        wake_at = self.tenure.wake_at
-        return self._is_news(replica) or (wake_at is not None and self._clock.monotonic() >= wake_at)
+        if self._is_news(replica):
+            return True
+        return self.tenure.wake_at is not None and self._clock.monotonic() >= self.tenure.wake_at
 
     def _is_news(self, replica: Replica) -> bool:
         return self._has_news or replica.changes != self._decided_on
@@ -127,34 +144,52 @@ class Lease:
     def decide(self, replica: Replica, *, is_informed: bool) -> Steps[tuple[str, ...]]:
         """Decide as leader; returns the members of a new round in order of rank, empty if there is none."""
         assert self.tenure is not None
-        self._has_news, self._decided_on = False, replica.changes
+        self._has_news = False
+        self._decided_on = replica.changes
+
         began = self._clock.monotonic()
         try:
             member_ids = yield from self.tenure.lead(replica, is_informed=is_informed)
         except RendezvousConnectionError as error:
-            self.decline(f"a decision could not be written: {error.message}")
+            self.decline(f"a decision could not be written: {error.message}")  # another node may be able to
             raise
         if member_ids:
             self._decided_on = replica.changes  # its own new round is no news, and rank 0 may need this process
+
+        # In a storm of joins, a pause as long as this decision lets the next one see more of them.
         ended = self._clock.monotonic()
         self._pause_until = ended + (ended - began)
-        was_outvoted, self._was_outvoted = self._was_outvoted, self.tenure.decision.outvoted
-        if self.tenure.decision.outvoted:
-            self.decline("most nodes use other settings")
-            if was_outvoted:
-                raise RendezvousStateError(
-                    f"Run '{self._settings.run_id}' cannot start, because its nodes do not agree on --nnodes: "
-                    f"{describe_nnodes(self.tenure.records)}. "
-                    "Start all nodes with the same --nnodes, or use another run id."
-                )
+
+        self._give_way_if_outvoted(self.tenure)
         return member_ids
+
+    def _give_way_if_outvoted(self, tenure: Tenure) -> None:
+        """If most nodes have another ``--nnodes``, let one of them lead: under this node, no round might ever form.
+
+        Raises:
+            RendezvousStateError: It was the same when this node last led, so giving way has not helped.
+        """
+        was_outvoted = self._was_outvoted
+        self._was_outvoted = tenure.decision.outvoted
+        if not tenure.decision.outvoted:
+            return
+
+        self.decline("most nodes use other settings")
+        if was_outvoted:
+            raise RendezvousStateError(
+                f"Run '{self._settings.run_id}' cannot start, because its nodes do not agree on --nnodes: "
+                f"{describe_nnodes(tenure.records)}. "
+                "Start all nodes with the same --nnodes, or use another run id."
+            )
 
     def resign(self, replica: Replica, *, is_informed: bool) -> Steps[None]:
         """Decide once more as if this node had left, and stop leading (rule 9)."""
-        tenure, self.tenure = self.tenure, None
+        tenure = self.tenure
         assert tenure is not None
+        self.tenure = None
+
         try:
             yield from tenure.lead(replica, is_informed=is_informed, leaving=True)
-        except RendezvousError as error:
+        except RendezvousError as error:  # the node must still withdraw
             self._reporter.note(f"left without a last decision: {error.message}")
         yield WatchRoster(on=False)

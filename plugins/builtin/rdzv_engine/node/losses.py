@@ -2,6 +2,12 @@
 
 A closed connection or a free lock file proves a death. A silent connection is only a suspicion: this node then asks
 the other through the register. In any doubt it does nothing, and the TTL decides.
+
+* The *register* is the one value of a run that all nodes share. It is written by compare-and-set. Its list ``asked``
+  has the ids of the members that must show at once that they live.
+* A *record* is the value that a node writes about itself. It expires after a TTL, unless the node sends keep-alives.
+  A member answers by writing its record again, so that the record's ``seq`` grows.
+* The *roster* is the list of all live records.
 """
 
 from __future__ import annotations
@@ -20,9 +26,9 @@ from rdzv_engine.machine.record import Record, all_have_ability
 from rdzv_engine.machine.register import MOST_NAMES, rewritten
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.contact import Contact
-from rdzv_engine.node.leading import word
 from rdzv_engine.node.node_lists import read_roster, readable_records
 from rdzv_engine.node.orders import FindDead, FromPeers, PeerDied, PeerHeard, PeerSilent, Steps, ask
+from rdzv_engine.node.random_ids import random_id
 from rdzv_engine.node.replica import Replica
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
@@ -49,11 +55,13 @@ PROMPT = 0.5
 """Seconds within which this node must ask, and again check the answer, besides the time for its calls. If it is
 slower, the trouble may be its own."""
 
-LOOKS = (0.0, 0.4, 0.8, 1.2, 1.6, 2.0)
+READ_DELAYS = (0.0, 0.4, 0.8, 1.2, 1.6, 2.0)
 """Seconds after a silence at which this node reads the register: it may be asked itself, and may get no pushes."""
 
 
 class _Question(Struct, frozen=True, kw_only=True):
+    """This node has asked a silent member whether it lives."""
+
     seq: int
     """Of the member's record when it was asked."""
     due: float
@@ -85,10 +93,13 @@ class Losses:
         self._chance = chance
         self._reporter = reporter
         self._has_looked_on_this_host = False
+
         self._dead: set[str] = set()
         """Still to be withdrawn."""
         self._withdrawing = ""
+        """The node whose withdrawal is under way, or has failed."""
         self._retry_at = 0.0
+
         self._silent: dict[str, float] = {}
         """Still to be asked, and since when."""
         self._postponed: set[str] = set()
@@ -97,7 +108,8 @@ class Losses:
         self._listed: set[str] = set()
         """The ids that this node has written into the register, and must remove from it."""
         self._unlist_at = 0.0
-        self._looks: list[float] = []
+        self._read_times: list[float] = []
+        """When to read the register, in case this node is asked itself."""
 
     def take(self, message: FromPeers) -> None:
         """Note what the connections between launchers show."""
@@ -105,19 +117,27 @@ class Losses:
         match message:
             case PeerDied(node_id):
                 self._dead.add(node_id)
-            case PeerSilent(node_id, reports):
-                self._looks = self._looks or [now + delay for delay in self._look_delays()]
-                if reports and node_id not in self._questions:
+            case PeerSilent(node_id, reports=must_ask):  # only the first ranks ask
+                if not self._read_times:
+                    self._read_times = [now + delay for delay in self._read_delays()]
+                if must_ask and node_id not in self._questions:
                     self._silent[node_id] = now
             case PeerHeard(node_id):
                 self._silent.pop(node_id, None)
                 self._postponed.discard(node_id)
                 self._questions.pop(node_id, None)
 
-    def _look_delays(self) -> list[float]:
-        """On a slow store, the question comes after the usual looks."""
-        last = (OWN_CALLS + 2) * self._contact.delay + 1.0  # the other end may have missed this one a second later
-        return [*LOOKS, last] if LOOKS[-1] < last < self._ttl else [*LOOKS]
+    def _read_delays(self) -> list[float]:
+        """On a slow store, the question comes after the usual reads. Add one for it, unless the TTL is over by then."""
+        last = self._time_for_own_calls + 1.0  # the other end may have noticed the silence a second later
+        if READ_DELAYS[-1] < last < self._ttl:
+            return [*READ_DELAYS, last]
+        return [*READ_DELAYS]
+
+    @property
+    def _time_for_own_calls(self) -> float:
+        """Seconds that a node may need to ask, or to check the answer."""
+        return (OWN_CALLS + 2) * self._contact.delay  # also a keep-alive, and a write that loses a race
 
     def look_on_this_host(self) -> Steps[None]:
         """Before this node first announces itself: withdraw the earlier launchers of this host."""
@@ -129,105 +149,176 @@ class Losses:
     @property
     def has_work(self) -> bool:
         """:meth:`act` has something to do, now or later."""
-        return bool(self._dead or self._looks or self._silent or self._questions or self._listed)
+        return bool(self._dead or self._read_times or self._silent or self._questions or self._listed)
+
+    @property
+    def _needlessly_listed(self) -> set[str]:
+        """The ids that this node has written into the register, and whose questions are settled."""
+        return self._listed - self._questions.keys()
 
     def wake_at(self) -> list[float]:
         """When :meth:`act` has something to do."""
-        retry = [self._retry_at] if self._dead else []
-        answers = [question.due for question in self._questions.values()]
-        unlist = [self._unlist_at] if self._listed - self._questions.keys() else []
-        return [*retry, *unlist, *self._looks[:1], *self._silent.values(), *answers]
+        times = list(self._silent.values())
+        times += [question.due for question in self._questions.values()]
+        if self._dead:
+            times.append(self._retry_at)
+        if self._needlessly_listed:
+            times.append(self._unlist_at)
+        if self._read_times:
+            times.append(self._read_times[0])
+        return times
 
     def act(self) -> Steps[list[Record]]:
         """Do what is due. Returns the silent members that it has withdrawn."""
-        dead: list[Record] = []
         yield from self._withdraw_dead()
+
         now = self._clock.monotonic()
-        if self._looks and now >= self._looks[0]:
-            self._looks = [at for at in self._looks if at > now]
+        if self._read_times and now >= self._read_times[0]:
+            self._read_times = [at for at in self._read_times if at > now]
             self._replica.read_soon()
+
         if self._silent:
             yield from self._ask_silent()
-        if due := [node_id for node_id, question in self._questions.items() if now >= question.due]:
-            dead = yield from self._settle({node_id: self._questions.pop(node_id) for node_id in due})
-        if (settled := self._listed - self._questions.keys()) and self._clock.monotonic() >= self._unlist_at:
+        withdrawn = yield from self._settle_due_questions(now)
+
+        settled = self._needlessly_listed
+        if settled and self._clock.monotonic() >= self._unlist_at:
             yield from self._write_asked(remove=settled)
             self._listed -= settled
         if not self._questions:
-            self._postponed.clear()
-        return dead
+            self._postponed.clear()  # nobody is left whose death would get them asked
+        return withdrawn
 
     def _withdraw_dead(self) -> Steps[None]:
         now = self._clock.monotonic()
         if not self._dead or now < self._retry_at:
             return
         self._retry_at = now + DEAD_RETRY
+
         with suppress(RendezvousError):  # an error only delays it
-            for record in readable_records((yield from read_roster())):
+            roster = yield from read_roster()
+            for record in readable_records(roster):
                 if record.node_id in self._dead:
                     yield from self._withdraw(record, LauncherDied)
             self._dead.clear()
 
     def _ask_silent(self) -> Steps[None]:
-        silent, self._silent = self._silent, {}
+        """Write the ids of the silent members into the register. Those that are not asked are left to the TTL."""
+        silent = self._silent
+        self._silent = {}
         since = min(silent.values())
-        if not self._is_reliable(since) or CALLS_IN_A_TTL * self._contact.delay > self._ttl:
+        if not self._is_reliable(since):
             return
-        records = [*readable_records((yield from read_roster()))]
+        if CALLS_IN_A_TTL * self._contact.delay > self._ttl:
+            return
+
+        roster = yield from read_roster()
+        records = list(readable_records(roster))
         seqs = {record.node_id: record.seq for record in records if record.node_id in silent}
-        room = MOST_NAMES - len(self._replica.stored.asked if self._replica.stored is not None else ())
-        for node_id in [*seqs][room:]:
+
+        room = MOST_NAMES - len(self._asked)
+        for node_id in list(seqs)[room:]:
             self._postponed.add(node_id)
             del seqs[node_id]
-        if not seqs or not all_have_ability(records, Ability.ACCEPTS_NEW_FIELDS):
+        if not seqs:
             return
-        self._listed |= seqs.keys()
-        if (yield from self._write_asked(add=seqs)) and self._is_reliable(since):
-            delay = self._contact.delay
-            patience = max(ANSWER_PATIENCE - 2 * OWN_CALLS * delay, ANSWER_CALLS * delay) + self._poll_delay
-            due, earliest = self._clock.monotonic() + patience, max(silent.values()) + ANSWER_PATIENCE
-            self._questions |= {name: _Question(seq=seq, due=due, earliest=earliest) for name, seq in seqs.items()}
-            self._reporter.note(f"checks whether these silent nodes are alive: {', '.join(seqs)}")
+        if not all_have_ability(records, Ability.ACCEPTS_NEW_FIELDS):
+            return  # a node of an older release could not read a register with that list
 
-    def _settle(self, questions: dict[str, _Question]) -> Steps[list[Record]]:
-        """Check the answers. Withdraw in a later turn, so that a connection that is made meanwhile counts."""
-        dead = [one.unanswered for one in questions.values() if one.unanswered and self._is_reliable(one.due)]
-        for record in dead:
-            yield from self._withdraw(record, HostSilent)
-        if dead and not self._postponed:  # the leader's write of the loss goes first
-            self._unlist_at = self._clock.monotonic() + LEADER_CALLS * self._contact.delay
-        elif dead:
-            self._silent |= dict.fromkeys(self._postponed, self._clock.monotonic())
-            self._postponed.clear()
-        if unchecked := {name: question for name, question in questions.items() if question.unanswered is None}:
+        self._listed |= seqs.keys()
+        is_written = yield from self._write_asked(add=seqs)
+        if is_written and self._is_reliable(since):
+            self._await_answers(seqs, silent_since=max(silent.values()))
+
+    def _await_answers(self, seqs: dict[str, int], silent_since: float) -> None:
+        # ANSWER_PATIENCE includes this node's own calls, to ask and to check. The member's own time comes first.
+        delay = self._contact.delay
+        patience = max(ANSWER_PATIENCE - 2 * OWN_CALLS * delay, ANSWER_CALLS * delay) + self._poll_delay
+        due = self._clock.monotonic() + patience
+        earliest = silent_since + ANSWER_PATIENCE
+
+        for node_id, seq in seqs.items():
+            self._questions[node_id] = _Question(seq=seq, due=due, earliest=earliest)
+        self._reporter.note(f"checks whether these silent nodes are alive: {', '.join(seqs)}")
+
+    def _settle_due_questions(self, now: float) -> Steps[list[Record]]:
+        """Take the next step for each question that is due. Return the members that this has withdrawn.
+
+        A question is due twice: first its answer is checked, and in a later turn its member is withdrawn. So a
+        connection that is made meanwhile counts.
+        """
+        due = {node_id: question for node_id, question in self._questions.items() if now >= question.due}
+        dead: list[Record] = []
+        unchecked: dict[str, _Question] = {}
+        for node_id, question in due.items():
+            del self._questions[node_id]
+            if question.unanswered is None:
+                unchecked[node_id] = question
+            elif self._is_reliable(question.due):
+                dead.append(question.unanswered)
+
+        if dead:
+            yield from self._withdraw_silent(dead)
+        if unchecked:
             yield from self._check_answers(unchecked)
         return dead
 
+    def _withdraw_silent(self, dead: list[Record]) -> Steps[None]:
+        for record in dead:
+            yield from self._withdraw(record, HostSilent)
+
+        now = self._clock.monotonic()
+        if self._postponed:  # they may have lost power together with these
+            self._silent |= dict.fromkeys(self._postponed, now)
+            self._postponed.clear()
+        else:  # the leader's write of the loss goes before this node's write of the list
+            self._unlist_at = now + LEADER_CALLS * self._contact.delay
+
     def _check_answers(self, questions: dict[str, _Question]) -> Steps[None]:
+        """Put back the questions that have no answer, so that their members are withdrawn."""
         roster = yield from read_roster()
         yield from self._replica.read()
-        asked = self._replica.stored.asked if self._replica.stored is not None else ()
+        asked = self._asked
+
         for record in readable_records(roster):
-            question = questions.get(record.node_id) if record.node_id in asked else None
-            if question is not None and record.seq == question.seq and self._is_reliable(question.due):
+            question = questions.get(record.node_id)
+            if question is None:
+                continue
+            if record.node_id not in asked:
+                continue  # the register has lost the question, so the member may never have seen it
+
+            has_answered = record.seq != question.seq
+            if not has_answered and self._is_reliable(question.due):
                 due = max(self._clock.monotonic(), question.earliest)
                 self._questions[record.node_id] = structs.replace(question, due=due, unanswered=record)
 
+    @property
+    def _asked(self) -> tuple[str, ...]:
+        return self._replica.stored.asked if self._replica.stored is not None else ()
+
     def _is_reliable(self, due: float) -> bool:
-        """This node is on time, and the store has neither failed it nor lost data of late."""
+        """This node is on time, and the store has neither failed it nor lost data within a TTL."""
         now = self._clock.monotonic()
-        is_on_time = now - due <= PROMPT + (OWN_CALLS + 2) * self._contact.delay  # also a keep-alive, and a lost race
-        return is_on_time and now - max(self._contact.failed_at, self._replica.lost_at) > self._ttl
+        is_on_time = now - due <= PROMPT + self._time_for_own_calls
+        last_trouble = max(self._contact.failed_at, self._replica.lost_at)
+        return is_on_time and now - last_trouble > self._ttl
 
     def _write_asked(self, *, add: Collection[str] = (), remove: Collection[str] = ()) -> Steps[bool]:
-        """Change the list in the register. Each question is a write of its own, since a member answers each write."""
-        while (register := self._replica.stored) is not None and register.closed is None:
+        """Change the list in the register. Return whether this node has written it."""
+        while True:  # another node may write first
+            register = self._replica.stored
+            if register is None or register.closed is not None:
+                return False
+
             asked = tuple(sorted({*register.asked, *add} - {*remove}))
-            if len(asked) > MOST_NAMES or (asked == register.asked and not add):
-                break
-            if (yield from self._replica.write(rewritten(register, word(self._chance), asked=asked))):
+            if len(asked) > MOST_NAMES:
+                return False
+            # A question is written even if the list stays the same, since a member answers each write once.
+            if asked == register.asked and not add:
+                return False
+
+            if (yield from self._replica.write(rewritten(register, random_id(self._chance), asked=asked))):
                 return True
-        return False
 
     def _withdraw(self, record: Record, event: type[LauncherDied | HostSilent]) -> Steps[None]:
         if record.node_id != self._withdrawing:  # else the store has refused the last attempt

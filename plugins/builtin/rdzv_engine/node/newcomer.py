@@ -1,6 +1,11 @@
 """A node that has not been a member yet, beside the job that it finds in its run (rules 10 and 20).
 
 Only a live node can keep it out. A record does not show that its node lives: that of a killed one stays for a TTL.
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* A *life* is one job under a run id, from its first round to its end.
+* The *rules* are the settings that all nodes of a job must share: ``--nnodes`` and the keep-alive options.
 """
 
 from __future__ import annotations
@@ -29,19 +34,28 @@ class Newcomer:
     """Compares one node with the job of the register, and finds out whether that job lives."""
 
     def __init__(self, settings: SessionSettings, clock: Clock, reporter: Reporter) -> None:
-        self._settings, self._clock, self._reporter = settings, clock, reporter
-        self._own = self._job = Job()
-        self._rules = settings.rules
-        """Those of the job."""
-        self._kin = Relation.SAME
-        self._found: str | None = None
+        self._settings = settings
+        self._clock = clock
+        self._reporter = reporter
+
+        self._own = Job()
+        """What this node was started with."""
+        self._job = Job()
+        """What the register's job was started with."""
+        self._job_rules = settings.rules
+        self._relation = Relation.SAME
+        """What this node is to that job."""
+
+        self._first_round_id: str | None = None
         """The open round that the register named when this node came; empty if there was none."""
-        self._suspects: frozenset[str] = frozenset()
-        """The nodes of the job that had a record at the last look."""
-        self._look_at: float | None = None
-        self._has_seen_life = False
-        self._life = ""
+        self._job_node_ids: frozenset[str] = frozenset()
+        """The nodes of the job that had a record at the last check."""
+        self._check_at: float | None = None
+        self._is_job_alive = False
+        """This node has seen proof of that."""
+        self._own_life = ""
         """The life in which this node has got a rank. It is no newcomer there."""
+
         self.may_be_next_job = False
         """This node has another command than the job, and has not seen the job live."""
         self.seen_job: Rules | None = None
@@ -51,7 +65,7 @@ class Newcomer:
         self.has_run: bool | None = None
         """Whether a round may have done this node's own work; None until it has seen one."""
 
-    def begins_in_outage(self) -> None:
+    def note_start_in_outage(self) -> None:
         """The store may return empty. A first round with another run key would then end a job that is still away."""
         if self._settings.has_run_key:
             self.seen_job = self._settings.rules
@@ -60,105 +74,157 @@ class Newcomer:
         """Take in the register. Returns True if the job has just proved to live by ending itself."""
         if register is not None:
             self.seen_job = register.rules if register.closed is None else None
-        if register is not None and register.life == self._life:
+            if register.life == self._own_life:
+                return False
+
+        if register is not None and register.closed is None:
+            self._see_open_job(own, register)
             return False
-        was_in_doubt, self.may_be_next_job = self.may_be_next_job, False
-        if register is None or register.closed is not None:
-            is_found = register is not None and register.round_id == self._found and not register.is_abandoned
-            self._found, self._look_at = "", None
-            return was_in_doubt and is_found and self._rules == self._settings.rules
-        if self._found is None:
-            self._found = register.round_id
-        self._has_seen_life |= register.round_id != self._found
-        self._own, self._job, self._rules = job_of(own), job_of(register), register.rules
-        self.may_be_next_job = has_other_command(own, register) and not self._has_seen_life
-        return False
 
-    def belongs(self, life: str) -> None:
-        """This node has got a rank."""
-        self._life, self._has_seen_life, self._look_at = life, True, None
-        self.is_stranger = self.may_be_next_job = False
+        has_ended_itself = register is not None and self._has_job_ended_itself(register)
+        self.may_be_next_job = False
+        self._first_round_id = ""
+        self._check_at = None
+        return has_ended_itself
 
-    def begins_anew(self) -> None:
+    def _see_open_job(self, own: Record, register: Register) -> None:
+        if self._first_round_id is None:
+            self._first_round_id = register.round_id
+        if register.round_id != self._first_round_id:
+            self._is_job_alive = True  # a dead job forms no round
+
+        self._own = job_of(own)
+        self._job = job_of(register)
+        self._job_rules = register.rules
+        self.may_be_next_job = has_other_command(own, register) and not self._is_job_alive
+
+    def _has_job_ended_itself(self, closed_register: Register) -> bool:
+        """Whether this node took the job for possibly dead, and the job's own nodes have now closed it."""
+        if not self.may_be_next_job or self._has_other_rules:  # with other rules, it never belongs to that job
+            return False
+
+        # A register is "abandoned" if the next job has closed it.
+        return closed_register.round_id == self._first_round_id and not closed_register.is_abandoned
+
+    @property
+    def _has_other_rules(self) -> bool:
+        return self._job_rules != self._settings.rules
+
+    def note_membership(self, life: str) -> None:
+        """This node has got a rank, so it belongs to the job."""
+        self._own_life = life
+        self._is_job_alive = True
+        self._check_at = None
+        self.is_stranger = False
+        self.may_be_next_job = False
+
+    def note_end_of_job(self) -> None:
         """The job has ended, and this node belongs to the next one."""
-        self.is_stranger, self.has_run = False, None
+        self.is_stranger = False
+        self.has_run = None
 
     def is_refused(self, register: Register | None, *, is_spare: bool) -> Steps[bool]:
         """This node waits without a rank. Returns whether a live node keeps it out."""
         self.is_stranger = False
-        if register is None or not register.round_id or register.life == self._life:
-            return False
-        self._kin = kin = compare(self._own, self._job)
-        self.has_run = self.has_run or kin is Relation.SAME
-        has_members = register.lost < register.world
-        is_unwanted = not kin.may_join or (is_spare and kin is Relation.LOOSE)
+        if register is None or not register.round_id or register.life == self._own_life:
+            return False  # no job has begun, or it is this node's own
+
+        relation = compare(self._own, self._job)
+        self._relation = relation
+        if not self.has_run:
+            self.has_run = relation is Relation.SAME
+
+        # A LOOSE node may take a free place, since some jobs give each node its own arguments. It may not wait for one.
+        is_unwanted = not relation.may_join or (is_spare and relation is Relation.LOOSE)
+        has_members = register.lost < register.world  # a job without members keeps no command out
         self.is_stranger = register.rules != self._settings.rules or (has_members and is_unwanted)
-        if not self._has_seen_life and (self.is_stranger or (has_members and self.may_be_next_job)):
-            yield from self._look_for_life(register)
+
+        # Reading all records is costly. It is needed only while this node's fate depends on whether the job lives.
+        depends_on_job = self.is_stranger or (has_members and self.may_be_next_job)
+        if depends_on_job and not self._is_job_alive:
+            yield from self._check_whether_job_lives(register)
         else:
-            self._look_at = None
-        return self.is_stranger and self._has_seen_life
+            self._check_at = None
+        return self.is_stranger and self._is_job_alive
 
     @property
     def wake_at(self) -> float | None:
         """When to look at the records again."""
-        return self._look_at
+        return self._check_at
 
     @property
     def is_kept_out(self) -> bool:
         """Records keep this node out, whether their nodes live or not."""
-        return self.is_stranger and bool(self._suspects)
+        return self.is_stranger and bool(self._job_node_ids)
 
-    def _look_for_life(self, register: Register) -> Steps[None]:
-        """A record that outlasts a TTL has been renewed."""
-        now, ttl = self._clock.monotonic(), register.rules.ttl
-        if self._look_at is None:
-            self._look_at, self._suspects = now + (2 * ttl if register.world > LARGE_WORLD else 0.0), frozenset()
-        if now < self._look_at:
+    def _check_whether_job_lives(self, register: Register) -> Steps[None]:
+        """Read the job's records once in each TTL. One that outlasts a TTL has been renewed, so its node lives."""
+        now = self._clock.monotonic()
+        ttl = register.rules.ttl
+        if self._check_at is None:  # the first check
+            delay = 2 * ttl if register.world > LARGE_WORLD else 0.0
+            self._check_at = now + delay
+            self._job_node_ids = frozenset()
+        if now < self._check_at:
             return
-        records = tuple(readable_records((yield from read_roster())))
-        view = View(register=register, records=records, members=(yield from read_members(register)))
-        earlier = self._suspects
-        self._suspects = frozenset(record.node_id for record in nodes_of_job(view, self._settings.rules))
-        self._has_seen_life = not self._suspects.isdisjoint(earlier)
-        self._look_at = self._clock.monotonic() + ttl + EXPIRY_DELAY
-        if self.is_kept_out and not earlier:
-            what = "other settings" if self._rules != self._settings.rules else "a different command or master address"
-            self._reporter.tell(OtherJobFound, difference=what, patience=ttl + EXPIRY_DELAY)
+
+        roster = yield from read_roster()
+        records = tuple(readable_records(roster))
+        members = yield from read_members(register)
+        view = View(register=register, records=records, members=members)
+
+        earlier = self._job_node_ids
+        self._job_node_ids = frozenset(record.node_id for record in nodes_of_job(view, self._settings.rules))
+        self._is_job_alive = not self._job_node_ids.isdisjoint(earlier)
+        self._check_at = self._clock.monotonic() + ttl + EXPIRY_DELAY
+
+        if self.is_kept_out and not earlier:  # say only once why this node waits
+            difference = "other settings" if self._has_other_rules else "a different command or master address"
+            self._reporter.tell(OtherJobFound, difference=difference, patience=ttl + EXPIRY_DELAY)
 
     def refusal(self) -> RendezvousStateError:
         """Say why this node's program does not run."""
-        run, own, job = self._settings.run_id, self._own, self._job
-        if self._rules != self._settings.rules:
-            text = (
-                f"Run '{run}' uses other settings ({self._rules}) than this node was given ({self._settings.rules}). "
+        text = self._explain_refusal()
+        if self.is_kept_out and not self._is_job_alive:  # the join has ended before this node could tell
+            text += f" If that job was just killed, its id is free in {self._job_rules.ttl:g} s."
+        return RendezvousStateError(visible(text))
+
+    def _explain_refusal(self) -> str:
+        run = self._settings.run_id
+        own = self._own
+        job = self._job
+        if self._has_other_rules:
+            return (
+                f"Run '{run}' uses other settings ({self._job_rules}) than this node was given "
+                f"({self._settings.rules}). "
                 "Start every node with the same --nnodes and keep-alive options, or use another run id."
             )
-        elif not self.is_stranger:
-            text = (
+
+        if not self.is_stranger:  # it was allowed to join, but no round has needed it
+            return (
                 f"Run '{run}' has succeeded, but with a different command, working directory or master address: this "
                 "node's program has not run. Give each job its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
             )
-        elif self._kin is Relation.OTHER_COMMAND:
-            ours = "it with different arguments" if job.program in ("", own.program) else own.program
-            text = (
+
+        if self._relation is Relation.OTHER_COMMAND:
+            may_be_same_program = job.program in ("", own.program)
+            ours = "it with different arguments" if may_be_same_program else own.program
+            return (
                 f"All members of run '{run}' run {job.program or 'their program'}, and this node would run {ours}. "
                 "To join them, start this node with their program and arguments; pass what must differ in an "
                 "environment variable. To change the command of the job, stop all its nodes first. Only a separate "
                 "job needs its own RDZV_RUN_ID."
             )
-        elif own.port and job.port:
-            text = (
+
+        if own.port and job.port:  # both were started with RDZV_OVERRIDE, so their masters are known
+            return (
                 f"Run '{run}' belongs to another job, with the master {job.master}. This command has {own.master}. If "
                 "these are two jobs, give each its own RDZV_RUN_ID. If this is one job, give all its nodes the same "
                 "RDZV_RUN_ID."
             )
-        else:
-            text = (
-                f"Run '{run}' belongs to a job with a different command or working directory, so this node's program "
-                "has not run. Both jobs got this id by default or from their launcher. Give each job its own "
-                "--rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
-            )
-        if self.is_kept_out and not self._has_seen_life:
-            text += f" If that job was just killed, its id is free in {self._rules.ttl:g} s."
-        return RendezvousStateError(visible(text))
+
+        return (
+            f"Run '{run}' belongs to a job with a different command or working directory, so this node's program "
+            "has not run. Both jobs got this id by default or from their launcher. Give each job its own "
+            "--rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
+        )

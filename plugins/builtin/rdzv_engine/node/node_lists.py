@@ -1,4 +1,10 @@
-"""The two lists of nodes in the store: the roster of live nodes, and the pages of a round's members."""
+"""The two lists of nodes in the store: the roster of live nodes, and the pages of a round's members.
+
+* A *record* is the value that a node writes about itself. The *roster* is the list of all live records.
+* A *page* is a part of the list of a round's members and their ranks.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* The *history* has the events of a run. A *life* is one job in it, from its first round to its end.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +22,13 @@ from rdzv_engine.machine.view import View
 from rdzv_engine.node.orders import Steps, ask
 from rdzv_engine.wire import decode_page, decode_record, encode_page
 
+_OTHER_ENTRY = (ValueError, LookupError, TypeError, RecursionError)
+"""What reading an entry of the history raises if that is another event, or damaged."""
+
+_LONGEST_HOST = 255
+_LONGEST_TEXT = 1000
+"""Characters that are taken from a host, and from another text, of the history."""
+
 
 def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
     """Store the pages of a round, and return them."""
@@ -26,7 +39,8 @@ def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
 
 def read_page(register: Register, node_id: str) -> Steps[Page | None]:
     """Read the page that lists this node if it is a member; None if the page is missing."""
-    data = yield from ask(CoordinationBackend.page, register.round_id, page_index(node_id, page_count(register.world)))
+    index = page_index(node_id, page_count(register.world))
+    data = yield from ask(CoordinationBackend.page, register.round_id, index)
     return None if data is None else decode_page(data)
 
 
@@ -51,7 +65,8 @@ def read_members(register: Register) -> Steps[dict[str, int] | None]:
     """Read all pages of the register's round; returns ids and ranks, or None if one cannot be read."""
     ranks: dict[str, int] = {}
     for index in range(page_count(register.world)):
-        if (page := (yield from read_page_at(register, index))) is None:
+        page = yield from read_page_at(register, index)
+        if page is None:
             return None
         ranks.update(page.ranks)
     return ranks if len(ranks) == register.world else None
@@ -59,14 +74,19 @@ def read_members(register: Register) -> Steps[dict[str, int] | None]:
 
 def read_hosts() -> Steps[dict[str, str]]:
     """Read from the history the addresses of earlier members, by id. A node that is gone has no record any more."""
+    try:
+        entries = yield from ask(CoordinationBackend.history)
+    except RendezvousError:  # the addresses are only for people
+        return {}
+
+    # Each RoundDecided names its leader, and the nodes that have joined.
     hosts: dict[str, str] = {}
-    with suppress(RendezvousError):  # they are only for people
-        for entry in (yield from ask(CoordinationBackend.history)):
-            with suppress(ValueError, LookupError, TypeError, RecursionError):  # not a RoundDecided
-                decided = json.loads(entry)
-                hosts[decided["node_id"]] = decided["addr"]
-                hosts.update(zip(decided["joined_ids"], decided["joined"], strict=True))
-    return {node_id: visible(str(host)[:255]) for node_id, host in hosts.items() if host}
+    for entry in entries:
+        with suppress(*_OTHER_ENTRY):
+            decided = json.loads(entry)
+            hosts[decided["node_id"]] = decided["addr"]
+            hosts.update(zip(decided["joined_ids"], decided["joined"], strict=True))
+    return {node_id: _printable(host, _LONGEST_HOST) for node_id, host in hosts.items() if host}
 
 
 def read_end(life: str) -> Steps[Closed | None]:
@@ -75,14 +95,25 @@ def read_end(life: str) -> Steps[Closed | None]:
         entries = yield from ask(CoordinationBackend.history)
     except RendezvousError as error:
         if isinstance(error, RendezvousConnectionError) and not error.permanent:
-            raise
+            raise  # a retry may find the end, and without it this node would run the job again
         yield from ask(CoordinationBackend.get_state)  # if the store refuses this too, it is an outage
         return None
+
     for entry in reversed(entries):
-        with suppress(ValueError, LookupError, TypeError, RecursionError):  # not a RunClosed
-            if (told := json.loads(entry))["event"] == "run_closed" and told["life"] == life:
-                return Closed(**{name: visible(str(told[name])[:1000]) for name in ("by", "outcome", "reason", "at")})
+        with suppress(*_OTHER_ENTRY):
+            event = json.loads(entry)
+            if event["event"] == "run_closed" and event["life"] == life:
+                return Closed(
+                    by=_printable(event["by"]),
+                    outcome=_printable(event["outcome"]),
+                    reason=_printable(event["reason"]),
+                    at=_printable(event["at"]),
+                )
     return None
+
+
+def _printable(value: object, longest: int = _LONGEST_TEXT) -> str:
+    return visible(str(value)[:longest])
 
 
 def read_view(register: Register | None, largest: float = math.inf) -> Steps[View]:
@@ -91,9 +122,14 @@ def read_view(register: Register | None, largest: float = math.inf) -> Steps[Vie
     members = None
     if register is not None and register.round_id and register.world <= largest:
         members = yield from read_members(register)
+
     records = tuple(readable_records(roster))
     view = View(register=register, records=records, withdrawn=roster.withdrawn, members=members)
-    return replace(view, hosts=(yield from read_hosts())) if view.gone else view
+    if not view.gone:
+        return view
+
+    hosts = yield from read_hosts()  # of the members that have no record any more
+    return replace(view, hosts=hosts)
 
 
 def readable_record(node_id: str, data: bytes) -> Record:

@@ -2,6 +2,12 @@
 
 The node withdraws its record, as do the others of its job. So each record that stays belongs to the other job. The
 register is not authentic, so it only says how long to wait: whoever can forge it can delete it too.
+
+* A *run key* signs what a job stores.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* A *life* is one job under a run id, from its first round to its end.
 """
 
 from __future__ import annotations
@@ -15,31 +21,40 @@ from rdzv_core.events import OtherJobFound
 from rdzv_engine.machine.decide import HOLD_INTERVALS
 from rdzv_engine.machine.register import Closed, Register
 from rdzv_engine.node.clock import Clock
-from rdzv_engine.node.leading import word
 from rdzv_engine.node.newcomer import EXPIRY_DELAY
 from rdzv_engine.node.node_lists import read_roster, readable_records
 from rdzv_engine.node.orders import Steps, ask
+from rdzv_engine.node.random_ids import random_id
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.wire import encode_register, peek_register
 
-PAUSE, FEW = 1.0, 64
-"""Seconds between two looks, for each so many members of the other job: a look reads all their records."""
+PAUSE = 1.0
+"""Seconds between two looks at a small job."""
+
+MEMBERS_PER_PAUSE = 64
+"""A look reads all records. So the pause grows by ``PAUSE`` for each so many members of the other job."""
 
 
 class OtherKey:
     """Waits until the other job has no node, and then replaces its register with a closed one of this node's key."""
 
     def __init__(self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter) -> None:
-        self._settings, self._clock, self._chance, self._reporter = settings, clock, chance, reporter
+        self._settings = settings
+        self._clock = clock
+        self._chance = chance
+        self._reporter = reporter
+
         self._since = clock.monotonic()
         self._occupied_since: float | None = None
+        """Since when each look has found an open run with records of another key."""
         self._theirs: Register | None = None
-        """As at the last look."""
+        """The other job's register, as at the last look."""
         self._holds_until = self._since
         """After trouble with the store, the other job's nodes have until then to show that they live."""
-        self._has_told = False
+        self._has_warned = False
         self.look_at = self._since
+        """When to call :meth:`is_free` again."""
 
     def is_free(self, deadline: float) -> Steps[bool]:
         """Look once. Returns whether the other key's register is gone.
@@ -47,50 +62,87 @@ class OtherKey:
         Raises:
             RendezvousStateError: A node of the other job lives, or the join's ``deadline`` has come.
         """
-        asked_at, held = self._clock.monotonic(), (yield from ask(CoordinationBackend.get_state))
-        before, self._theirs = self._theirs, peek_register(held[0]) if held else None
-        if held is None:
+        asked_at = self._clock.monotonic()
+        found = yield from ask(CoordinationBackend.get_state)
+        if found is None:
+            before = self._theirs
+            self._theirs = None
             return self._stays_empty(before, deadline)
-        if (theirs := self._theirs) is None:
-            return True
-        has_nodes, has_strangers = yield from _look_at_records()
-        now, ttl = self._clock.monotonic(), theirs.rules.ttl + EXPIRY_DELAY
-        if theirs.closed is None and now - self.look_at > theirs.rules.ttl - theirs.rules.interval:
-            self._holds_until = now + ttl  # their records may have expired in an outage
-        # Silent members may only be cut off from the store, and a close by hand is meant to keep nodes out.
-        is_over = not theirs.closed.by_hand if theirs.closed else theirs.lost >= theirs.world
-        free_at = max(self._holds_until, self._since + (0.0 if is_over else self._settings.closed_ttl))
-        if not has_nodes and now >= free_at:
-            yield from ask(CoordinationBackend.set_state, encode_register(self._end_of(theirs)), held[1])
+
+        data, token = found
+        theirs = peek_register(data)
+        self._theirs = theirs
+        if theirs is None:
+            return True  # the register has no other key any more
+
+        has_records, has_other_key_records = yield from _look_at_records()
+        now = self._clock.monotonic()
+        self._hold_after_outage(theirs, now)
+        free_at = self._free_at(theirs)
+        if not has_records and now >= free_at:
+            yield from ask(CoordinationBackend.set_state, encode_register(self._closed_in_place_of(theirs)), token)
             return False  # the next look shows who has written
-        self._occupied_since = (self._occupied_since or now) if has_strangers and theirs.closed is None else None
-        if now >= deadline or asked_at >= (self._occupied_since or now) + ttl:
-            raise RendezvousStateError(self._refusal(has_nodes=has_strangers))
-        if not self._has_told:
-            self._has_told = True
-            self._reporter.tell(OtherJobFound, difference="another run key", patience=max(ttl, free_at - now))
-        self.look_at = min(now + min(PAUSE * max(1, theirs.world // FEW), ttl), deadline)
+
+        # Records that outlast their TTL have been renewed, so the job lives. The nodes of a closed one are leaving.
+        expiry = _expiry(theirs)
+        if not has_other_key_records or theirs.closed is not None:
+            self._occupied_since = None
+        elif not self._occupied_since:
+            self._occupied_since = now
+        is_alive = asked_at >= (self._occupied_since or now) + expiry
+        if is_alive or now >= deadline:
+            raise RendezvousStateError(self._refusal(has_nodes=has_other_key_records))
+
+        if not self._has_warned:
+            self._has_warned = True
+            self._reporter.tell(OtherJobFound, difference="another run key", patience=max(expiry, free_at - now))
+
+        pause = PAUSE * max(1, theirs.world // MEMBERS_PER_PAUSE)
+        self.look_at = min(now + min(pause, expiry), deadline)
         return False
 
+    def _hold_after_outage(self, theirs: Register, now: float) -> None:
+        """A look that comes very late shows an outage. Their records may have expired in it, although they live."""
+        is_late = now - self.look_at > theirs.rules.ttl - theirs.rules.interval
+        if theirs.closed is None and is_late:
+            self._holds_until = now + _expiry(theirs)
+
+    def _free_at(self, theirs: Register) -> float:
+        """Return from when this node may replace the register, if the run has no records."""
+        # Silent members may only be cut off from the store, and a close by hand is meant to keep nodes out.
+        may_have_members = theirs.closed is None and theirs.lost < theirs.world
+        wait = self._settings.closed_ttl if may_have_members or theirs.is_closed_by_hand else 0.0
+        return max(self._holds_until, self._since + wait)
+
     def _stays_empty(self, before: Register | None, deadline: float) -> bool:
-        """The store has no register. If it has lost that of a live job, its nodes write it again (rule 13)."""
+        """The store has no register. Return whether that has lasted long enough to join."""
         now = self._clock.monotonic()
+
+        # If the store has lost the register of a live job, its nodes need time to write it again (rule 13).
         if before is not None and before.closed is None:
             self._holds_until = now + HOLD_INTERVALS * before.rules.interval
-        if deadline <= now < self._holds_until:
+        is_held = now < self._holds_until
+        if is_held and now >= deadline:
             raise RendezvousStateError(self._refusal(has_nodes=False))
-        self.look_at = min(now + PAUSE, deadline)
-        return now >= self._holds_until
 
-    def _end_of(self, theirs: Register) -> Register:
-        """It has their life, so that the next one names it. Without ``after``, their nodes may still take it back."""
+        self.look_at = min(now + PAUSE, deadline)
+        return not is_held
+
+    def _closed_in_place_of(self, theirs: Register) -> Register:
         reason = "it had another run key, and no node was left"
         closed = Closed(by=self._reporter.node_id, outcome="ended", reason=reason, at=self._clock.wall())
-        rules, write_id, after = self._settings.rules, word(self._chance), theirs.life if theirs.closed else ""
-        return Register(life=theirs.life, revision=1, write_id=write_id, rules=rules, after=after, closed=closed)
+        return Register(
+            life=theirs.life,  # so that the next life names theirs as the one before it
+            revision=1,
+            write_id=random_id(self._chance),
+            rules=self._settings.rules,
+            after=theirs.life if theirs.closed else "",  # without it, their nodes may still take the run back
+            closed=closed,
+        )
 
     def _refusal(self, *, has_nodes: bool) -> str:
-        run, seconds = self._settings.run_id, self._settings.closed_ttl
+        run = self._settings.run_id
+        seconds = self._settings.closed_ttl
         return (
             f"Run '{run}' {'has nodes' if has_nodes else 'had a job'} with another run key than this node, or only one "
             "of the two has a key. To join that job, set the RDZV_RUN_KEY or RDZV_RUN_KEY_FILE of its nodes, or "
@@ -99,10 +151,17 @@ class OtherKey:
         )
 
 
+def _expiry(theirs: Register) -> float:
+    """Return the seconds after which the record of a dead node of that job is gone."""
+    return theirs.rules.ttl + EXPIRY_DELAY
+
+
 def _look_at_records() -> Steps[tuple[bool, bool]]:
-    """Return whether the run has any node, and whether one is known to have another key."""
+    """Return whether the run has any record, and whether one is known to have another key."""
     try:
         roster = yield from read_roster()
-    except RendezvousStateError:  # most have
+    except RendezvousStateError:  # most records have another key
         return True, True
-    return bool(roster.records), len([*readable_records(roster)]) < len(roster.records)
+
+    readable = list(readable_records(roster))
+    return bool(roster.records), len(readable) < len(roster.records)

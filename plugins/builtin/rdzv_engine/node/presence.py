@@ -1,4 +1,10 @@
-"""A node's record in the store: announced when it has changed, kept alive, and withdrawn."""
+"""A node's record in the store: announced when it has changed, kept alive, and withdrawn.
+
+* A *record* is the value that a node writes about itself. It expires after a TTL, unless the node sends keep-alives.
+  Its ``seq`` grows with each write.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A node whose keep-alives are slow *stretches* its TTL and its keep-alive interval: it multiplies both by one factor.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +28,13 @@ LONGEST_STRETCH = 8
 
 
 def stretch_for(seconds: float, interval: float) -> int:
-    """Return the factor for TTL and interval after a keep-alive that took so long (rule 3).
+    """Return the factor for TTL and interval after a keep-alive that took so long (rule 3)."""
+    if seconds <= interval:
+        return 1
 
-    It leaves half of the time for other calls. It is a power of two, because a new TTL costs some stores a write.
-    """
-    return 1 if seconds <= interval else min(2 ** math.ceil(math.log2(2 * seconds / interval)), LONGEST_STRETCH)
+    needed = 2 * seconds / interval  # this leaves half of the time for other calls
+    power_of_two: int = 2 ** math.ceil(math.log2(needed))  # few values, because a new TTL costs some stores a write
+    return min(power_of_two, LONGEST_STRETCH)
 
 
 class Presence:
@@ -38,38 +46,45 @@ class Presence:
         self._settings = settings
         self._clock = clock
         self._seq = 0
+
         self._built = self.identity
+        """The record that was built last."""
         self._built_from: object = None
-        self._record: Record | None = None
+        self._stored: Record | None = None
         """The record that the store holds, without its ``seq``; None if it holds none, or an old one."""
         self._stored_seq: int | None = None
         """That of the record which the store holds; None if that is not certain."""
-        self._answered = ""
-        """The last write of the register that asked this node."""
-        self.is_there = False
+        self._answered_write_id = ""
+        """The last write of the register that asked whether this node lives."""
+        self.is_announced = False
         """The store may hold a record, which must be kept alive or withdrawn."""
+
         self.keep_alive_at = 0.0
         """When the next keep-alive is due."""
-        self._kept_alive = (0.0, 0.0)
-        """When the last one was sent, and how long it took."""
+        self._last_sent = 0.0
+        """When the last one was sent."""
+        self._last_seconds = 0.0
+        """How long that took."""
         self._wanted_by = math.inf
         """When the next one is needed for another reason than the TTL."""
-        self._stretches = (1, 1)
-        """The factors of the last keep-alive, and of the next."""
+        self._last_stretch = 1
+        """The factor for the TTL that the last keep-alive has set."""
+        self._next_stretch = 1
+        """The same for the next one."""
 
     @property
     def _ttl(self) -> float:
-        return self._settings.rules.ttl * self._stretches[1]
+        return self._settings.rules.ttl * self._next_stretch
 
     @property
     def stretch(self) -> int:
         """The record has at least so many times the run's TTL, whether or not the next keep-alive arrives."""
-        return min(self._stretches)
+        return min(self._last_stretch, self._next_stretch)
 
     @property
     def interval(self) -> float:
         """The longest time between two keep-alives."""
-        return self._settings.rules.interval * max(self._stretches)
+        return self._settings.rules.interval * max(self._last_stretch, self._next_stretch)
 
     def describe(self, attributes: Mapping[str, str]) -> None:
         """Add attributes to the record. The attribute ``domain`` sets the node's domain if it has none."""
@@ -77,7 +92,7 @@ class Presence:
         self.identity = replace(self.identity, attrs={**self.identity.attrs, **attributes}, domain=domain)
 
     def note_lag(self, *, lags: bool) -> None:
-        """Let the record say whether this node lags (rule 11)."""
+        """Let the record say whether this node's calls are slow. A slow leader looks for a fast node (rule 11)."""
         if lags != self.identity.lags:
             self.identity = replace(self.identity, lags=lags)
 
@@ -87,8 +102,10 @@ class Presence:
 
     def _record_of(self, stage: Stage) -> Record:
         claimed = stage.assignment if stage.claims else None
-        facts = self.identity, stage.last_round, claimed, stage.steady, stage.after, stage.done, stage.report
-        if facts != self._built_from:  # each turn asks twice, and comparing is much cheaper than building
+
+        # Each turn of the session asks twice, and comparing is much cheaper than building.
+        facts = (self.identity, stage.last_round, claimed, stage.steady, stage.after, stage.done, stage.report)
+        if facts != self._built_from:
             self._built_from = facts
             self._built = replace(
                 self.identity,
@@ -104,32 +121,38 @@ class Presence:
     def is_outdated(self, stage: Stage) -> bool:
         """Whether the stored record differs from the one for ``stage``."""
         if stage.is_idle:
-            return self.is_there
+            return self.is_announced  # an idle node should have no record
         wanted = self._record_of(stage)
-        return wanted is not self._record and wanted != self._record
+        return wanted is not self._stored and wanted != self._stored  # the first test is cheap, and usually decides
 
     def answer_if_asked(self, register: Register | None) -> None:
         """If another member doubts that this one lives, write the record again: its ``seq`` grows (rule 8)."""
-        if register is not None and self.identity.node_id in register.asked and register.write_id != self._answered:
-            self._answered, self._record = register.write_id, None
+        if register is None or self.identity.node_id not in register.asked:
+            return
+        if register.write_id != self._answered_write_id:  # each write is a new question
+            self._answered_write_id = register.write_id
+            self._stored = None  # so the record is outdated
 
     def announce(self, stage: Stage, *, lead: bool) -> Steps[KeepAliveAnswer]:
         """Write the record."""
         self._seq += 1
-        record, sent = self._record_of(stage), self._clock.monotonic()
+        record = self._record_of(stage)
+        sent = self._clock.monotonic()
         data = encode_record(replace(record, seq=self._seq))
-        self.is_there = True  # also if the answer is lost
+
+        self.is_announced = True  # also if the answer is lost
         try:
             answer = yield from ask(CoordinationBackend.announce, record.node_id, self._seq, data, self._ttl, lead=lead)
         except RendezvousConnectionError as error:
             if error.maybe_applied:
-                self._stored_seq = None
+                self._stored_seq = None  # the store may have the old record or the new one
             raise
 
-        self._took(answer, sent)
-        if answer.known:
-            self._record, self.is_there = record, True
+        self._apply_answer(answer, sent)
+        if answer.known:  # the store has taken it
+            self._stored = record
             self._stored_seq = self._seq
+            self.is_announced = True
         return answer
 
     @property
@@ -139,23 +162,32 @@ class Presence:
 
     def keep_alive(self, group: str, *, lead: bool) -> Steps[KeepAliveAnswer]:
         """Renew the record."""
-        sent, node_id, keep = self._clock.monotonic(), self.identity.node_id, max(self._settings.keep, 2 * self._ttl)
-        seq = self._seq if self._stored_seq is None else self._stored_seq
+        sent = self._clock.monotonic()
+        seq = self._seq if self._stored_seq is None else self._stored_seq  # the store may have refused the newest
+        keep = max(self._settings.keep, 2 * self._ttl)  # the run's keys must outlast a stretched record too
+
         answer = yield from ask(
-            CoordinationBackend.keep_alive, node_id, seq, self._ttl, lead=lead, keep=keep, group=group
+            CoordinationBackend.keep_alive, self.identity.node_id, seq, self._ttl, lead=lead, keep=keep, group=group
         )
-        self._took(answer, sent)
+        self._apply_answer(answer, sent)
         return answer
 
-    def _took(self, answer: KeepAliveAnswer, sent: float) -> None:
+    def _apply_answer(self, answer: KeepAliveAnswer, sent: float) -> None:
+        """Plan the next keep-alive, and note whether the store has the record."""
         interval = self._settings.rules.interval
-        self._stretches = self._stretches[1], stretch_for(self._clock.monotonic() - sent, interval)
+        self._last_stretch = self._next_stretch
+        self._next_stretch = stretch_for(self._clock.monotonic() - sent, interval)
+
         self.keep_alive_at = sent + interval * self.stretch
-        self._kept_alive, self._wanted_by = (sent, self._clock.monotonic() - sent), math.inf
+        self._last_sent = sent
+        self._last_seconds = self._clock.monotonic() - sent
+        self._wanted_by = math.inf
         if not answer.leads and answer.lease_remaining > 0:
-            self.keep_alive_soon(answer.lease_remaining + 0.01)  # the lease may be vacant then
+            self.keep_alive_soon(answer.lease_remaining + 0.01)  # the leader's lease may be free just after that
+
         if not answer.known:
-            self._record = self._stored_seq = None
+            self._stored = None
+            self._stored_seq = None
 
     def keep_alive_soon(self, delay: float = 0.0) -> None:
         """Send the next keep-alive within ``delay`` seconds."""
@@ -164,13 +196,19 @@ class Presence:
 
     def keep_alive_after(self, calls: int) -> float:
         """Return until when so many urgent calls may go before the next keep-alive. The record outlasts them."""
-        (sent, seconds), rules, stretch = self._kept_alive, self._settings.rules, self._stretches[0]
-        latest = min(stretch * rules.interval + seconds, stretch * rules.ttl - (calls + 0.5) * seconds)
-        return max(self.keep_alive_at, min(sent + latest, self._wanted_by))
+        interval = self._last_stretch * self._settings.rules.interval
+        ttl = self._last_stretch * self._settings.rules.ttl
+        call_seconds = self._last_seconds
+
+        # Wait for at most an interval after the last answer. The calls, and half a call more, must fit into the TTL.
+        longest_wait = min(interval + call_seconds, ttl - (calls + 0.5) * call_seconds)
+        latest = min(self._last_sent + longest_wait, self._wanted_by)
+        return max(self.keep_alive_at, latest)
 
     def withdraw(self, keep: float | None) -> Steps[None]:
         """Remove the record. With ``keep`` the run's keys expire in so many seconds."""
         self._seq += 1
         self._stored_seq = None
         yield from ask(CoordinationBackend.withdraw, self.identity.node_id, self._seq, self._ttl, keep=keep)
-        self._record, self.is_there = None, False
+        self._stored = None
+        self.is_announced = False

@@ -1,4 +1,10 @@
-"""The register as one node knows it: from the store, or during an outage from its peers."""
+"""The register as one node knows it: from the store, or during an outage from its peers.
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set. Its *token* identifies one write. The store *pushes* each new register to the nodes.
+* A *life* is one job under a run id, from its first round to its end. ``register.after`` names the life before.
+* A *run key* signs what a job stores. A node cannot trust a register with another key than its own.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +21,7 @@ GRACE = 0.2
 """Seconds that a pushed register may lag behind the token that a keep-alive reported before it is read."""
 
 REMEMBERED_ROUNDS = 100
+"""For so many rounds, a node notices if the store has another round under the same number."""
 
 
 class Replica:
@@ -43,7 +50,7 @@ class Replica:
         """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
         self._round_ids: dict[tuple[str, int], str] = {}
         """The last rounds that this node has seen, by life and number."""
-        self._told: Register | None = None
+        self._from_peers: Register | None = None
         """The newest one that peers have sent since the last read."""
 
     def read_soon(self, delay: float = 0.0) -> None:
@@ -59,122 +66,176 @@ class Replica:
     def read(self) -> Steps[None]:
         """Read the register."""
         found = yield from ask(CoordinationBackend.get_state)
-        self.read_at = self._told = None
-        self.adopt(*found if found is not None else (None, None))
+        self.read_at = None
+        self._from_peers = None
+
+        data, token = found if found is not None else (None, None)
+        self.adopt(data, token)
 
     def write(self, register: Register, audience: Audience | None = None) -> Steps[bool]:
         """Write the register if the store still holds ``stored``; returns whether it did."""
         if self.is_taken:
             raise RendezvousStateError("A job with another run key has taken the run id.")
+
         state = encode_register(register)
         if audience is None:
-            written = yield from ask(CoordinationBackend.set_state, state, self.token)
+            answer = yield from ask(CoordinationBackend.set_state, state, self.token)
         else:
-            written = yield from ask(CoordinationBackend.set_state_for, state, self.token, audience)
-        data, token, did = written if written is not None else (None, None, False)
+            answer = yield from ask(CoordinationBackend.set_state_for, state, self.token, audience)
+
+        # The answer has what the store holds now, also if another node has written first.
+        data, token, is_written = answer if answer is not None else (None, None, False)
         self.adopt(data, token)
-        return did
+        return is_written
 
     def adopt(self, data: bytes | None, token: object) -> None:
         """Take in what the store holds; None if it holds nothing."""
-        theirs = None if data is None else peek_register(data)
-        self.has_other_key = theirs is not None
         if data is None:
-            self._lose(None)
-        elif self.is_read and token == self.token:
-            return  # nothing new; a read that is due for a newer one stays due
-        elif theirs is None or self.known is None:
-            self._take(decode_register(data), token)
-        elif (theirs.round_id or theirs.after) and theirs.life != self.known.after:
-            self.is_taken, self.token = True, token
-            self.changes += 1
-        else:  # no job has ended or begun since, or the store has fallen back to the job before
-            self._lose(token)
+            self.has_other_key = False
+            self._note_missing(None)
+            return
 
-    def _lose(self, token: object) -> None:
-        self.stored, self.token, self.is_read, self.read_at = None, token, True, None
-        self.changes += 1
+        theirs = peek_register(data)  # None, unless it has another run key
+        self.has_other_key = theirs is not None
+        if self.is_read and token == self.token:
+            return  # nothing new; a read that is due for a newer one stays due
+
+        if theirs is None or self.known is None:
+            # With another run key, this raises. The session of a new node then waits for the other job to end.
+            self._take(decode_register(data), token)
+            return
+
+        # This node has a job, and finds the register of a job with another run key (rule 10).
+        has_job_ended_or_begun = bool(theirs.round_id or theirs.after)
+        is_previous_job = theirs.life == self.known.after
+        if has_job_ended_or_begun and not is_previous_job:
+            self.is_taken = True
+            self.token = token
+            self.changes += 1
+        else:
+            self._note_missing(token)  # nobody has replaced this node's job, so it writes its own register again
+
+    def _note_missing(self, token: object) -> None:
+        """The store has no register that this node can use."""
+        self.stored = None
+        self._note_read(token)
         if self.known is not None:
             self.lost_at = self._clock.monotonic()
 
     def _take(self, register: Register, token: object) -> None:
-        if _replaced(self.stored, register) or (self.known is not self.stored and _replaced(self.known, register)):
+        """Make ``register`` the stored one, and note whether it shows that the store has lost data."""
+        known_differs = self.known is not self.stored
+        if _shows_data_loss(self.stored, register) or (known_differs and _shows_data_loss(self.known, register)):
             self.lost_at = self._clock.monotonic()
-        self._yield_to_other_history(register)
-        self.stored, self.token, self.is_read, self.read_at = register, token, True, None
+        self._check_for_failover(register)
+
+        self.stored = register
         self.changed_at = self._clock.monotonic()
+        self._note_read(token)
+
+    def _note_read(self, token: object) -> None:
+        self.token = token
+        self.is_read = True
+        self.read_at = None
         self.changes += 1
 
-    def _yield_to_other_history(self, register: Register) -> None:
+    def _check_for_failover(self, register: Register) -> None:
         """Forget the known rounds if the store has formed others in their place: they were on an old primary."""
-        known, key = self.known, (register.life, register.round)
-        has_diverged = self._round_ids.get(key, register.round_id) != register.round_id
-        if has_diverged and known is not None and known.life == register.life and not known.is_closed_by_hand:
-            self.known, self.lost_at, self._round_ids = register, self._clock.monotonic(), {}
+        known = self.known
+        key = (register.life, register.round)
+        has_other_round = key in self._round_ids and self._round_ids[key] != register.round_id
+        is_same_life = known is not None and known.life == register.life
+        is_final = known is not None and known.is_closed_by_hand  # nothing replaces a close by hand (rule 13)
+        if has_other_round and is_same_life and not is_final:
+            self.known = register
+            self.lost_at = self._clock.monotonic()
+            self._round_ids = {}
+
         self._round_ids[key] = register.round_id
         if len(self._round_ids) > REMEMBERED_ROUNDS:
-            del self._round_ids[next(iter(self._round_ids))]
+            oldest = next(iter(self._round_ids))
+            del self._round_ids[oldest]
 
     def saw(self, seen: StateSeen) -> None:
-        """A watcher saw the register."""
+        """Take in a pushed register."""
         if self.is_read and seen.token == self.token:
             return
-        register = None if peek_register(seen.data) else decode_register(seen.data)
-        if register is None or (self.stored is not None and register.precedes(self.stored)):
+        if peek_register(seen.data):
+            self.read_soon()  # it has another run key, which adopt() deals with
+            return
+
+        register = decode_register(seen.data)
+        if self.stored is not None and register.precedes(self.stored):
             self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
         else:
             self._take(register, seen.token)
 
     def hear(self, register: Register) -> None:
         """A peer has sent its register. If that is news, ask the store: while it answers, only it counts (rule 8)."""
-        if self._is_news(register) and (self._told is None or self._told.precedes(register)):
-            self._told = register
+        if not self._is_news(register):
+            return
+        if self._from_peers is None or self._from_peers.precedes(register):
+            self._from_peers = register
             self.read_soon(GRACE)
 
     def believe_peers(self) -> bool:
         """The store does not answer: take what peers have sent. Returns whether ``stored`` comes from them."""
-        told, self._told = self._told, None
-        if told is not None and self._is_news(told):
-            self._take(told, self.token)
-            self.is_read = False
+        register = self._from_peers
+        self._from_peers = None
+        if register is not None and self._is_news(register):
+            self._take(register, self.token)
+            self.is_read = False  # the token is that of an older register
             self.read_soon()
         return self.stored is not None and not self.is_read
 
     def _is_news(self, register: Register) -> bool:
-        """Also if the store has pushed it, and went away before this node could act on it."""
-        known, stored = self.known, self.stored
-        is_newest = stored is None or stored == register or stored.precedes(register)
-        return known is not None and known.precedes(register) and is_newest
+        """Whether a peer's register is newer than the one that this node has acted on."""
+        if self.known is None or not self.known.precedes(register):
+            return False
+
+        # It may equal the stored one: the store has pushed it, and went away before this node could act on it.
+        stored = self.stored
+        return stored is None or stored == register or stored.precedes(register)
 
     def compare(self, token: object) -> None:
         """A keep-alive has shown the register's present token."""
         if token != self.token:
-            self.read_soon(GRACE)
+            self.read_soon(GRACE)  # unless a push comes first
         elif token is None:
+            # The store has no register, and a read would say no more. A node that has known one still reads.
             self.is_read = True
             if self.known is None:
-                self.read_at = None  # the run has no register yet
+                self.read_at = None
 
     def remember(self, *, own: bool = False) -> None:
         """Set ``known`` to the register as last read, unless that is of another life of the run than this node.
 
         A node is of the life that it finds open, or that it closes itself (``own``), and of no later one.
         """
-        stored, known = self.stored, self.known
+        stored = self.stored
+        known = self.known
         if stored is None or stored is known:
             return
+
         if known is None:
             belongs = own or stored.closed is None
+        elif stored.life == known.life:
+            belongs = True
         else:
-            belongs = stored.life == known.life or (known.closed is None and stored.after != known.life)
+            # If this node's life has not ended, the store has lost it, and the node goes on in the other one.
+            has_own_life_ended = known.closed is not None or stored.after == known.life
+            belongs = not has_own_life_ended
+
         if belongs:
             self.known = stored
 
 
-def _replaced(old: Register | None, found: Register) -> bool:
+def _shows_data_loss(old: Register | None, found: Register) -> bool:
     """Whether the store fell back from ``old``, or somebody had to write ``old`` again."""
     if old is None:
         return False
-    return found.precedes(old) or (
-        (found.life, found.revision) == (old.life, old.revision) and found.write_id != old.write_id
-    )
+    if found.precedes(old):
+        return True
+
+    is_same_revision = found.life == old.life and found.revision == old.revision
+    return is_same_revision and found.write_id != old.write_id

@@ -17,7 +17,9 @@ class Reporter:
 
     def __init__(self, clock: Clock, emit: EventSink, *, run_id: str, node_id: str, backend: str) -> None:
         self._clock = clock
-        self._emit = self._history = emit
+        self._emit = emit
+        self._emit_to_history = emit
+        """The first sink alone, without the listeners that :meth:`also_tell` adds."""
         self.run_id = run_id
         self.node_id = node_id
         self.backend = backend
@@ -25,7 +27,8 @@ class Reporter:
 
     def note(self, sentence: str) -> None:
         """Keep a sentence for the story. One that repeats is kept once, with its first time."""
-        if not self._lines or self._lines[-1][1] != sentence:
+        last_sentence = self._lines[-1][1] if self._lines else None
+        if sentence != last_sentence:
             self._lines.append((self._clock.wall(), sentence))
 
     @property
@@ -45,10 +48,12 @@ class Reporter:
     def record(self, kind: type[Event], /, **facts: object) -> None:
         """Add an event of an earlier job to the history. Listeners would take it for one of their own job."""
         at = self._clock.wall()
-        self._history(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
+        self._emit_to_history(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
 
     def sign(self, error: RendezvousError) -> RendezvousError:
         """Add to an error where it comes from, and what led to it."""
-        error.run_id, error.node_id, error.backend = self.run_id, self.node_id, self.backend
+        error.run_id = self.run_id
+        error.node_id = self.node_id
+        error.backend = self.backend
         error.story = self.story
         return error

@@ -1,25 +1,21 @@
-"""What users wait for, besides a round: to close the run, and to know whether it is closed."""
+"""What users wait for, besides a round: to close the run, and to know whether it is closed.
+
+The *register* is the one value of a run that all nodes share. It says whether the run is closed, and is written by
+compare-and-set. A close *by hand* is one by ``set_closed()``; ``shutdown()`` closes only the node's own round.
+"""
 
 from __future__ import annotations
 
 import math
 from random import Random
 
-from rdzv_core.errors import (
-    RendezvousError,
-)
+from rdzv_core.errors import RendezvousError
 from rdzv_engine.machine.register import Closed, Register, closing
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.following import Follower
-from rdzv_engine.node.leading import word
-from rdzv_engine.node.orders import (
-    Close,
-    Look,
-    Steps,
-    reject,
-    resolve,
-)
+from rdzv_engine.node.orders import Close, Look, Steps, reject, resolve
 from rdzv_engine.node.presence import Presence
+from rdzv_engine.node.random_ids import random_id
 from rdzv_engine.node.replica import Replica
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
@@ -39,8 +35,13 @@ class Requests:
         chance: Random,
         reporter: Reporter,
     ) -> None:
-        self._settings, self._clock, self._chance, self._reporter = settings, clock, chance, reporter
-        self._replica, self._presence, self._follower = replica, presence, follower
+        self._settings = settings
+        self._replica = replica
+        self._presence = presence
+        self._follower = follower
+        self._clock = clock
+        self._chance = chance
+        self._reporter = reporter
         self.pending: dict[Close | Look, float] = {}
         """Each request with its deadline."""
         self.has_closed = False
@@ -54,7 +55,8 @@ class Requests:
 
     def fail(self, error: RendezvousError, due_by: float = math.inf) -> None:
         """End the requests with an error; with ``due_by``, only those whose deadline has come by then."""
-        for request in [request for request, deadline in self.pending.items() if deadline <= due_by]:
+        due = [request for request, deadline in self.pending.items() if deadline <= due_by]
+        for request in due:
             del self.pending[request]
             reject(request.promise, self._reporter.sign(error))
 
@@ -72,28 +74,40 @@ class Requests:
             if not self._replica.is_read:
                 yield from self._replica.read()
             register = self._replica.stored
+
+            # A late shutdown() must not close a run that has continued.
             if close.only_own and not self._owns(register):
                 self._reporter.note("does not close the run: a later round or a new job has started")
                 resolve(close.promise, False)
                 return
-            if register is not None and register.closed is not None and (close.only_own or register.closed.by_hand):
+
+            # Any end satisfies shutdown(). A close by hand replaces another end, because only it keeps new nodes out.
+            closed = register.closed if register is not None else None
+            if closed is not None and (close.only_own or closed.by_hand):
                 yield from self._follower.react()  # before this node goes, it tells its own watchers too
                 resolve(close.promise, True)
                 return
-            if (yield from self._replica.write(self._closed(register, close))):
+
+            # The next pass finds the run closed, or tries again.
+            is_written = yield from self._replica.write(self._closed_register(register, close))
+            if is_written:
                 self._replica.remember(own=True)
                 self.has_closed = True
-                if not self._presence.is_there:  # no keep-alive will give the register a time to live
+                if not self._presence.is_announced:  # no keep-alive will give the register a time to live
                     yield from self._presence.withdraw(self._settings.closed_ttl)
 
     def _owns(self, register: Register | None) -> bool:
+        """Whether the register names the round that this node is a member of."""
         assignment = self._follower.stage.member_of
         return assignment is not None and register is not None and register.round_id == assignment.round_id
 
-    def _closed(self, register: Register | None, close: Close) -> Register:
-        reason = f"{close.reason} (host {self._presence.identity.addr})" if close.outcome == "failed" else close.reason
+    def _closed_register(self, register: Register | None, close: Close) -> Register:
+        reason = close.reason
+        if close.outcome == "failed":
+            reason += f" (host {self._presence.identity.addr})"  # the other nodes show this text
         closed = Closed(by=self._reporter.node_id, outcome=close.outcome, reason=reason, at=self._clock.wall())
-        if register is None:
-            first = Register(life=word(self._chance), revision=0, write_id="", rules=self._settings.rules)
+
+        if register is None:  # the store has lost it, or the run has never had one
+            first = Register(life=random_id(self._chance), revision=0, write_id="", rules=self._settings.rules)
             register = self._replica.known or first
-        return closing(register, word(self._chance), closed)
+        return closing(register, random_id(self._chance), closed)

@@ -4,6 +4,14 @@ Users and watchers only change what is *wanted* or *known*. Each turn of the loo
 say who this node is and that it lives, read what may have changed, follow it, do what users asked for, lead. A call
 that fails is due again after a moment, so there is no half-done state. Nothing here blocks, sleeps, or knows a thread.
 
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set. Its *token* identifies one write.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* The *roster* is the list of all live records.
+* A *life* is one job under a run id, from its first round to its end.
+* A *tenure* is what a node knows and does while it holds the leader's lease.
+* An *order* is what the loop yields to its driver, such as a call of the backend (the *store*), or a sleep.
+
 Each fact has one owner, and only the owner changes it:
 
 * :mod:`~rdzv_engine.node.contact`: how well the store can be reached
@@ -41,6 +49,7 @@ from rdzv_engine.node.cut_off_members import CutOffMembers
 from rdzv_engine.node.following import Follower
 from rdzv_engine.node.join_timeout import JoinTimeout
 from rdzv_engine.node.last_node import note_if_last
+from rdzv_engine.node.leading import Tenure
 from rdzv_engine.node.lease import Lease
 from rdzv_engine.node.losses import Losses
 from rdzv_engine.node.orders import (
@@ -56,6 +65,7 @@ from rdzv_engine.node.orders import (
     Look,
     Message,
     Nudge,
+    Order,
     PeerCutOff,
     PeerDied,
     PeerHeard,
@@ -151,13 +161,13 @@ class Session:
             contact=self.contact,
             waiting=self._waiting,
             reporter=self.reporter,
-            be_present=self._be_present,
+            maintain_record=self._maintain_record,
             withdraw=self._withdraw,
         )
         self._other_key: OtherKey | None = None
         """Set while this node waits for a job with another run key to end."""
         self._was_accepted = False
-        """A whole turn has gone well with this node's record in the store. So its settings are right, and a later
+        """A whole turn has succeeded with this node's record in the store. So its settings are right, and a later
         refusal is an outage: a password is being changed, or a proxy reloads."""
         self._failed_call = ""
         """The name of the last call that has raised an error."""
@@ -167,7 +177,7 @@ class Session:
         """Since when the store refuses a record that the leader needs."""
         self._is_over = False
         self._faulty_since: float | None = None
-        """Since when no turn has gone well, by a fault of our own."""
+        """Since when each turn has ended with an internal error."""
 
     # --- the loop ----------------------------------------------------------------------------------------
 
@@ -176,37 +186,32 @@ class Session:
         while not self._is_over:
             try:
                 self._take_messages()
-                if self.contact.outage_since is not None and self.replica.believe_peers():
-                    self.follower.react_without_store()
-                self.follower.vouch(self.cut_off_members.ranks(self.follower.stage, self._clock.monotonic()))
+                self._act_on_news_from_peers()
                 if self._clock.monotonic() >= self.contact.retry_at:
                     yield from self._probe()
                     self._refused_record = None
-                    yield from self._noting_answers(self._turn())
+                    yield from self._track_calls(self._turn())
                     self._end_turn()
             except RendezvousConnectionError as error:
-                self._lost_store(error)
+                self._handle_store_error(error)
             except RendezvousStateError as error:
-                if not self._waits_for_other_key():
-                    self._refuse(error)
+                if not self._try_to_wait_for_other_key():
+                    self._handle_state_error(error)
+
             self._check_deadlines()
             if not self._is_over and not self.inbox:
                 yield from self._sleep()
-        gone = RendezvousClosedError(f"This node has left run '{self._settings.run_id}'.")
-        self.follower.fail(gone)
-        self.requests.fail(gone)
 
-    def _end_turn(self) -> None:
-        self._faulty_since = None
-        if self._refused_record is not None:
-            self._failed_call = "announce"
-            raise self._refused_record
+        self._fail_all(RendezvousClosedError(f"This node has left run '{self._settings.run_id}'."))
 
-        self._was_accepted |= self.presence.is_there
-        self._forget_unreported()
-        if (seconds := self.contact.went_well(self._clock.monotonic())) is not None:
-            self.reporter.note(f"the backend answers again after {seconds:.1f} s")
-            self.reporter.tell(StoreBack, outage=seconds)
+    def _act_on_news_from_peers(self) -> None:
+        """Use what other members have sent on their direct connections. It needs no call of the store (rule 8)."""
+        # While the store answers, only its register counts.
+        if self.contact.outage_since is not None and self.replica.believe_peers():
+            self.follower.react_without_store()
+
+        cut_off_ranks = self.cut_off_members.ranks(self.follower.stage, self._clock.monotonic())
+        self.follower.vouch(cut_off_ranks)
 
     def _probe(self) -> Steps[None]:
         """In a long outage, read first: a keep-alive might renew the lease of a node that hears nothing (rule 11).
@@ -218,18 +223,71 @@ class Session:
             with suppress(RendezvousStateError):  # the turn's own read raises it
                 yield from ask(CoordinationBackend.get_state)
 
-    def _sleep(self) -> Steps[None]:
-        """Sleep until a turn is needed. Entering a quiet round needs none, so the user returns sooner."""
-        sleep = Sleep(self._wake_at())
-        yield sleep
-        if len(self.inbox) == 1 and isinstance(self.inbox[0], Connected):
-            self._take_messages()
-            register = self.replica.stored
-            if self.follower.stage.member_of is not None and register is not None and register.is_quiet:
-                yield sleep
+    def _turn(self) -> Steps[None]:
+        """Do all that is due, once."""
+        if self.leaving is not None:
+            yield from self._leave(self.leaving)
+            return
+        if self._other_key is not None:
+            is_wait_over = yield from self._wait_for_other_key(self._other_key)
+            if not is_wait_over:
+                return
 
-    def _noting_answers(self, steps: Steps[None]) -> Steps[None]:
-        """Hand the orders of ``steps`` on, and note that the store has answered. After ``leave_by``, only withdraw."""
+        # A "steady" record asks a running round to admit its node. If the run is closed, end the join before the
+        # record says that, or the next life would restart to admit this node.
+        if self.follower.stage.steady and self._is_closed:
+            yield from self.follower.react()
+        yield from self._maintain_record()
+
+        if self.replica.is_due:
+            yield from self.replica.read()
+        yield from self.follower.react()
+        if self.replica.is_taken and self.lease.is_wanted:
+            self.lease.decline("another job has the run")
+
+        yield from self.requests.answer_all()
+        yield from self._end_join_if_timed_out()
+        yield from self._lead_if_due()
+
+        if self.losses.has_work:
+            yield from self._withdraw_dead_nodes()
+        self.presence.answer_if_asked(self.replica.stored)
+
+        # The report may need calls. On a slow store, a log line must not delay a new record.
+        if not self.presence.is_outdated(self.follower.stage):
+            yield from self._waiting.report()
+
+    def _end_join_if_timed_out(self) -> Steps[None]:
+        joining = self.follower.stage.join
+        now = self._clock.monotonic()
+        if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
+            yield from self._join_timeout.give_up()
+
+    def _withdraw_dead_nodes(self) -> Steps[None]:
+        dead = yield from self.losses.act()
+        if dead and self.lease.tenure is None:
+            # One of them may have led. A keep-alive then takes the lease, and the new leader names their hosts.
+            self.lease.hosts = {record.node_id: record.addr for record in dead}
+            self.presence.keep_alive_soon()
+
+    def _end_turn(self) -> None:
+        """After a turn without an exception: raise the error that it has put off, or report that the store is back."""
+        self._faulty_since = None
+        if self._refused_record is not None:
+            self._failed_call = "announce"
+            raise self._refused_record
+
+        if self.presence.is_announced:
+            self._was_accepted = True
+        self._forget_unreported()
+
+        seconds = self.contact.end_trouble(self._clock.monotonic())
+        if seconds is not None:
+            self.reporter.note(f"the backend answers again after {seconds:.1f} s")
+            self.reporter.tell(StoreBack, outage=seconds)
+
+    def _track_calls(self, steps: Steps[None]) -> Steps[None]:
+        """Like ``yield from steps``, but note which calls the store has answered, and which have failed."""
         answer: object = None
         error: RendezvousError | None = None
         while True:
@@ -237,17 +295,15 @@ class Session:
                 order = steps.throw(error) if error is not None else steps.send(answer)
             except StopIteration:
                 return
-            answer, error = None, None
+            answer = None
+            error = None
             self.trace.add(order)
+
             sent = self._clock.monotonic()
-            if (
-                self.leaving is not None
-                and sent > self.leave_by
-                and isinstance(order, Call)
-                and order.name != "withdraw"
-            ):
+            if self._is_too_late_for(order, sent):
                 error = RendezvousConnectionError("Timed out while leaving the run.")
                 continue
+
             try:
                 answer = yield order
             except RendezvousError as failure:
@@ -256,53 +312,47 @@ class Session:
                 self.trace.add(failure)
             else:
                 if isinstance(order, Call):
-                    self._store_answers(order.name, sent)
+                    self._note_answer(order.name, sent)
 
-    def _store_answers(self, call: str, sent: float) -> None:
+    def _is_too_late_for(self, order: Order, now: float) -> bool:
+        """When the time to leave is over, a node only withdraws: without that, the others would wait for its TTL."""
+        if self.leaving is None or now <= self.leave_by:
+            return False
+        return isinstance(order, Call) and order.name != "withdraw"
+
+    def _note_answer(self, call: str, sent: float) -> None:
         ends_outage = self.contact.answered(call, sent, self._clock.monotonic())
-        if ends_outage:
-            self.replica.read_soon()
-        if ends_outage and self._unreported_since is None:
+        if not ends_outage:
+            return
+
+        self.replica.read_soon()  # this node may have missed a push
+        if self._unreported_since is None:  # else the store still refuses a record that the leader needs
             self.failure = None
 
-    def _turn(self) -> Steps[None]:
-        if self.leaving is not None:
-            yield from self._leave(self.leaving)
-            return
-        if self._other_key is not None and not (yield from self._outwait(self._other_key)):
-            return
-        if self.follower.stage.steady and self._is_closed:
-            # End the join before the record says "steady", or the next life would restart to admit this node.
-            yield from self.follower.react()
-        yield from self._be_present()
-        if self.replica.is_due:
-            yield from self.replica.read()
-        yield from self.follower.react()
-        if self.replica.is_taken and self.lease.is_wanted:
-            self.lease.decline("another job has the run")
-        yield from self.requests.answer_all()
-        joining, now = self.follower.stage.join, self._clock.monotonic()
-        if joining is not None and self.follower.stage.is_join_timed and now >= joining.due(now):
-            yield from self._join_timeout.give_up()
-        if self.lease.is_due(self.replica) and self._clock.monotonic() >= self._keep_alive_at:
-            yield from self._be_present()  # on a slow store, the record would not outlast the decision
-        if self.lease.is_due(self.replica):
-            yield from self._lead()
-        if self.losses.has_work and (dead := (yield from self.losses.act())) and self.lease.tenure is None:
-            self.lease.hosts = {record.node_id: record.addr for record in dead}
-            self.presence.keep_alive_soon()  # one of them may have led
-        self.presence.answer_if_asked(self.replica.stored)
-        if not self.presence.is_outdated(self.follower.stage):  # on a slow store, a log line must not delay the record
-            yield from self._waiting.report()
+    def _sleep(self) -> Steps[None]:
+        """Sleep until a turn is needed."""
+        sleep = Sleep(self._wake_at())
+        yield sleep
+
+        # Entering a round needs no turn if the register has no news for its members. So the user returns sooner.
+        has_only_connected = len(self.inbox) == 1 and isinstance(self.inbox[0], Connected)
+        if has_only_connected:
+            self._take_messages()
+            register = self.replica.stored
+            is_member = self.follower.stage.member_of is not None
+            if is_member and register is not None and register.is_quiet:
+                yield sleep
 
     def _wake_at(self) -> float | None:
+        """Return when the next turn is due; None if only a message can make it due."""
         now = self._clock.monotonic()
         if now < self.contact.retry_at:
-            return self.contact.retry_at
+            return self.contact.retry_at  # the pause after a failed call
         if self._other_key is not None and self.leaving is None:
-            return self._other_key.look_at
+            return self._other_key.look_at  # during that wait, a turn does nothing else
         if self.presence.is_outdated(self.follower.stage) or self._must_give_up_lease:
             return now  # found out in this turn; the next one begins with it
+
         times = [
             self._waiting.report_at,
             self.replica.read_at,
@@ -310,17 +360,21 @@ class Session:
             self.lease.wake_at(self.replica),
             *self.follower.wake_at(),
         ]
-        if self.presence.is_there:
+        if self.presence.is_announced:
             times.append(self._keep_alive_at)
         if self.losses.has_work:
             times += self.losses.wake_at()
         if self.leaving is not None:
             times.append(self.leave_by)
-        return min([t for t in times if t is not None], default=None)
+        return min([at for at in times if at is not None], default=None)
+
+    # --- messages ----------------------------------------------------------------------------------------
 
     def _take_messages(self) -> None:
+        """Hand each message to the part that owns its facts. This makes no call: the next turn does."""
         while self.inbox:
-            message, now = self.inbox.popleft(), self._clock.monotonic()
+            message = self.inbox.popleft()
+            now = self._clock.monotonic()
             self.trace.add(message)
             match message:
                 case StateSeen():
@@ -330,19 +384,11 @@ class Session:
                 case Hosted():
                     self.follower.hosted(message)
                 case Join():
-                    self.follower.join(message)
-                    self.contact.begin_join()
-                    if self.presence.identity.addr:
-                        self._tell_joining()
+                    self._take_join(message)
                 case Abandon():
                     self.follower.abandon()
                 case Leave():
-                    news = self.follower.news
-                    if message.kind == "interrupted" and (news.closed is not None or news.is_failing):
-                        message = Leave(message.reason, message.timeout)  # it has not stopped the job
-                    self.leaving = self.leaving or message
-                    self.leave_by = now + message.timeout
-                    self.contact.retry_by(now)
+                    self._take_leave(message, now)
                 case Close() | Look():
                     self.requests.pending[message] = now + message.timeout
                 case Finish():
@@ -351,7 +397,7 @@ class Session:
                     # A leader may have gone; or the register was lost. A keep-alive finds out either.
                     self.presence.keep_alive_soon(self._chance.random() * GRACE)
                 case RosterSeen():
-                    self._saw_roster(message)
+                    self._take_roster(message)
                 case PeerDied() | PeerSilent() | PeerHeard():
                     self.losses.take(message)
                     self.cut_off_members.forget(message.node_id)
@@ -364,17 +410,38 @@ class Session:
                 case CheckFailed() | Notice():
                     self.follower.report(message)
 
-    def _saw_roster(self, message: RosterSeen) -> None:
+    def _take_join(self, join: Join) -> None:
+        self.follower.join(join)
+        self.contact.begin_join()
+        if self.presence.identity.addr:  # else the event follows when the address is known
+            self._emit_joining()
+
+    def _take_leave(self, leave: Leave, now: float) -> None:
+        # An interrupt counts as a stop of the job, unless the job had ended or was failing before it.
+        news = self.follower.news
+        was_ending = news.closed is not None or news.is_failing
+        if leave.kind == "interrupted" and was_ending:
+            leave = Leave(leave.reason, leave.timeout)
+
+        # The first request gives the reason, and the last one the deadline.
+        if self.leaving is None:
+            self.leaving = leave
+        self.leave_by = now + leave.timeout
+        self.contact.retry_by(now)
+
+    def _take_roster(self, message: RosterSeen) -> None:
         tenure = self.lease.tenure
-        if tenure is not None:
-            tenure.saw_roster(message.roster, message.at)
-            self.lease.roster_changed()
-            if not tenure.sees_itself:
-                self.presence.keep_alive_soon()  # the store has lost our record
+        if tenure is None:
+            return  # only a leader needs it
+
+        tenure.saw_roster(message.roster, message.at)
+        self.lease.roster_changed()
+        if not tenure.sees_itself:
+            self.presence.keep_alive_soon()  # the store has lost our record
 
     # --- this node in the store --------------------------------------------------------------------------
 
-    def _be_present(self) -> Steps[None]:
+    def _maintain_record(self) -> Steps[None]:
         """Announce, renew or withdraw this node's record, whichever is due."""
         if self.presence.is_outdated(self.follower.stage):
             if self.follower.stage.is_idle:
@@ -382,26 +449,31 @@ class Session:
             else:
                 yield from self._try_to_announce()
 
-        due = self._clock.monotonic() >= self._keep_alive_at or self._must_give_up_lease
-        if not (self.presence.is_there and due):
+        # A keep-alive is also how a leader gives its lease up.
+        is_keep_alive_due = self._clock.monotonic() >= self._keep_alive_at or self._must_give_up_lease
+        if not self.presence.is_announced or not is_keep_alive_due:
             return
         self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
+
+        # The record says whether this node's calls are slow, so that a slow leader can find a faster node (rule 11).
         if self.contact.lags != self.presence.identity.lags:
-            self.follower.claim()
-            if (yield from self._try_to_announce()):  # a new record renews this node too
-                return
+            self.follower.claim()  # each record that a member writes during a round names that round
+            if (yield from self._try_to_announce()):
+                return  # a new record renews this node too
         yield from self._keep_alive()
 
     def _try_to_announce(self) -> Steps[bool]:
-        """Returns False if a member must go on with its old record, as on a full store.
+        """Write the new record. Return False if a member must go on with its old one, as on a full store.
 
         A store that may be stale refuses the keep-alive too. That ends each turn before a read, so it is an outage.
         """
         if self._refused_record is not None:
-            return False
+            return False  # one try in each turn
+
         try:
             yield from self._announce()
         except RendezvousConnectionError as error:
+            # Only a member has running workers to protect, and only a record that the store has can be renewed.
             if self.follower.stage.member_of is None or not self.presence.can_keep_old_record:
                 raise
             self._refused_record = error
@@ -411,88 +483,120 @@ class Session:
 
     @property
     def _keep_alive_at(self) -> float:
-        """On a slow store a keep-alive is always due. The steps into a round go first, as far as the TTL allows."""
-        stage, register, presence = self.follower.stage, self.replica.stored, self.presence
+        """When to send the next keep-alive.
+
+        On a slow store one is always due. So the calls that lead into a round go first, as far as the TTL allows.
+        """
+        stage = self.follower.stage
+        presence = self.presence
         if stage.join is None:
             return presence.keep_alive_at
         if stage.assignment is None and self.lease.is_due(self.replica):
-            return presence.keep_alive_after(2)  # the roster, and a write
-        # A follower may read the register, its page, and the register again.
-        at = presence.keep_alive_after(3) if self.lease.tenure is None else presence.keep_alive_at
-        if stage.assignment is not None and register is not None and register.bootstrap is not None:
-            return max(at, min(presence.keep_alive_after(1), self.replica.changed_at + self.contact.delay + CONNECTING))
-        return presence.keep_alive_after(1) if stage.assignment is not None and stage.assignment.rank == 0 else at
+            return presence.keep_alive_after(calls=2)  # a leader reads the roster, and writes the round
+
+        # A node that does not lead may read the register, the page that has its rank, and the register again.
+        usual = presence.keep_alive_after(calls=3) if self.lease.tenure is None else presence.keep_alive_at
+        if stage.assignment is None:
+            return usual
+
+        # The address of rank 0's store is known. A keep-alive would keep the user waiting once the node is connected.
+        register = self.replica.stored
+        if register is not None and register.bootstrap is not None:
+            connected_by = self.replica.changed_at + self.contact.delay + CONNECTING
+            return max(usual, min(presence.keep_alive_after(calls=1), connected_by))
+
+        if stage.assignment.rank == 0:
+            return presence.keep_alive_after(calls=1)  # all members wait until it writes that address
+        return usual
 
     @property
     def _must_give_up_lease(self) -> bool:
         return self.lease.tenure is not None and not self.lease.is_wanted
 
-    def _tell_joining(self) -> None:
+    def _emit_joining(self) -> None:
         stage = self.follower.stage
         self.reporter.tell(NodeJoining, addr=self.presence.identity.addr, last_round=stage.last_round)
 
     def _announce(self) -> Steps[None]:
-        if not self.presence.identity.addr:
+        if not self.presence.identity.addr:  # the first record of this node
             yield from self.presence.locate()
-            self._tell_joining()
+            self._emit_joining()
         yield from self.losses.look_on_this_host()
+
         self.presence.note_lag(lags=self.contact.lags)
         sent = self._clock.monotonic()
         answer = yield from self.presence.announce(self.follower.stage, lead=self.lease.is_wanted)
         if not answer.known:
+            # The store has a newer withdrawal of this node. Without a pause, the retries would flood it.
             self.contact.retry_within(2 * GRACE, sent)
-        yield from self._took(answer, sent)
+        yield from self._apply_answer(answer, sent)
 
     def _keep_alive(self) -> Steps[None]:
-        tenure, stored = self.lease.tenure, self.replica.stored
+        # A leader reads the roster every two intervals. If that has failed, it must not keep the lease (rule 11).
+        tenure = self.lease.tenure
         if tenure is not None and tenure.roster_age > 2.5 * self.presence.interval + tenure.delay:
-            self.lease.decline("its roster is old")  # it is read every two intervals
+            self.lease.decline("its roster is old")
+
+        stored = self.replica.stored
+        round_id = stored.round_id if stored is not None else ""
         sent = self._clock.monotonic()
-        group = stored.round_id if stored is not None else ""
-        answer = yield from self.presence.keep_alive(group, lead=self.lease.is_wanted)
+        answer = yield from self.presence.keep_alive(round_id, lead=self.lease.is_wanted)
+
         if not answer.known:
+            # The record has expired, or was lost. Without a claim of its round, this node would look new (rule 2).
             self.reporter.note("the backend does not know this node any more; announcing again")
-            self.contact.break_off()
+            self.contact.forget_keep_alives()
             self.follower.claim()
             self.replica.read_soon()
-        yield from self._took(answer, sent)
+        yield from self._apply_answer(answer, sent)
 
-    def _took(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
+    def _apply_answer(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
         """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
         if answer.known:
             self.contact.time_keep_alive(sent, self._clock.monotonic())
             self.contact.kept_alive(sent, self.presence.stretch)
         self.replica.compare(answer.token)
-        yield from self.lease.took(leads=answer.leads)
+
+        yield from self.lease.update(leads=answer.leads)
         if self.lease.tenure is not None:
-            self.lease.tenure.kept_alive_in(self._clock.monotonic() - sent)
+            self.lease.tenure.time_keep_alive(self._clock.monotonic() - sent)
 
     def _withdraw(self) -> Steps[None]:
         yield from self.lease.end("it withdraws")
-        # Only a node of the closed run sets how long its register is kept, not one that was refused.
-        known, stored = self.replica.known, self.replica.stored
-        end = known.closed if known is not None and (stored is None or stored.life == known.life) else None
-        yield from self.presence.withdraw(None if end is None else self._settings.keep_after(end))
-        self.contact.break_off()
+        yield from self.presence.withdraw(self._time_to_keep_closed_run())
+        self.contact.forget_keep_alives()
         self.requests.has_closed = False
 
+    def _time_to_keep_closed_run(self) -> float | None:
+        """Return for how many seconds the store is to keep the closed run; None if this node does not set that."""
+        known = self.replica.known
+        stored = self.replica.stored
+
+        # Only a node of the closed job sets it. One that was refused must not keep the run closed for longer (rule 10).
+        if known is None or known.closed is None:
+            return None
+        if stored is not None and stored.life != known.life:
+            return None  # the next job has the run by now
+        return self._settings.keep_after(known.closed)
+
     def _leave(self, leave: Leave) -> Steps[None]:
-        """Withdraw, and stop. A leader decides once without itself before it goes (rule 9)."""
+        """Withdraw, and end the loop."""
         yield from self.follower.excuse(leave)
         if self.lease.tenure is not None and self.replica.is_read:
-            if self.follower.stage.done and (assignment := self.follower.stage.member_of) is not None:
-                self.lease.tenure.finished(assignment.round_id)
-            self.lease.tenure.is_interrupted = leave.kind == "interrupted"
-            yield from self.lease.resign(self.replica, is_informed=self._is_informed())
-            if self._is_closed:
-                yield from self.follower.react()  # its last decision may belong in the history
-        if self.presence.is_there or self.requests.has_closed:
+            yield from self._resign(self.lease.tenure, leave)
+
+        # A node that has closed the run withdraws even without a record: that call sets how long the run is kept.
+        if self.presence.is_announced or self.requests.has_closed:
             yield from self._withdraw()
+
+            # If this was the last node of an open run, no leader is left to write that all members have gone.
             if self.replica.known is not None and not self._is_closed:
                 with suppress(RendezvousError):
                     yield from note_if_last(self.replica, self.presence, self._chance, self._settings.keep)
+
         self.reporter.tell(NodeLeft, reason=leave.reason, kind=leave.kind)
-        self._is_over = self.has_withdrawn = True
+        self._is_over = True
+        self.has_withdrawn = True
 
     @property
     def _is_closed(self) -> bool:
@@ -501,101 +605,147 @@ class Session:
     # --- leading -----------------------------------------------------------------------------------------
 
     def _is_informed(self) -> bool:
-        """This node may take the silence of others for their death (rule 3)."""
+        """This node may take silence for death: for a TTL it has had contact, and no data was lost (rule 3)."""
         now = self._clock.monotonic()
         return self.contact.is_informed(now) and now - self.replica.lost_at > self._settings.rules.ttl
 
+    def _lead_if_due(self) -> Steps[None]:
+        if self.lease.is_due(self.replica) and self._clock.monotonic() >= self._keep_alive_at:
+            yield from self._maintain_record()  # on a slow store, the record would not outlast the decision
+        if self.lease.is_due(self.replica):  # that keep-alive may have lost the lease
+            yield from self._lead()
+
     def _lead(self) -> Steps[None]:
-        before, tenure = self.replica.stored, self.lease.tenure
-        if tenure is not None and tenure.roster_age > self._settings.rules.interval + tenure.delay:
-            yield from tenure.refresh()  # a push may have been lost
+        """Decide once as the leader, and follow the decision."""
+        before = self.replica.stored
+        tenure = self.lease.tenure
         if tenure is not None:
+            if tenure.roster_age > self._settings.rules.interval + tenure.delay:
+                yield from tenure.refresh()  # a push may have been lost
             tenure.may_be_next_job = self.follower.newcomer.may_be_next_job
             tenure.seen_job = self.follower.newcomer.seen_job
+
         member_ids = yield from self.lease.decide(self.replica, is_informed=self._is_informed())
+        has_formed_round = bool(member_ids)
+        has_closed_run = self._is_closed and self.replica.stored is not before
+
         if self.reporter.node_id in member_ids:
-            self.follower.has_rank(member_ids.index(self.reporter.node_id))
-        if member_ids and before is not None and before.closed is not None:
+            self.follower.set_own_rank(member_ids.index(self.reporter.node_id))
+        if has_formed_round and before is not None and before.closed is not None:
             self.presence.keep_alive_soon()  # the register still has the time to live of the job that had ended
-        if member_ids or (self._is_closed and self.replica.stored is not before):
-            yield from self.follower.react()
+        if has_formed_round or has_closed_run:
+            yield from self.follower.react()  # a leader waits for no push of its own write
+
+    def _resign(self, tenure: Tenure, leave: Leave) -> Steps[None]:
+        """Decide once more, without this node, so that the others need not wait for a new leader (rule 9)."""
+        # A member that has finished is not lost when it leaves, even if its record does not say that yet.
+        assignment = self.follower.stage.member_of
+        if self.follower.stage.done and assignment is not None:
+            tenure.note_own_finish(assignment.round_id)
+        tenure.is_interrupted = leave.kind == "interrupted"
+
+        yield from self.lease.resign(self.replica, is_informed=self._is_informed())
+        if self._is_closed:
+            yield from self.follower.react()  # its last decision may belong in the history
 
     # --- a register with another run key -------------------------------------------------------------------
 
-    def _waits_for_other_key(self) -> bool:
-        """After a failed read: whether this node is new, and the register may be that of a dead job."""
-        if self.follower.stage.join is None or self.replica.known is not None:
-            return False
-        if self._other_key is None and self.replica.has_other_key:
-            self._other_key = OtherKey(self._settings, clock=self._clock, chance=self._chance, reporter=self.reporter)
-        return self.replica.has_other_key
+    def _try_to_wait_for_other_key(self) -> bool:
+        """After a failed read: wait if the register has another run key, since its job may be dead.
 
-    def _outwait(self, other_key: OtherKey) -> Steps[bool]:
-        """Returns whether the turn goes on."""
-        if self.presence.is_there:
-            yield from self._withdraw()
-        joining = self.follower.stage.join
-        if joining is not None and self._clock.monotonic() < other_key.look_at:
+        Returns whether this node waits. Only a new node does, while it joins.
+        """
+        is_new_node = self.follower.stage.join is not None and self.replica.known is None
+        if not is_new_node or not self.replica.has_other_key:
             return False
-        try:
-            if joining is not None and not (yield from other_key.is_free(joining.deadline)):
+
+        if self._other_key is None:
+            self._other_key = OtherKey(self._settings, clock=self._clock, chance=self._chance, reporter=self.reporter)
+        return True
+
+    def _wait_for_other_key(self, other_key: OtherKey) -> Steps[bool]:
+        """Check, if that is due, whether the job with another run key has gone. Return whether the wait is over."""
+        if self.presence.is_announced:
+            yield from self._withdraw()  # so each record that stays belongs to the other job
+
+        joining = self.follower.stage.join
+        if joining is not None:  # else nobody waits any more
+            if self._clock.monotonic() < other_key.look_at:
                 return False
-        except RendezvousStateError as error:
-            self._fail_all(error)
+            try:
+                if not (yield from other_key.is_free(joining.deadline)):
+                    return False
+            except RendezvousStateError as error:  # the other job lives, or the join has timed out
+                self._fail_all(error)
+
         self._other_key = None
         self.replica.read_soon()
         return True
 
     # --- what goes wrong ---------------------------------------------------------------------------------
 
-    def _lost_store(self, error: RendezvousConnectionError) -> None:
-        now, contact = self._clock.monotonic(), self.contact
+    def _handle_store_error(self, error: RendezvousConnectionError) -> None:
+        """A call has failed: plan the retry, warn, and give up if a retry cannot help or the time is over."""
+        now = self._clock.monotonic()
+        contact = self.contact
+
+        # The same call has failed again, and another was answered in between. A full store reads, but refuses writes.
         is_repeated = self._failed_call == contact.failed_call or error is self._refused_record
         answers_other_calls = is_repeated and contact.outage_since is None and contact.has_succeeded
-        if contact.trouble_since is None:
+
+        if contact.trouble_since is None:  # the first failure
             self.reporter.note(f"the backend does not answer: {error.message}")
-        is_news = contact.failed(self._failed_call, error.message, now)
+        must_warn = contact.failed(self._failed_call, error.message, now)
         self.replica.read_soon()
         if answers_other_calls and self.presence.keep_alive_at > now:
-            contact.retry_by(self.presence.keep_alive_at)
+            contact.retry_by(self.presence.keep_alive_at)  # the pause must not delay a keep-alive that would work
 
         if contact.has_succeeded:
-            name, patience = "store_outage_timeout", self._settings.store_outage_timeout
+            option = "store_outage_timeout"
+            timeout = self._settings.store_outage_timeout
         else:
-            name, patience = "connect_timeout", self._settings.connect_timeout
-            self.follower.newcomer.begins_in_outage()
+            option = "connect_timeout"
+            timeout = self._settings.connect_timeout
+            self.follower.newcomer.note_start_in_outage()
         outage = now - self._count_outage_from(error, now)
-        is_final = error.permanent and (not self._was_accepted or (error.is_final and not self._has_had_round))
-        if is_news:
+        is_final = self._is_final(error)
+
+        if must_warn:
+            # If no join and no report depends on the refused call, the node will not give up. So it names no time.
             is_harmless = answers_other_calls and self.follower.stage.join is None and self._unreported_since is None
-            left = 0.0 if is_final or is_harmless else patience - outage
-            self._tell_outage(error, left, is_partial=answers_other_calls)
+            time_left = 0.0 if is_final or is_harmless else timeout - outage
+            self._emit_store_lost(error, time_left, is_partial=answers_other_calls)
 
         if is_final:
             self._fail_all(error)
-        if outage > patience:
-            what = "refused this node" if error.permanent or answers_other_calls else "not answered"
-            gone = RendezvousConnectionError(
-                f"The {self._settings.backend} backend of run '{self._settings.run_id}' has {what} for "
-                f"{outage:.0f} s, longer than {name}; the last cause: {contact.cause.rstrip('.')}. " + see("It waits")
-            )
-            self.failure = self.reporter.sign(gone)
-            self._fail_all(gone)
+        if outage > timeout:
+            self._give_up_on_store(outage, option, is_refused=error.permanent or answers_other_calls)
         if self.leaving is not None and (is_final or not contact.has_succeeded):
             self._is_over = True  # the store refuses this node, or has never heard of it
+
+    def _is_final(self, error: RendezvousConnectionError) -> bool:
+        """Whether this error ends the node at once. Once a job runs, each refusal is only an outage (rule 13)."""
+        if not error.permanent:
+            return False
+        if not self._was_accepted:
+            return True  # such as a wrong password at the start
+
+        # The store refuses this very request, such as a value that is too large. No job is lost before the first round.
+        return error.is_final and not self._has_had_round
 
     @property
     def _has_had_round(self) -> bool:
         return self.replica.known is not None and bool(self.replica.known.round_id)
 
     def _count_outage_from(self, error: RendezvousConnectionError, now: float) -> float:
-        """Return since when the store has been of no use. In two cases, an answer to another call does not help."""
+        """Return when the outage began. In two cases, an answer to another call has not ended it."""
         assert self.contact.outage_since is not None
         times = [self.contact.outage_since]
 
-        # Workers that hang would hold their GPUs for ever.
+        # The leader does not learn that this node's workers have ended or hang. They would hold their GPUs for ever.
         if self.follower.stage.needs_leader and self.presence.is_outdated(self.follower.stage):
-            self._unreported_since = self._unreported_since or now
+            if not self._unreported_since:
+                self._unreported_since = now
             times.append(self._unreported_since)
         else:
             self._forget_unreported()
@@ -606,42 +756,68 @@ class Session:
         return min(times)
 
     def _forget_unreported(self) -> None:
+        """The leader has this node's record, or does not need it any more. So that is no cause for a failure."""
         if self._unreported_since is not None:
-            self._unreported_since = self.failure = None
+            self._unreported_since = None
+            self.failure = None
 
-    def _tell_outage(self, error: RendezvousConnectionError, patience: float, *, is_partial: bool) -> None:
-        stage, now = self.follower.stage, self._clock.monotonic()
+    def _emit_store_lost(self, error: RendezvousConnectionError, time_left: float, *, is_partial: bool) -> None:
+        stage = self.follower.stage
+        now = self._clock.monotonic()
         if stage.join is not None:
-            patience = min(patience, stage.join.due(now) - now)
-        at_work = stage.member_of is not None
-        facts = {"at_work": at_work, "patience": max(0.0, patience), "is_partial": is_partial}
-        self.reporter.tell(StoreLost, error=error.message, **facts)
+            time_left = min(time_left, stage.join.due(now) - now)  # the join may time out first
 
-    def _refuse(self, error: RendezvousStateError) -> None:
+        self.reporter.tell(
+            StoreLost,
+            error=error.message,
+            at_work=stage.member_of is not None,
+            patience=max(0.0, time_left),
+            is_partial=is_partial,
+        )
+
+    def _give_up_on_store(self, outage: float, option: str, *, is_refused: bool) -> None:
+        """The outage has lasted longer than ``option`` allows: fail the pending calls of users, and their next one."""
+        what = "refused this node" if is_refused else "not answered"
+        error = RendezvousConnectionError(
+            f"The {self._settings.backend} backend of run '{self._settings.run_id}' has {what} for "
+            f"{outage:.0f} s, longer than {option}; the last cause: {self.contact.cause.rstrip('.')}. "
+            + see("It waits")
+        )
+        self.failure = self.reporter.sign(error)
+        self._fail_all(error)
+
+    def _handle_state_error(self, error: RendezvousStateError) -> None:
         """What is stored is unreadable or contradicts us: fail all pending calls."""
         self.reporter.note(error.message)
         self._fail_all(error)
-        if self.leaving is not None and not self.presence.is_there:
-            self._is_over = True
-        self.contact.retry_within(SLOWEST_RETRY if self.leaving is None else FIRST_RETRY, self._clock.monotonic())
+        if self.leaving is not None and not self.presence.is_announced:
+            self._is_over = True  # nothing is left to withdraw
+
+        # The next turn would meet the same data, unless it only withdraws.
+        pause = SLOWEST_RETRY if self.leaving is None else FIRST_RETRY
+        self.contact.retry_within(pause, self._clock.monotonic())
 
     def _check_deadlines(self) -> None:
-        now, since = self._clock.monotonic(), self.contact.outage_since
+        """End what has run out of time. This makes no call, so it also works during an outage."""
+        now = self._clock.monotonic()
+        outage_since = self.contact.outage_since
         self.follower.obey_own_notice()
-        if since is not None:
+
+        # While the store answers, a turn ends these waits, and can say more about the cause.
+        if outage_since is not None:
             joining = self.follower.stage.join
             if joining is not None and now >= joining.due(now):
-                self.follower.fail(self._unreachable(now - joining.since))
-            self.requests.fail(self._unreachable(now - since), due_by=now)
+                self.follower.fail(self._unreachable_error(now - joining.since))
+            self.requests.fail(self._unreachable_error(now - outage_since), due_by=now)
+
         if self.leaving is not None and now >= self.leave_by and not self._is_over:
             self.reporter.note("left without notifying the other nodes: the backend does not answer")
             self._is_over = True
 
-    def _unreachable(self, waited: float) -> RendezvousConnectionError:
-        settings, contact = self._settings, self.contact
+    def _unreachable_error(self, waited: float) -> RendezvousConnectionError:
         return RendezvousConnectionError(
-            f"The {settings.backend} backend of run '{settings.run_id}' could not be reached in "
-            f"{waited:.0f} s and {contact.attempts} attempts; the last cause: {contact.cause}"
+            f"The {self._settings.backend} backend of run '{self._settings.run_id}' could not be reached in "
+            f"{waited:.0f} s and {self.contact.attempts} attempts; the last cause: {self.contact.cause}"
         )
 
     def _fail_all(self, error: RendezvousError) -> None:
@@ -649,10 +825,10 @@ class Session:
         self.requests.fail(error)
 
     def handle_fault(self, error: BaseException, package: str = "rdzv_core") -> None:
-        """Tell everybody who waits of a fault in a package's code; :meth:`run` may be begun anew after a while.
+        """Fail all pending calls after a bug in a package's code. :meth:`run` may be started again after a while.
 
-        Running workers are left alone, and the node stays known if it can. It stops leading; and if no turn has gone
-        well for a TTL, it ends, so that the others can do without it.
+        Running workers are left alone, and the node keeps its record if it can. It stops leading; and if no turn has
+        succeeded for a TTL, it ends, so that the others can do without it.
         """
         now = self._clock.monotonic()
         fault = RendezvousError(
@@ -662,15 +838,18 @@ class Session:
         )
         self._fail_all(fault)
         self.lease.decline("it met a fault of its own")
-        self._faulty_since = self._faulty_since or now
+
+        if not self._faulty_since:
+            self._faulty_since = now
         if now - self._faulty_since > self._settings.rules.ttl:
-            self.failure, self._is_over = self.reporter.sign(fault), True
+            self.failure = self.reporter.sign(fault)
+            self._is_over = True
 
     def reject_pending(self) -> None:
         """Refuse the messages that came too late: the session is over."""
         text = f"This node has left run '{self._settings.run_id}'; make a new handler to join again."
-        with suppress(IndexError):
+        with suppress(IndexError):  # another thread may empty the inbox at the same time
             while True:
                 message = self.inbox.popleft()
-                if isinstance(message, Join | Close | Look):
+                if isinstance(message, Join | Close | Look):  # only these have a caller that waits
                     reject(message.promise, self.failure or self.reporter.sign(RendezvousClosedError(text)))

@@ -1,4 +1,7 @@
-"""The settings of a session."""
+"""The settings of a session.
+
+The *register* is the one value of a run that all nodes share, and the *pages* list the members of a round.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The stage of a node: one value, and all moves from one stage to the next. docs/internals/protocol.md draws them."""
+"""The stage of a node: one value, and all moves from one stage to the next. docs/internals/protocol.md draws them.
+
+* A node is *at the barrier* when it is ready for the next round.
+* A *record* is the value that a node writes about itself. It is built from the stage. Its *report* is the part about
+  the node's round and workers, and its *claim* names the round that the node is in.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A *life* is one job under a run id, from its first round to its end.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +102,9 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def becomes_spare(self, now: float) -> Stage:
         """The round runs without this node: the join timeout pauses."""
-        return replace(self, join=self.join and replace(self.join, spare_since=now, was_spare=True))
+        if self.join is None:
+            return self
+        return replace(self, join=replace(self.join, spare_since=now, was_spare=True))
 
     def becomes_needed(self, now: float) -> Stage:
         """This node is not a spare: the join timeout runs."""
@@ -105,7 +114,9 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def waits_until(self, deadline: float) -> Stage:
         """The join gets more time."""
-        return replace(self, join=self.join and replace(self.join, deadline=deadline))
+        if self.join is None:
+            return self
+        return replace(self, join=replace(self.join, deadline=deadline))
 
     def becomes_steady(self) -> Stage:
         """This new node has waited for ``scale_up_delay``."""
@@ -113,9 +124,10 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def comes_after(self, life: str) -> Stage:
         """This node found that life of the run ended, and waits for the next one. Rounds that it only saw are void."""
-        return replace(self, after=life, last_round=self.last_round if self.last_round_id else 0)
+        has_had_rank = bool(self.last_round_id)
+        return replace(self, after=life, last_round=self.last_round if has_had_rank else 0)
 
-    def sits_down(self, assignment: Assignment, address: Bootstrap | None = None) -> Stage:
+    def gets_assignment(self, assignment: Assignment, address: Bootstrap | None = None) -> Stage:
         """A round lists this node, and the address of its store is known or not yet."""
         return replace(self, assignment=assignment, address=address)
 
@@ -131,7 +143,8 @@ class Stage(Struct, frozen=True, kw_only=True):
         """The workers of this member have succeeded."""
         if self.member_of is None or self.done:
             return self
-        return replace(self.reports(dataclasses.replace(self.own_report, rejoins=rejoins)), done=True, claims=True)
+        report = dataclasses.replace(self.own_report, rejoins=rejoins)
+        return replace(self.reports(report), done=True, claims=True)
 
     def loses_assignment(self) -> Stage:
         """Back at the barrier: the register does not name the round of the rank any more."""
@@ -157,4 +170,5 @@ class Stage(Struct, frozen=True, kw_only=True):
     def leaves(self) -> Stage:
         """Out of the round and away from the barrier."""
         assignment = self.member_of
-        return replace(self.loses_assignment() if assignment is None else self.gives_up(assignment.round), join=None)
+        stage = self.loses_assignment() if assignment is None else self.gives_up(assignment.round)
+        return replace(stage, join=None)

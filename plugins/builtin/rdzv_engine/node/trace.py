@@ -9,6 +9,7 @@ from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.orders import Call, Connected, Hosted, Message, Order, RosterSeen, StateSeen
 
 LENGTH = 1000
+"""How many lines are kept."""
 
 
 class Trace:
@@ -32,9 +33,10 @@ class Trace:
             text = f"{len(what.roster.records)} live, {len(what.roster.withdrawn)} withdrawn"
         elif isinstance(what, Exception):
             text = str(what)
-        self._cells += self._clock.monotonic(), type(what).__name__, text
+        self._cells.extend((self._clock.monotonic(), type(what).__name__, text))
 
     def __str__(self) -> str:
-        now, cells = self._clock.monotonic(), iter(self._cells)
-        lines = zip(cells, cells, cells, strict=True)
+        now = self._clock.monotonic()
+        cells = iter(self._cells)
+        lines = zip(cells, cells, cells, strict=True)  # one iterator, so each line takes the next three cells
         return "\n".join(f"{cast('float', at) - now:10.3f} s  {kind} {text}".rstrip() for at, kind, text in lines)

@@ -1,4 +1,9 @@
-"""Tells people what a node waits for, and why its time has run out."""
+"""Tells people what a node waits for, and why its time has run out.
+
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A *record* is the value that a node writes about itself. Only the leader watches all of them.
+* The *last call* is the wait for more nodes once a round has its minimum.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,9 @@ from rdzv_engine.node.settings import SessionSettings
 
 COUNTED_WORLD = 100
 """The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""
+
+FIRST_REPORT = 1.0
+"""Seconds until a wait is reported. A shorter one is not worth a line in the log."""
 
 
 class WaitReports:
@@ -53,21 +61,50 @@ class WaitReports:
 
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, again after a loss or in the last call, and each minute."""
-        stage, now = self._follower.stage, self._clock.monotonic()
-        awaits_round = stage.join is not None and stage.assignment is None and stage.join.spare_since is None
-        had_loss, self._had_loss = self._had_loss, self._has_loss
-        was_last_call, self._was_last_call = self._was_last_call, self._last_call_until is not None
-        is_new_last_call = self._was_last_call and not was_last_call and now + 1.0 < (self.report_at or 0.0)
-        if not awaits_round and not (stage.done and self._follower.news.outcome is None):
+        stage = self._follower.stage
+        now = self._clock.monotonic()
+        has_news = self._note_changes(now)
+
+        if not self._is_waiting:
             self.report_at = None
-        elif self.report_at is None or (self._had_loss and not had_loss) or is_new_last_call:
-            self.report_at = now + 1.0
-        elif now >= self.report_at:
-            if now < self._follower.paused_until and not self._has_loss:
-                self.report_at = self._follower.paused_until + 1.0
-                return
-            self.report_at = now + REMINDER
-            yield from self._report_finish() if stage.join is None else self._report_round(stage.join.due(now) - now)
+            return
+        if self.report_at is None or has_news:
+            self.report_at = now + FIRST_REPORT
+            return
+        if now < self.report_at:
+            return
+
+        # The log has explained the pause between two rounds already. A lost member is worth a line even then.
+        if now < self._follower.paused_until and not self._has_loss:
+            self.report_at = self._follower.paused_until + FIRST_REPORT
+            return
+
+        self.report_at = now + REMINDER
+        if stage.join is None:
+            yield from self._report_finish()
+        else:
+            yield from self._report_round(time_left=stage.join.due(now) - now)
+
+    def _note_changes(self, now: float) -> bool:
+        """Return whether the next report must come sooner: a member was just lost, or the last call has just begun."""
+        has_loss = self._has_loss
+        is_new_loss = has_loss and not self._had_loss
+        self._had_loss = has_loss
+
+        is_last_call = self._last_call_until is not None
+        is_new_last_call = is_last_call and not self._was_last_call
+        self._was_last_call = is_last_call
+
+        is_report_far_off = self.report_at is not None and self.report_at > now + FIRST_REPORT
+        return is_new_loss or (is_new_last_call and is_report_far_off)
+
+    @property
+    def _is_waiting(self) -> bool:
+        """This node waits for a round, and is no spare; or its workers have finished, and it waits for the others."""
+        stage = self._follower.stage
+        awaits_round = stage.join is not None and stage.assignment is None and stage.join.spare_since is None
+        awaits_outcome = stage.done and self._follower.news.outcome is None
+        return awaits_round or awaits_outcome
 
     @property
     def _has_loss(self) -> bool:
@@ -77,58 +114,76 @@ class WaitReports:
 
     @property
     def _last_call_until(self) -> float | None:
-        """Only the leader knows it."""
+        """When the last call ends; None if there is none. Only the leader knows it."""
         return self._lease.tenure.decision.last_call_until if self._lease.tenure is not None else None
 
     @property
     def _may_guess_last_call(self) -> bool:
         """This node does not lead, and the number of nodes alone says whether the run is in its last call."""
-        register, rules = self._replica.stored, self._settings.rules
-        has_round = register is not None and register.round > 0 and register.closed is None
-        has_range = rules.min_nodes < rules.max_nodes and not self._settings.policy.segment
-        return self._lease.tenure is None and has_range and not has_round
+        if self._lease.tenure is not None:
+            return False
 
-    def _last_call(self, here: int) -> float | None:
+        register = self._replica.stored
+        if register is not None and register.round > 0 and register.closed is None:
+            return False  # a later round may wait for the old members instead
+
+        rules = self._settings.rules
+        return rules.min_nodes < rules.max_nodes and not self._settings.policy.segment  # only whole segments count
+
+    def _last_call(self, node_count: int) -> float | None:
         """Return the most seconds for which the run waits for more nodes once it has enough; None if that is unknown.
 
-        A node that does not lead counts the others only once a minute (I8). So it names the last call in advance.
+        A node that does not lead counts the others only once a minute, to save calls. So it names the last call in
+        advance.
         """
-        if (until := self._last_call_until) is not None:
+        until = self._last_call_until
+        if until is not None:
             return max(0.0, until - self._clock.monotonic())
-        has_room = 0 < here < self._settings.rules.max_nodes
+
+        has_room = 0 < node_count < self._settings.rules.max_nodes  # 0 means that the number is unknown
         return self._settings.policy.last_call if has_room and self._may_guess_last_call else None
 
-    def _report_round(self, patience: float) -> Steps[None]:
-        records, rules = self._lease.tenure.records if self._lease.tenure is not None else (), self._settings.rules
+    def _report_round(self, time_left: float) -> Steps[None]:
+        rules = self._settings.rules
+        records = self._lease.tenure.records if self._lease.tenure is not None else ()
         present, others = split_by_nnodes(records, rules)
-        here = len(present)
+
+        # Only the leader has the records. The other nodes ask the store for their number.
+        node_count = len(present)
         if not records and rules.max_nodes <= COUNTED_WORLD:
-            with suppress(RendezvousError):  # the next call will tell
-                here = yield from ask(CoordinationBackend.count)
+            with suppress(RendezvousError):  # the session's next call will show an outage
+                node_count = yield from ask(CoordinationBackend.count)
+
         self._reporter.tell(
             RoundAwaited,
             min_nodes=rules.min_nodes,
-            here=here,
+            here=node_count,
             present=tuple(record.addr for record in present),
             others=tuple(record.addr for record in others),
-            patience=patience,
+            patience=time_left,
             after_loss=self._has_loss,
-            last_call=self._last_call(here),
+            last_call=self._last_call(node_count),
         )
 
     def _report_finish(self) -> Steps[None]:
         """Name the members that have not finished. In a large round, the register alone says their ranks."""
-        if (register := self._replica.stored) is None:
+        register = self._replica.stored
+        if register is None:
             return
         finished = register.finished_ranks
         names = {rank: f"rank {rank}" for rank in range(register.world) if rank not in finished}
+
+        # The records add the hosts, and know of a finish before the register does.
         if register.world <= COUNTED_WORLD:
-            with suppress(RendezvousError):
+            with suppress(RendezvousError):  # the ranks alone will do
                 view = yield from read_view(register)
+                ranks = view.members or {}
                 for record in view.live_members:
-                    rank = (view.members or {})[record.node_id]
+                    rank = ranks[record.node_id]
                     names[rank] = "" if record.done else f"{record.addr} (rank {rank})"
-        if awaited := some([name for name in names.values() if name], NAMED):
+
+        awaited = some([name for name in names.values() if name], NAMED)
+        if awaited:
             self._reporter.tell(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
 
     def explain_timeout(self, view: View) -> Steps[str]:
@@ -138,25 +193,35 @@ class WaitReports:
 
     def _similar_runs(self, view: View) -> Steps[str]:
         """Name the runs that missing nodes may have joined by mistake."""
-        run_id, near = self._settings.run_id, []
-        if len(view.records) < self._settings.rules.min_nodes:
-            with suppress(RendezvousError):  # a user of the store may not be allowed to list them
-                runs = (yield from ask(CoordinationBackend.runs)) or ()
-                near = [visible(run) for run in get_close_matches(run_id, [run for run in runs if run != run_id])]
-        return f" This backend also has runs with a similar id: {', '.join(near)}." if near else ""
+        if len(view.records) >= self._settings.rules.min_nodes:
+            return ""  # no node is missing
+
+        try:
+            runs = yield from ask(CoordinationBackend.runs)
+        except RendezvousError:  # a user of the store may not be allowed to list them
+            return ""
+
+        run_id = self._settings.run_id
+        other_runs = [run for run in runs or () if run != run_id]
+        similar = [visible(run) for run in get_close_matches(run_id, other_runs)]
+        return f" This backend also has runs with a similar id: {', '.join(similar)}." if similar else ""
 
     def _timeout_text(self, view: View) -> str:
-        settings, register, stage = self._settings, view.register, self._follower.stage
+        settings = self._settings
+        stage = self._follower.stage
         assert stage.join is not None
-        number = 1 + max(stage.last_round, register.round if register is not None else 0)
+        stored_round = view.register.round if view.register is not None else 0
+        number = max(stage.last_round, stored_round) + 1
         waited = self._clock.monotonic() - stage.join.since
+
         trouble = self._follower.last_trouble
-        if stage.report.attempts:
+        if stage.report.attempts:  # this node could not connect to rank 0
             cause = stage.report.unreachable
-        elif trouble.kind is Restart.UNREACHABLE:
+        elif trouble.kind is Restart.UNREACHABLE:  # another member could not
             cause = f"{trouble.text}."
         else:
             cause = describe_missing_nodes(view, settings.rules, settings.policy.segment)
+
         return (
             f"Round {number} of run '{settings.run_id}' (backend '{settings.backend}') did not complete in "
             f"{waited:.0f} s: {cause}"

@@ -1,4 +1,12 @@
-"""What a member knows about the work of its round: the report for the leader, and notices (rules 17 to 19)."""
+"""What a member knows about the work of its round: the report for the leader, and notices (rules 17 to 19).
+
+* A *record* is the value that a node writes about itself. Its *report* is the part about the node's round and workers.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *soft*
+  one lasts longer while they save; a *hard* one does not.
+* A *stall* says that the workers report no progress. A *standstill* says that their counts of collectives do not move.
+* A *position* describes the workers of a standstill that are at one place: whether they wait or work, and their counts.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +49,17 @@ from rdzv_engine.node.stage import Stage
 MOST_GROUPS = 16
 """A position has the counts of so many groups."""
 
-STANDSTILL_SIZE, POSITION_SIZE = 950, 135
-"""Bytes of JSON for all positions of a node, and for one without its texts and counts. An attribute takes 1,024."""
+STANDSTILL_SIZE = 950
+"""Bytes of JSON for all positions of a node. They are stored in one attribute of its record, which takes 1,024."""
+
+POSITION_SIZE = 135
+"""Bytes of JSON for one position, without its texts and counts."""
+
+LONGEST_TIME = 1e9
+"""Seconds; a record with a longer time cannot be read."""
+
+HIGHEST_COUNT = 2**53
+"""A record with a higher step or count cannot be read."""
 
 
 class Deadline(NamedTuple):
@@ -81,33 +98,40 @@ class Workers:
         """This node goes to the barrier. Returns ``stage`` with the final report."""
         self.notice = None
         self.is_notice_soft = False
-        report, self._unwritten = self._unwritten, None
+
+        report = self._unwritten
+        self._unwritten = None
         return stage if report is None else stage.reports(report)
 
     def report(self, stage: Stage, news: WorkerNews | Notice, *, restart: Restart | None) -> Stage:
         """Return ``stage`` with the news in its report. ``restart`` is why the round must restart, if it must."""
-        now, report = self._clock.monotonic(), self._unwritten or stage.own_report
+        now = self._clock.monotonic()
+        report = self._unwritten or stage.own_report
+
         if isinstance(news, Notice):
-            own = Deadline(storable(news.reason), now + news.seconds + GRACE)  # the leader's restart comes first
-            if self.own_notice is not None and self.own_notice.deadline <= own.deadline:
-                return stage
-            self.own_notice, report = own, replace(report, notice=replace(news, reason=own.reason))
+            own_notice = Deadline(storable(news.reason), now + news.seconds + GRACE)  # the leader's restart comes first
+            if self.own_notice is not None and self.own_notice.deadline <= own_notice.deadline:
+                return stage  # a second notice can only shorten the time
+            self.own_notice = own_notice
+            report = replace(report, notice=replace(news, reason=own_notice.reason))
         else:
             report = _updated(report, news, lasted=now - self._began, restart=restart)
-        # A failure cannot wait for the join: stopping the other workers of this node may take long.
-        written = stage.own_report
-        is_urgent = (report.failure, report.final, report.stopped) != (written.failure, written.final, written.stopped)
-        can_wait = isinstance(news, WorkersEnded) and not is_urgent
-        self._unwritten = report if can_wait else None
-        return stage if can_wait else stage.reports(report)
+
+        if isinstance(news, WorkersEnded) and not _is_urgent(report, stage.own_report):
+            self._unwritten = report  # the next join writes it, which saves a call
+            return stage
+        self._unwritten = None
+        return stage.reports(report)
 
     def read_notice(self, register: Register | None) -> None:
         """Take the notice from the register of this node's round.
 
         A second one may shorten the time. A hard one replaces a soft one, even if it ends later.
         """
-        if register is None or (notice := register.notice) is None:
+        if register is None or register.notice is None:
             return
+
+        notice = register.notice
         deadline = self._clock.monotonic() + notice.seconds
         becomes_hard = self.is_notice_soft and not notice.soft
         if self.notice is None or becomes_hard or deadline < self.notice.deadline:
@@ -116,45 +140,78 @@ class Workers:
             self._reporter.tell(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
 
 
-def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restart | None) -> Report:
-    """Add news to the report of a member that has been in its round for ``lasted`` seconds.
+# --- news for the report ---------------------------------------------------------------------------------
 
-    Workers that fail after the member was told to ``restart`` are not the cause, unless a failure is the reason.
-    """
+
+def _is_urgent(report: Report, written: Report) -> bool:
+    """Whether the leader needs the report before this node's next join. Stopping the other workers may take long."""
+    return report.failure != written.failure or report.final != written.final or report.stopped != written.stopped
+
+
+def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restart | None) -> Report:
+    """Add news to the report of a member that has been in its round for ``lasted`` seconds."""
     lasted = round(lasted, 3)
     match news:
-        case WorkersEnded(step, failure, advanced, final, stopped, allowed):
-            if not report.failure and report.stall is None:  # else it keeps the time of the first trouble
-                report = replace(report, lasted=lasted)
-            if failure is not None and (final or restart in (None, Restart.FAILURE)):
-                report = replace(_with_failure(report, failure, final=final), allowed=_storable_step(allowed))
-            step = None if step is None else _storable_step(step)
-            return replace(report, step=step, advanced=advanced, stopped=stopped or report.stopped)
+        case WorkersEnded():
+            return _with_end(report, news, lasted=lasted, restart=restart)
+
+        # Once the round must restart, the leader needs only the evidence: where the workers are, and their last counts.
         case WorkersStalled(stall, silent, just_ended):
-            if restart is not None and not (stall and stall.places):
+            has_stacks = stall is not None and bool(stall.places)
+            if restart is not None and not has_stacks:
                 return report
-            stall = stall and _storable_stall(stall)
+            stall = _storable_stall(stall) if stall is not None else None
             return replace(report, stall=stall, silent=silent, just_ended=just_ended, lasted=lasted)
         case WorkersCounted(standstill, is_last):
             if restart is not None and not is_last:
                 return report
-            return replace(report, standstill=standstill and _storable_standstill(standstill))
+            standstill = _storable_standstill(standstill) if standstill is not None else None
+            return replace(report, standstill=standstill)
+
         case WorkersPaced(seconds):
-            return replace(report, pace=round(seconds, 6) if 0 < seconds < 1e9 else 0.0)
-        case WorkersSaved(out_of_time=bool(out_of_time)):
-            return replace(report, out_of_time=out_of_time)
-        case WorkersSaved(seconds):
-            return replace(report, time_to_save=min(seconds, 1e9)) if seconds else replace(report, saved=True)
+            is_plausible = 0 < seconds < LONGEST_TIME
+            return replace(report, pace=round(seconds, 6) if is_plausible else 0.0)
+        case WorkersSaved():
+            return _with_save(report, news)
         case CheckFailed(reason):
-            return replace(report, unfit=report.unfit or storable(reason) or "?", stopped=True)
+            first_reason = report.unfit or storable(reason) or "?"  # an empty text would mean that no check has failed
+            return replace(report, unfit=first_reason, stopped=True)
+
+
+def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Restart | None) -> Report:
+    if not report.failure and report.stall is None:  # else it keeps the time of the first trouble
+        report = replace(report, lasted=lasted)
+
+    # Workers that fail after the member was told to restart are not the cause, unless a failure is the reason.
+    # The leader always needs a failure for which no restart is left: it decides whether the job fails (rule 15).
+    may_be_cause = restart in (None, Restart.FAILURE)
+    if news.failure is not None and (news.final or may_be_cause):
+        report = _with_failure(report, news.failure, final=news.final)
+        report = replace(report, allowed=_storable_count(news.allowed))
+
+    step = None if news.step is None else _storable_count(news.step)
+    return replace(report, step=step, advanced=news.advanced, stopped=news.stopped or report.stopped)
 
 
 def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:
     """Keep the failure that says most; of equal ones, the first."""
     if not report.failure or failure.evidence > report.evidence:
-        text, symptom = storable(failure.text) or "?", storable(failure.symptom, LONGEST_SYMPTOM)
+        text = storable(failure.text) or "?"  # an empty text would mean that nothing has failed
+        symptom = storable(failure.symptom, LONGEST_SYMPTOM)
         report = replace(report, failure=text, evidence=failure.evidence, symptom=symptom)
     return replace(report, final=final or report.final)
+
+
+def _with_save(report: Report, news: WorkersSaved) -> Report:
+    """The message says one of three things: the time is over or not, the workers want notices, or they have saved."""
+    if isinstance(news.out_of_time, bool):
+        return replace(report, out_of_time=news.out_of_time)
+    if news.would_within:
+        return replace(report, time_to_save=min(news.would_within, LONGEST_TIME))
+    return replace(report, saved=True)
+
+
+# --- making values fit into a record ---------------------------------------------------------------------
 
 
 def storable(text: str, size: int = LONGEST_TEXT) -> str:
@@ -162,14 +219,19 @@ def storable(text: str, size: int = LONGEST_TEXT) -> str:
 
     Secrets are masked first, because half of one is not recognised.
     """
-    return shortened(visible(mask_secrets(" ".join(text.split()))), size)
+    one_line = " ".join(text.split())
+    return shortened(visible(mask_secrets(one_line)), size)
+
+
+def _storable_count(count: int) -> int:
+    return min(max(0, count), HIGHEST_COUNT)
 
 
 def _storable_stall(stall: Stall) -> Stall:
     places = merged(replace(place, where=storable(place.where, LONGEST_PLACE)) for place in stall.places)
     return replace(
         stall,
-        step=_storable_step(stall.step),
+        step=_storable_count(stall.step),
         seconds=round(max(0.0, stall.seconds), 3),
         state=storable(stall.state, LONGEST_PLACE),
         places=tuple(places[:MOST_PLACES]),
@@ -177,59 +239,84 @@ def _storable_stall(stall: Stall) -> Stall:
 
 
 def _storable_standstill(standstill: Standstill) -> Standstill:
-    """Keep the positions that say most. The first of each kind always fits, so the verdict on a hang stays the same."""
-    kinds: dict[tuple[bool, bool], list[Position]] = {}
+    """Keep the positions that say most, as far as they fit into a record."""
+    # The verdict on a hang depends on whether any worker works, and whether any waits (rule 17).
+    by_kind: dict[tuple[bool, bool], list[Position]] = {}
     for position in _merged_positions(map(_storable_position, standstill.positions)):
-        may_wait = position.is_blocked or (position.mute and not position.works)
-        kinds.setdefault((position.works, may_wait), []).append(position)
-    firsts = [positions[0] for positions in kinds.values()]
-    while sum(map(_size_of, firsts)) > STANDSTILL_SIZE:
-        firsts = [replace(p, begun=dict([*p.begun.items()][:-1])) for p in firsts]
-    kept = firsts
-    for position in (position for kind in sorted(kinds) for position in kinds[kind][1:]):
-        if sum(map(_size_of, [*kept, position])) <= STANDSTILL_SIZE:
-            kept.append(position)
+        may_wait = position.is_blocked or (position.mute and not position.works)  # mute: its counts are unknown
+        by_kind.setdefault((position.works, may_wait), []).append(position)
+
+    # So the first of each kind always stays, if need be with fewer counts.
+    kept = [positions[0] for positions in by_kind.values()]
+    while not _fit_into_record(kept):
+        kept = [_without_last_group(position) for position in kept]
+
+    # The others fill the room that is left. Those that neither work nor wait come first: they are the suspects.
+    for kind in sorted(by_kind):
+        for position in by_kind[kind][1:]:
+            if _fit_into_record([*kept, position]):
+                kept.append(position)
     return replace(standstill, seconds=round(max(0.0, standstill.seconds), 1), positions=tuple(kept))
 
 
 def _storable_position(position: Position) -> Position:
-    used_first = sorted(position.begun.items(), key=lambda item: not item[1])[:MOST_GROUPS]
+    """Cut the texts, and keep the counts of the first groups. Groups without any collective come last."""
+    counts = sorted(position.begun.items(), key=lambda group_and_count: group_and_count[1] == 0)
     return replace(
         position,
         where=storable(position.where, LONGEST_PLACE),
-        state=storable(position.state, 30),
-        sign=storable(position.sign, 50),
-        begun={storable(group, 16): _storable_step(count) for group, count in used_first},
+        state=storable(position.state, size=30),
+        sign=storable(position.sign, size=50),
+        begun={storable(group, size=16): _storable_count(count) for group, count in counts[:MOST_GROUPS]},
     )
+
+
+def _without_last_group(position: Position) -> Position:
+    counts = list(position.begun.items())
+    return replace(position, begun=dict(counts[:-1]))
 
 
 def _merged_positions(positions: Iterable[Position]) -> list[Position]:
     """Add up the workers that wait in the same place, and the others if their counts are equal too."""
-    added: dict[object, Position] = {}
-    for new in sorted(positions, key=lambda position: (not position.state, position.mute, position.rank)):
+    by_key: dict[object, Position] = {}
+    for position in sorted(positions, key=_most_telling_first):
+        counts = None if position.waits else tuple(position.begun.items())
         key = (
-            new.where,
-            new.waits,
-            new.works,
-            new.loads,
-            new.exited,
-            new.mute,
-            new.state,
-            None if new.waits else tuple(new.begun.items()),
+            position.where,
+            position.waits,
+            position.works,
+            position.loads,
+            position.exited,
+            position.mute,
+            position.state,
+            counts,
         )
-        if old := added.get(key):
-            begun = old.begun | {group: max(count, old.begun.get(group, 0)) for group, count in new.begun.items()}
-            added[key] = replace(old, count=old.count + new.count, begun=dict([*begun.items()][:MOST_GROUPS]))
-        else:
-            added[key] = new
-    return list(added.values())
+        earlier = by_key.get(key)
+        by_key[key] = position if earlier is None else _added(earlier, position)
+    return list(by_key.values())
 
 
-def _size_of(position: Position) -> int:
+def _most_telling_first(position: Position) -> tuple[bool, bool, int]:
+    """Sort key: a process in an odd state, such as stopped, comes first. One whose counts are unknown comes last."""
+    return not position.state, position.mute, position.rank
+
+
+def _added(first: Position, second: Position) -> Position:
+    """Return one position for the workers of both, with the highest count of each group."""
+    highest = dict(first.begun)
+    for group, count in second.begun.items():
+        highest[group] = max(count, first.begun.get(group, 0))
+
+    counts = list(highest.items())
+    return replace(first, count=first.count + second.count, begun=dict(counts[:MOST_GROUPS]))
+
+
+def _fit_into_record(positions: list[Position]) -> bool:
+    return sum(map(_json_size, positions)) <= STANDSTILL_SIZE
+
+
+def _json_size(position: Position) -> int:
     texts = "".join([position.where, position.state, position.sign, *position.begun])
-    size = len(texts.encode()) + texts.count('"') + texts.count("\\")
-    return POSITION_SIZE + size + sum(len(str(count)) + 4 for count in position.begun.values())
-
-
-def _storable_step(step: int) -> int:
-    return min(max(0, step), 2**53)
+    escapes = texts.count('"') + texts.count("\\")
+    counts = sum(len(str(count)) + 4 for count in position.begun.values())  # with two quotes, a colon and a comma
+    return POSITION_SIZE + len(texts.encode()) + escapes + counts
