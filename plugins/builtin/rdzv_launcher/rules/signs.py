@@ -1,4 +1,10 @@
-"""The record of one worker's signs of life, and the table of what each sign is good for."""
+"""One worker's signs of life, and the table of what each sign is good for.
+
+A *sign* is something that a worker was seen to do, such as a step or a write. It is kept as the time of the last one.
+A *pause* is a time without steps that the program, or one of our callbacks for a trainer, has announced.
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+A *sample* is what our thread in the worker has last seen of its collectives and its main thread.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +29,11 @@ class Proof(NamedTuple):
 _WORK = ("ran", "computed", "read", "wrote", "sent")
 
 MOVE = Proof(("counted", "stepped", "ended"))
-"""The job gets on."""
+"""A *move*: the job gets on."""
 AGAINST_STALL = Proof(("stepped", "ended"), ("paused_until", "step_paused_until"))
+"""These start ``stall_timeout`` anew."""
 AGAINST_HANG = Proof((*MOVE.signs, *_WORK, "unmeasured", "unknown", "debugged"), ("paused_until",))
+"""These start ``hang_timeout`` anew. The pause of a callback is not among them: it would hide a hang."""
 AGAINST_LIMIT = Proof((*MOVE.signs, "unknown", "debugged"), ("paused_until",))
 """Against ``stall_timeout`` in a program that reports no steps."""
 SAVE = Proof(("saving",), ("paused_until", "step_paused_until"))
@@ -130,23 +138,21 @@ class Signs(Struct, frozen=True, kw_only=True):
         return float(max((getattr(self, name) for name in proof.pauses), default=NEVER))
 
     def quiet_since(self, proof: Proof) -> float:
-        """Return the later of the two."""
+        """Return the later of :meth:`last` and :meth:`pause_end`."""
         return max(self.last(proof), self.pause_end(proof))
 
 
 def last_saving(workers: Iterable[Signs], now: float, *, have_hung: bool = False) -> float:
-    """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced.
-
-    Our callbacks announce pauses just in case. These do not count for a worker that hangs, or only waits.
-    """
-    last = NEVER
+    """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced."""
+    saved_at = NEVER
     for signs in workers:
+        # Our callbacks announce pauses just in case. These do not count for a worker that hangs, or only waits.
         is_stuck = have_hung or signs.is_blocked
         pause_end = signs.paused_until if is_stuck else signs.pause_end(SAVE)
         if signs.is_at_work and now < pause_end:
             return now
-        last = max(last, signs.last(SAVE))
-    return last
+        saved_at = max(saved_at, signs.last(SAVE))
+    return saved_at
 
 
 def furthest_step(workers: Iterable[Signs]) -> int | None:

@@ -40,16 +40,33 @@ BY_OUTCOME = {"success": 0, "failed": 1, "no progress": 70, "closed": 71, None: 
 
 def exit_status(outcome: str | None, result: LauncherResult) -> int:
     """Return the status of a launcher. ``outcome`` is that of its handler."""
-    return BY_RESULT[result] if result in BY_RESULT else BY_OUTCOME.get(outcome, BY_OUTCOME[None])
+    if result in BY_RESULT:
+        return BY_RESULT[result]
+    return BY_OUTCOME.get(outcome, BY_OUTCOME[None])
 
 
 def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bool) -> LauncherResult:
-    """Return the result of a launcher whose join has raised this error, and that a scheduler may replace."""
+    """Return the result of a launcher whose join has raised this error.
+
+    Args:
+        error: What the join has raised.
+        outcome: How the job has ended; None if it has not.
+        is_replaced: A scheduler replaces a launcher that exits with an error status, as ``fail_when_drained`` says.
+    """
+    # A health check or a drain keeps this host out of the job.
     if isinstance(error, RendezvousVetoError):
         return LauncherResult.UNFIT
+
+    # The job has ended while this node waited, perhaps as a spare. It then exits as the members do.
     if outcome is not None and isinstance(error, RendezvousClosedError | RendezvousGracefulExitError):
         return LauncherResult.STAYED
-    is_away = isinstance(error, RendezvousConnectionError) and not error.permanent
-    if is_replaced and (is_away or isinstance(error, RendezvousTimeoutError)):
+
+    # A replacement may succeed after a timeout or an outage, but not after a permanent error such as a wrong password.
+    is_outage = isinstance(error, RendezvousConnectionError) and not error.permanent
+    is_temporary = is_outage or isinstance(error, RendezvousTimeoutError)
+    if is_replaced and is_temporary:
         return LauncherResult.TIMED_OUT
-    return LauncherResult.RELEASED if isinstance(error, RendezvousGracefulExitError) else LauncherResult.FAILED
+
+    if isinstance(error, RendezvousGracefulExitError):
+        return LauncherResult.RELEASED
+    return LauncherResult.FAILED

@@ -12,7 +12,11 @@ the next round waits for them, or has run  SIGTERM, and SIGKILL after ``kill_tim
 a planned restart                          SIGTERM on all nodes together, and SIGKILL after ``shutdown_timeout``
 ========================================== ==========================================================================
 
-During a notice, no worker is stopped because another has failed: it may be saving.
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard* one
+ends at a fixed time, and a *soft* one lasts longer while workers save. During a notice, no worker is stopped because
+another has failed: it may be saving.
+
+The *outcome* says how the whole job has ended, such as ``success``. The *store* is the backend in which the nodes meet.
 """
 
 from __future__ import annotations
@@ -103,7 +107,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     store_error: RendezvousError | None = None
     """The store has been away for too long."""
     hosts_store: bool = False
-    """This node is rank 0."""
+    """This node is rank 0, so the workers of all nodes use its TCPStore."""
 
 
 class State(Struct, frozen=True, kw_only=True):
@@ -116,13 +120,17 @@ class State(Struct, frozen=True, kw_only=True):
     """Their failure costs a restart, unless the round turns out to have lost a member."""
     is_final: bool = False
     """It is charged, and no restart is left."""
-    patient_since: float | None = None
-    """Since when the workers have had time to end by themselves."""
+    grace_since: float | None = None
+    """The start of the grace period: the launcher could stop its workers or join again, and still waits."""
     has_gathered: bool = False
+    """The order :class:`Gather` was given."""
     terminated_at: float | None = None
+    """When the workers got SIGTERM."""
     kill_timeout: float = 0.0
+    """The time from then until SIGKILL, unless they save."""
     killed_at: float | None = None
     has_reported_stop: bool = False
+    """The order :class:`ReportStop` was given."""
 
 
 class Ending(Enum):
@@ -191,18 +199,29 @@ Step: TypeAlias = tuple[State, Order]
 
 def supervise(state: State, facts: Facts, limits: Limits) -> Step:
     """Return the next state of a launcher, and what it must do now."""
+    # A worker often fails before the loss of its peer is noticed. The late news takes the cost back.
     if state.is_charged and _is_restart_free(facts):
         state = replace(state, is_charged=False, is_final=False)
+
+    # After SIGTERM there is no way back, and the exit of a worker says nothing about its work.
     if state.terminated_at is not None:
-        return _escalate(state, facts, limits) if facts.has_processes else _after_stop(state, facts, limits)
-    if state.work is Work.RUNNING and facts.work is not Work.RUNNING:
+        if facts.has_processes:
+            return _escalate(state, facts, limits)
+        return _after_stop(state, facts, limits)
+
+    have_just_ended = state.work is Work.RUNNING and facts.work is not Work.RUNNING
+    if have_just_ended:
         return _judge(state, facts, limits)
     if state.work is Work.FINISHED:
         return _after_finish(state, facts, limits)
-    if not _must_stop(state, facts, limits):
-        state = replace(state, patient_since=None, has_gathered=False)
-        return _let_save(state, facts) if _is_in_notice(facts, limits) else (state, GoOn())
-    return _stop(state, facts, limits)
+    if _must_stop(state, facts, limits):
+        return _stop(state, facts, limits)
+
+    # A restart may have been called off, as when a silent member comes back. The next one begins anew.
+    state = replace(state, grace_since=None, has_gathered=False)
+    if _is_in_notice(facts, limits):
+        return _let_save(state, facts)
+    return state, GoOn()
 
 
 def costs_restart(state: State, *, follows_loss: bool) -> bool:
@@ -217,82 +236,136 @@ def costs_restart(state: State, *, follows_loss: bool) -> bool:
 
 
 def _judge(state: State, facts: Facts, limits: Limits) -> Step:
+    """Decide whether workers that have just ended have failed, finished or given up, and report that."""
     ended_at = facts.now if state.ended_at is None else state.ended_at
     state = replace(state, ended_at=ended_at)
-    # The SIGTERM that has ended a worker may still become this node's notice.
-    may_get_notice = limits.leave_notice and facts.sigterm_at is None and facts.now < ended_at + SIGNAL_SECONDS
-    if may_get_notice and (facts.work is not Work.FAILED or facts.died_of_sigterm):
+
+    # The SIGTERM that has ended a worker may still reach the launcher, and become this node's notice.
+    # The leader must hear of that notice first. A crash has nothing to do with it, and is reported at once.
+    may_get_notice = bool(limits.leave_notice) and facts.sigterm_at is None
+    has_crashed = facts.work is Work.FAILED and not facts.died_of_sigterm
+    if may_get_notice and not has_crashed and facts.now < ended_at + SIGNAL_SECONDS:
         return state, Wait(until=ended_at + SIGNAL_SECONDS)
-    is_leaving = facts.sigterm_at is not None or facts.has_notice
-    if facts.work is Work.FAILED or (facts.died_of_sigterm and not is_leaving):
-        is_charged = not _is_restart_free(facts)
-        is_final = is_charged and facts.restarts_left <= 0
-        failed = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
-        return failed, ReportEnd(work=Work.FAILED, is_final=is_final)
-    # A notice may come during the final export. The job succeeds only if the workers of all nodes are unaware of it.
-    # But a script may learn of its own node's preemption from the cloud, and exit before it sees our notice.
-    is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
-    is_undisturbed = facts.are_unaware and not is_preempted
-    has_finished = facts.has_ranks and (is_undisturbed or not is_leaving)
+
+    # A trainer's handler of SIGTERM may exit with 0. Without a notice, that is a failure too.
+    was_terminated = facts.died_of_sigterm and not _has_notice_or_sigterm(facts)
+    if facts.work is Work.FAILED or was_terminated:
+        return _report_failure(state, facts)
+
+    has_finished = _have_finished(facts)
     work = Work.FINISHED if has_finished else Work.GAVE_UP
-    return replace(state, work=work, patient_since=None), ReportEnd(work=work)
+    return replace(state, work=work, grace_since=None), ReportEnd(work=work)
+
+
+def _report_failure(state: State, facts: Facts) -> Step:
+    is_charged = not _is_restart_free(facts)
+    is_final = is_charged and facts.restarts_left <= 0
+    state = replace(state, work=Work.FAILED, is_charged=is_charged, is_final=is_final)
+    return state, ReportEnd(work=Work.FAILED, is_final=is_final)
+
+
+def _have_finished(facts: Facts) -> bool:
+    """Whether workers that have exited with 0 have completed their work, and have not only saved it (rule 15)."""
+    if not facts.has_ranks:
+        return False  # their ranks were only assumed, so their round must restart in any case
+    if not _has_notice_or_sigterm(facts):
+        return True
+
+    # A script may learn of its own node's preemption from the cloud, and exit before it sees our notice.
+    is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
+    if is_preempted:
+        return False
+
+    # A notice may come during the final export. A restart would then repeat a finished job.
+    # The job succeeds only if the workers of all nodes are unaware of the notice.
+    return facts.are_unaware
+
+
+def _has_notice_or_sigterm(facts: Facts) -> bool:
+    return facts.has_notice or facts.sigterm_at is not None
 
 
 def _is_restart_free(facts: Facts) -> bool:
-    """Something else than these workers has ended the round, and may have made them fail."""
-    is_leaving = facts.has_notice or facts.sigterm_at is not None
-    return is_leaving or not facts.has_ranks or facts.news.restart not in (None, Restart.FAILURE)
+    """Whether something else than these workers has ended the round, and may have made them fail."""
+    has_other_cause = facts.news.restart not in (None, Restart.FAILURE)
+    return has_other_cause or _has_notice_or_sigterm(facts) or not facts.has_ranks
+
+
+# --- the workers have finished -------------------------------------------------------------------------------
 
 
 def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
-    """Wait for the outcome of the job, or for the next round."""
-    news, now = facts.news, facts.now
+    """Wait for the outcome of the job, or for the next round: a round succeeds or restarts as a whole (rule 15)."""
+    news = facts.news
     if news.outcome is not None:
         return state, _exit(Ending.OUTCOME, facts, LauncherResult.STAYED)
     if facts.store_error is not None:
         return state, _exit(Ending.NO_STORE, facts, LauncherResult.STAYED)
-    rejoin_at = math.inf
-    if _is_needed_again(news) and limits.can_restart:
-        # While no round can form, stay done: a silent member may come back, and finish too.
-        since = now if state.patient_since is None else state.patient_since
-        rejoin_at = since + limits.exit_timeout if news.lacks_nodes else now
-        if now >= rejoin_at:
-            return _terminate(state, facts, limits.kill_timeout)
-        state = replace(state, patient_since=since)
-    else:
-        state = replace(state, patient_since=None)
-    notice_ends = math.inf if facts.sigterm_at is None else facts.sigterm_at + limits.leave_notice
-    if now >= notice_ends:
-        return state, _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
-    assert state.ended_at is not None
-    leave_at = math.inf if limits.finish_timeout is None else state.ended_at + limits.finish_timeout
-    if _is_in_notice(facts, limits):
-        # Other members may have given up at the notice. The next round then needs this node.
-        leave_at = max(leave_at, _notice_limit(facts))
-        if news.restart is not None:
-            leave_at = math.inf  # they have, and it joins that round at rejoin_at
-    if now < leave_at:
-        return state, Wait(until=min(rejoin_at, notice_ends, leave_at))
-    if facts.hosts_store and not news.is_over:
-        why = "finish_timeout is over, but this node stays: it is rank 0, and others use its TCPStore."
-        return state, Wait(until=min(rejoin_at, notice_ends), why=why)
-    return state, _exit(Ending.FINISH_TIMEOUT, facts, LauncherResult.STAYED)
+
+    must_rejoin = _is_needed_again(news) and limits.can_restart
+    if not must_rejoin:
+        state = replace(state, grace_since=None)
+        return state, _wait_or_leave(state, facts, limits, rejoin_at=math.inf)
+
+    # While no round can form, stay done: a silent member may come back, and finish too.
+    since = _grace_start(state, facts)
+    rejoin_at = since + limits.exit_timeout if news.lacks_nodes else facts.now
+    if facts.now >= rejoin_at:
+        return _terminate(state, facts, limits.kill_timeout)  # no process of this round may go into the next one
+    state = replace(state, grace_since=since)
+    return state, _wait_or_leave(state, facts, limits, rejoin_at=rejoin_at)
 
 
 def _is_needed_again(news: News) -> bool:
-    """The round restarts for good. The leader takes a restart for a new node back when it sees a member done."""
-    is_for_newcomer = news.restart is Restart.ADMISSION and news.is_planned
-    return news.restart is not None and not is_for_newcomer and not news.is_failing
+    """Whether the round certainly restarts."""
+    if news.restart is None:
+        return False
+    if news.is_failing:
+        return False  # a member has no restart left, so the leader may close the run instead
+
+    # The leader takes a restart for a new node back when it sees a member done.
+    is_for_new_node = news.restart is Restart.ADMISSION and news.is_planned
+    return not is_for_new_node
+
+
+def _wait_or_leave(state: State, facts: Facts, limits: Limits, *, rejoin_at: float) -> Wait | Exit:
+    """Let a node whose workers have finished wait, until SIGTERM or ``finish_timeout`` ends that."""
+    # After SIGTERM the node stays for leave_notice: the job may still succeed in that time.
+    notice_ends_at = math.inf if facts.sigterm_at is None else facts.sigterm_at + limits.leave_notice
+    if facts.now >= notice_ends_at:
+        return _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
+
+    leave_at = _finish_deadline(state, facts, limits)
+    if facts.now < leave_at:
+        return Wait(until=min(rejoin_at, notice_ends_at, leave_at))
+    if facts.hosts_store and not facts.news.is_over:
+        why = "finish_timeout is over, but this node stays: it is rank 0, and others use its TCPStore."
+        return Wait(until=min(rejoin_at, notice_ends_at), why=why)
+    return _exit(Ending.FINISH_TIMEOUT, facts, LauncherResult.STAYED)
+
+
+def _finish_deadline(state: State, facts: Facts, limits: Limits) -> float:
+    """Return when a node whose workers have finished no longer waits for the others."""
+    assert state.ended_at is not None
+    deadline = math.inf if limits.finish_timeout is None else state.ended_at + limits.finish_timeout
+    if not _is_in_notice(facts, limits):
+        return deadline
+
+    # Other members may give up at the notice. The next round then needs this node.
+    if facts.news.restart is not None:
+        return math.inf  # they have given up, and this node joins that round
+    return max(deadline, _notice_deadline(facts))
 
 
 # --- a notice runs -------------------------------------------------------------------------------------------
 
 
 def _is_in_notice(facts: Facts, limits: Limits) -> bool:
+    """Whether a notice runs, and this node can follow the restart at its end."""
     return facts.has_notice and facts.news.outcome is None and limits.can_restart
 
 
-def _notice_limit(facts: Facts) -> float:
+def _notice_deadline(facts: Facts) -> float:
     """Return when this launcher no longer waits for the leader to end the notice."""
     if facts.news.has_soft_notice:
         return facts.notice_ends_at + LONGEST_SAVE  # only the leader knows whether other nodes are still saving
@@ -300,138 +373,229 @@ def _notice_limit(facts: Facts) -> float:
 
 
 def _let_save(state: State, facts: Facts) -> Step:
-    """Stay in the round, also without workers: others may be saving, and may need this node's store for that."""
-    if state.work is Work.FAILED and not facts.has_workers and not state.has_reported_stop:
+    """Stay in the round, also without workers: others may be saving, and may need this node's TCPStore for that."""
+    # The leader waits until each member has saved or stopped (rule 19). These workers will never save.
+    cannot_save = state.work is Work.FAILED and not facts.has_workers
+    if cannot_save and not state.has_reported_stop:
         return replace(state, has_reported_stop=True), ReportStop()
+
     if facts.now >= facts.notice_ends_at:
-        why = f"The time to save is over. The workers are stopped within {LEADER_SECONDS:g} s."
-        if facts.news.has_soft_notice:
-            why = (
-                "leave_notice is over. The restart still waits while workers of any node write or have announced a "
-                f"pause, for at most {LONGEST_SAVE:g} s in all. To end the wait, run `rdzv restart`."
-            )
-        return state, Wait(until=_notice_limit(facts), why=why)
+        return state, Wait(until=_notice_deadline(facts), why=_describe_end_of_notice(facts.news))
     if state.work is Work.RUNNING:
         return state, GoOn()
-    why = "A worker has failed during a notice. The others run until they have saved, or until the notice is over."
-    return state, Wait(until=facts.notice_ends_at, why=why if state.work is Work.FAILED else "")
+    if state.work is Work.FAILED:
+        why = "A worker has failed during a notice. The others run until they have saved, or until the notice is over."
+        return state, Wait(until=facts.notice_ends_at, why=why)
+    return state, Wait(until=facts.notice_ends_at)
+
+
+def _describe_end_of_notice(news: News) -> str:
+    if news.has_soft_notice:
+        return (
+            "leave_notice is over. The restart still waits while workers of any node write or have announced a "
+            f"pause, for at most {LONGEST_SAVE:g} s in all. To end the wait, run `rdzv restart`."
+        )
+    return f"The time to save is over. The workers are stopped within {LEADER_SECONDS:g} s."
 
 
 # --- the workers must stop -----------------------------------------------------------------------------------
 
 
 def _must_stop(state: State, facts: Facts, limits: Limits) -> bool:
-    if facts.news.waiting or facts.store_error is not None or not facts.has_ranks:
+    is_round_over = facts.news.waiting or facts.store_error is not None
+    if is_round_over or not facts.has_ranks:
         return True
+
+    # No failure ends a notice (rule 19). The deadline does, in case the leader is gone.
     if _is_in_notice(facts, limits):
-        return facts.now >= _notice_limit(facts)
+        return facts.now >= _notice_deadline(facts)
     return state.work is not Work.RUNNING
 
 
 def _stop(state: State, facts: Facts, limits: Limits) -> Step:
+    """Send SIGTERM to the workers, or first give them the time that the reason for the stop allows."""
     news = facts.news
+
+    # The job has ended in a later round. What these workers still save would replace its result.
     if news.is_left_behind:
         return _terminate(state, facts, limits.kill_timeout)
+
     is_ending = news.outcome is not None or facts.store_error is not None or _awaits_verdict(state, facts)
-    is_planned = not is_ending and (news.is_planned or news.restart is Restart.REQUEST)
-    if is_planned and news.is_planned and not state.has_gathered:
-        return replace(state, has_gathered=True), Gather()
-    if is_planned and news.restart is not Restart.STALL:
-        # After a notice in which a peer has gone, the workers may hang in a collective. They have had their time.
-        has_lost_peer = facts.has_notice and not state.has_gathered and facts.sigterm_at is None
-        return _terminate(state, facts, limits.kill_timeout if has_lost_peer else limits.shutdown_timeout)
-    since = facts.now if state.patient_since is None else state.patient_since
-    wait = Wait(until=since)
-    if is_ending or (news.lacks_nodes and facts.sigterm_at is None and facts.has_ranks):
-        wait = _let_exit(since, facts, limits, is_ending=is_ending)
-    elif news.restart is Restart.FAILURE and state.work is Work.RUNNING and not facts.has_error:
-        wait = Wait(until=since + limits.evidence_timeout)
+    if not is_ending:
+        # All members are at work. A worker whose peer is stopped first would fail, and that would cost a restart.
+        if news.is_planned and not state.has_gathered:
+            return replace(state, has_gathered=True), Gather()
+
+        # Healthy workers can run their handlers of SIGTERM. Stalled ones may be blocked in NCCL, and cannot.
+        is_orderly = news.is_planned or news.restart is Restart.REQUEST
+        if is_orderly and news.restart is not Restart.STALL:
+            return _terminate(state, facts, _orderly_kill_timeout(state, facts, limits))
+
+    since = _grace_start(state, facts)
+    wait = _grace_period(since, state, facts, limits, is_ending=is_ending)
     if facts.now < wait.until:
-        return replace(state, patient_since=since), wait
+        return replace(state, grace_since=since), wait
     return _terminate(state, facts, limits.kill_timeout)
 
 
 def _awaits_verdict(state: State, facts: Facts) -> bool:
-    """This node or another has failed with no restart left, and the leader has not closed the run yet."""
+    """Whether this node or another has failed with no restart left, and the leader has not closed the run yet."""
     return state.is_final or facts.news.is_failing
 
 
-def _let_exit(since: float, facts: Facts, limits: Limits, *, is_ending: bool) -> Wait:
+def _orderly_kill_timeout(state: State, facts: Facts, limits: Limits) -> float:
+    """Return the time from SIGTERM to SIGKILL in a restart that is planned or requested."""
+    # Members gather only if all are still at work. So without that, a peer has gone during the notice, unless this
+    # node is the one that leaves. The workers may then hang in a collective, and they have had their time to save.
+    has_lost_peer = facts.has_notice and not state.has_gathered and facts.sigterm_at is None
+    return limits.kill_timeout if has_lost_peer else limits.shutdown_timeout
+
+
+def _grace_start(state: State, facts: Facts) -> float:
+    return facts.now if state.grace_since is None else state.grace_since
+
+
+def _grace_period(since: float, state: State, facts: Facts, limits: Limits, *, is_ending: bool) -> Wait:
+    """Return how long the workers may run before SIGTERM. The period has begun at ``since``."""
+    if is_ending:
+        return _let_exit(since, facts, limits, situation="No next round is expected")
+
+    # While no round can form, the wait delays nobody, and a silent member may come back. That does not help a node
+    # that must leave after SIGTERM, nor workers that must restart because their ranks were only assumed.
+    must_stop_anyway = facts.sigterm_at is not None or not facts.has_ranks
+    if facts.news.lacks_nodes and not must_stop_anyway:
+        return _let_exit(since, facts, limits, situation="Too few nodes are here for the next round")
+
+    # Another node has failed, perhaps as a victim of this one. The leader needs all errors to blame the right host.
+    may_show_error = state.work is Work.RUNNING and not facts.has_error
+    if facts.news.restart is Restart.FAILURE and may_show_error:
+        return Wait(until=since + limits.evidence_timeout)
+    return Wait(until=since)
+
+
+def _let_exit(since: float, facts: Facts, limits: Limits, *, situation: str) -> Wait:
     """No round waits for the workers, so give them time to complete a save, or to print their error."""
     if not facts.has_workers and not facts.has_processes:
         return Wait(until=since)
 
-    # A function that has returned is no worker any more. Its process stays until it is stopped.
+    # Each write renews the time. A function that has returned is no worker any more, but its process stays until it
+    # is stopped. So that gets only a moment to show that it writes.
     short_gap = min(limits.exit_timeout, limits.kill_timeout)
-    until = max(since, facts.wrote_at) + (limits.exit_timeout if facts.has_workers else short_gap)
+    allowed_gap = limits.exit_timeout if facts.has_workers else short_gap
+    until = max(since, facts.wrote_at) + allowed_gap
 
-    # An orphan may be a monitor that writes a line now and then. So its time begins anew only with steady writes.
+    # An orphan may be a monitor that writes a line now and then. So it gets exit_timeout once, and more time only
+    # for steady writes.
     has_orphans = facts.orphaned_at > -math.inf
     if has_orphans:
-        until = max(until, max(since, facts.orphaned_at) + limits.exit_timeout, facts.orphans_wrote_at + short_gap)
+        first_deadline = max(since, facts.orphaned_at) + limits.exit_timeout
+        until = max(until, first_deadline, facts.orphans_wrote_at + short_gap)
 
-    situation = "No next round is expected" if is_ending else "Too few nodes are here for the next round"
     grace = f"{limits.exit_timeout:g} s to end by themselves (exit_timeout)"
     why = ""
     if facts.has_workers:
         why = f"{situation}, so the workers get {grace}, and longer while they write."
     elif has_orphans and facts.now >= since + limits.kill_timeout:  # most orphans end at once
         why = f"{situation}, so the children of the workers get {grace}, and longer while they write steadily."
-    return Wait(until=min(until, since + max(LONGEST_SAVE, limits.exit_timeout)), why=why)
+
+    latest = since + max(LONGEST_SAVE, limits.exit_timeout)
+    return Wait(until=min(until, latest), why=why)
 
 
 def _terminate(state: State, facts: Facts, kill_timeout: float) -> Step:
     return replace(state, terminated_at=facts.now, kill_timeout=kill_timeout), Terminate()
 
 
+# --- processes have outlived SIGTERM -------------------------------------------------------------------------
+
+
 def _escalate(state: State, facts: Facts, limits: Limits) -> Step:
-    """Processes have outlived SIGTERM so far."""
+    """Wait for the processes to end, and send SIGKILL when their time is over."""
     assert state.terminated_at is not None
-    was_saving = max(facts.wrote_at, facts.orphans_wrote_at) >= state.terminated_at - state.kill_timeout
+
+    # A write shortly before SIGTERM counts too: the worker may be between two files.
+    wrote_at = max(facts.wrote_at, facts.orphans_wrote_at)
+    was_saving = wrote_at >= state.terminated_at - state.kill_timeout
     if state.killed_at is not None:
-        if facts.now < (until := state.killed_at + UNKILLABLE_SECONDS):
-            return state, Wait(until=until)
-        if was_saving and facts.now < (until := state.killed_at + LONGEST_SAVE):
-            why = f"A killed worker has not ended. It was saving, so its file system gets {LONGEST_SAVE:g} s."
-            return state, Wait(until=until, why=why)
-        return state, _exit(Ending.UNKILLABLE, facts, LauncherResult.UNFIT)
-    seconds, why = state.kill_timeout, ""
-    if was_saving and limits.shutdown_timeout > seconds:
-        seconds = limits.shutdown_timeout
-        why = f"A worker writes files or has announced a pause, so it gets {seconds:g} s to end after SIGTERM."
-    if facts.now < state.terminated_at + seconds:
-        return state, Wait(until=state.terminated_at + seconds, why=why)
-    return replace(state, killed_at=facts.now), Kill(after=seconds)
+        return state, _after_kill(state.killed_at, facts, was_saving=was_saving)
+
+    timeout = state.kill_timeout
+    why = ""
+    if was_saving and limits.shutdown_timeout > timeout:
+        timeout = limits.shutdown_timeout
+        why = f"A worker writes files or has announced a pause, so it gets {timeout:g} s to end after SIGTERM."
+
+    kill_at = state.terminated_at + timeout
+    if facts.now < kill_at:
+        return state, Wait(until=kill_at, why=why)
+    return replace(state, killed_at=facts.now), Kill(after=timeout)
+
+
+def _after_kill(killed_at: float, facts: Facts, *, was_saving: bool) -> Wait | Exit:
+    """Wait for processes that have got SIGKILL."""
+    if facts.now < killed_at + UNKILLABLE_SECONDS:
+        return Wait(until=killed_at + UNKILLABLE_SECONDS)
+
+    # A slow file server may hold a process that was saving.
+    if was_saving and facts.now < killed_at + LONGEST_SAVE:
+        why = f"A killed worker has not ended. It was saving, so its file system gets {LONGEST_SAVE:g} s."
+        return Wait(until=killed_at + LONGEST_SAVE, why=why)
+
+    # The process may hold a GPU, so this node cannot start new workers.
+    return _exit(Ending.UNKILLABLE, facts, LauncherResult.UNFIT)
 
 
 # --- all processes have ended --------------------------------------------------------------------------------
 
 
 def _after_stop(state: State, facts: Facts, limits: Limits) -> Step:
-    news, now = facts.news, facts.now
-    if facts.sigterm_at is not None and news.outcome != "success":
-        return state, _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
-    if news.outcome is not None:
-        has_failed = state.work is Work.FAILED and news.outcome == "ended"  # another node has not said how
-        return state, _exit(Ending.OUTCOME, facts, LauncherResult.FAILED if has_failed else LauncherResult.STAYED)
-    if facts.store_error is not None:
-        result = result_after(facts.store_error, None, is_replaced=limits.fail_when_drained)
-        return state, _exit(Ending.NO_STORE, facts, result)
-    if not limits.can_restart:
-        return state, _exit(Ending.CANNOT_RESTART, facts, LauncherResult.FAILED)
-    ended_at = now if state.ended_at is None else state.ended_at
+    """Exit, join the next round, or wait until the leader has decided whether the job fails."""
+    if (order := _exit_after_stop(state, facts, limits)) is not None:
+        return state, order
+
+    # A scheduler's SIGTERM may have ended the workers, and reach this launcher a little later. The node is then
+    # preempted, and its failure should neither end the job nor cost a restart.
+    ended_at = facts.now if state.ended_at is None else state.ended_at
     may_get_sigterm = state.is_final or (state.is_charged and facts.died_of_sigterm)
-    if may_get_sigterm and now < ended_at + SIGNAL_SECONDS:
+    if may_get_sigterm and facts.now < ended_at + SIGNAL_SECONDS:
         return state, Wait(until=ended_at + SIGNAL_SECONDS)
+
     if not _awaits_verdict(state, facts):
         return state, Rejoin()
+
+    # The leader decides when all members have reported: a lost node or a bad host may explain the failure (rule 15).
     if not state.has_reported_stop:
         return replace(state, has_reported_stop=True), ReportStop()
-    if news.is_failing:
-        return state, Wait()
-    if now < (until := ended_at + limits.verdict_timeout):
-        return state, Wait(until=until)
+    if facts.news.is_failing:
+        return state, Wait()  # the leader knows of the failure, so it will decide
+
+    # A leader of an older release never answers.
+    give_up_at = ended_at + limits.verdict_timeout
+    if facts.now < give_up_at:
+        return state, Wait(until=give_up_at)
     return state, _exit(Ending.NO_RESTART, facts, LauncherResult.FAILED)
+
+
+def _exit_after_stop(state: State, facts: Facts, limits: Limits) -> Exit | None:
+    """Return the order to exit if this node can have no next round; otherwise None."""
+    outcome = facts.news.outcome
+
+    # SIGTERM does not hide a success that has become known during the stop.
+    if facts.sigterm_at is not None and outcome != "success":
+        return _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
+
+    # "ended" means that another node has closed the run, and has not said how. The own failure then gives the status.
+    if outcome == "ended" and state.work is Work.FAILED:
+        return _exit(Ending.OUTCOME, facts, LauncherResult.FAILED)
+    if outcome is not None:
+        return _exit(Ending.OUTCOME, facts, LauncherResult.STAYED)
+
+    if facts.store_error is not None:
+        result = result_after(facts.store_error, None, is_replaced=limits.fail_when_drained)
+        return _exit(Ending.NO_STORE, facts, result)
+    if not limits.can_restart:
+        return _exit(Ending.CANNOT_RESTART, facts, LauncherResult.FAILED)
+    return None
 
 
 def _exit(ending: Ending, facts: Facts, result: LauncherResult) -> Exit:
