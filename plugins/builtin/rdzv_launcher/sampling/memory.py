@@ -1,4 +1,11 @@
-"""The launcher's side of all the memory that it shares with the workers of one round."""
+"""The launcher's side of all the memory that it shares with the workers of one round.
+
+It has three parts. On the *board*, each worker has a *slot* of numbers about its steps. The *notes* have a second slot,
+for what does not fit on the board. The *samples* are what a thread in each worker sees of its collectives.
+
+The board also has the *notice*: the warning that workers get before a planned restart or a preemption, so that they
+can save.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +28,18 @@ LONGEST_PATIENCE = 10.0
 
 def timeouts_of(options: Mapping[str, Any]) -> list[float]:
     """Return those of the two timeouts that are set to a time."""
-    return [seconds for name in ("hang_timeout", "stall_timeout") if (seconds := options[name]) and seconds != "auto"]
+    timeouts = options["hang_timeout"], options["stall_timeout"]
+    return [seconds for seconds in timeouts if seconds and seconds != "auto"]
+
+
+def _request_of(options: Mapping[str, Any]) -> Request:
+    """Return what the launcher asks of the threads that take the samples."""
+    half_timeouts = [seconds / 2 for seconds in timeouts_of(options)]
+    return Request(
+        patience=min([LONGEST_PATIENCE, *half_timeouts]),
+        launcher=os.getpid(),
+        enters_workers=bool(options["hang_timeout"]),
+    )
 
 
 class SharedMemory:
@@ -32,17 +50,19 @@ class SharedMemory:
         self._notes: LauncherNotes | None = None
         self._samples: LauncherSamples | None = None
         self._open = ExitStack()
+
         try:
             self._board = self._open.enter_context(closing(LauncherBoard(run_id, workers)))
             self._board.sigterm = Sigterm.MAY_BE_NOTICE if options["leave_notice"] else Sigterm.ENDS
             self._notes = self._open.enter_context(closing(LauncherNotes(run_id, workers)))
-            if options["hang_timeout"] or options["stall_timeout"]:
-                patience = min([LONGEST_PATIENCE, *(seconds / 2 for seconds in timeouts_of(options))])
-                request = Request(patience, os.getpid(), bool(options["hang_timeout"]))
+            if options["hang_timeout"] or options["stall_timeout"]:  # only these need samples
+                request = _request_of(options)
                 self._samples = self._open.enter_context(closing(LauncherSamples(run_id, workers, request)))
         except OSError as error:
             logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
-        self._all_slots = [part.slot(rank) for part in (self._board, self._notes) if part for rank in range(workers)]
+
+        parts = [part for part in (self._board, self._notes) if part]
+        self._all_slots = [part.slot(rank) for part in parts for rank in range(workers)]
 
     def copy_slots(self) -> bytes:
         """Return the slots of all workers, to find out cheaply whether one has written."""
@@ -50,7 +70,9 @@ class SharedMemory:
 
     def slots(self, rank: int) -> tuple[Any, Any]:
         """Return the numbers of a worker's :class:`Slot` and :class:`Note`. They change when it writes."""
-        return self._board.slot(rank) if self._board else Slot(), self._notes.slot(rank) if self._notes else Note()
+        slot = self._board.slot(rank) if self._board else Slot()
+        note = self._notes.slot(rank) if self._notes else Note()
+        return slot, note
 
     def read_sample(self, rank: int) -> Sample | None:
         """See :meth:`Samples.read`."""
@@ -59,7 +81,9 @@ class SharedMemory:
     def was_dropped_by(self, pid: int) -> bool:
         """Whether a process has open files, and this memory is not among them. ``exec`` closes it."""
         files = processes.open_files(pid).values()
-        return bool(self._samples and files and self._samples.file_name not in files)
+        if not self._samples or not files:
+            return False
+        return self._samples.file_name not in files
 
     def read_warning(self) -> ResumeWarning | None:
         """See :meth:`LauncherNotes.read_warning`."""

@@ -1,4 +1,11 @@
-"""Shows the signs of a launcher's workers to the watchers, and carries out what these ask for."""
+"""Shows the signs of a launcher's workers to the watchers, and carries out what these ask for.
+
+The *signs* of a worker are the times at which it last did each thing, such as a step or a write. A *scene* has the
+signs of all workers at one moment. A *watcher* answers one question from the scenes, such as whether the workers hang.
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *soft* one
+lasts longer while they save. The *family* of a worker is its first process and all that come from it. Its *program* is
+the one that trains.
+"""
 
 from __future__ import annotations
 
@@ -24,33 +31,38 @@ logger = logging.getLogger("rdzv_core.torchrun")
 SUSPENDED_SECONDS = 5.0
 """If a check comes so much too late, the whole job was suspended, and its workers have not stalled."""
 
-CALM_SECONDS, CALM_INTERVAL = 2.0, 1.0
-"""Seconds without a change after which a job without timeouts is calm, and between two looks at such a job."""
+CALM_SECONDS = 2.0
+"""Seconds without a change after which a job without timeouts is calm."""
+
+CALM_INTERVAL = 1.0
+"""Seconds between two scenes of a calm job. The agent's checks in between then cost almost nothing."""
 
 
 def create_watchers(handler: DynamicRendezvousHandler) -> list[Watcher]:
     """Return the watchers of a launcher. From now on, they hear its events."""
     created = [kind(handler.options) for kind in watchers.BUILT_IN]
 
-    def tell(event: Event) -> None:
+    def forward(event: Event) -> None:
         for watcher in created:
             watcher.hear(event)
 
-    handler.observe(Observers(events=tell))
+    handler.observe(Observers(events=forward))
     return created
 
 
 def carry_out(actions: Iterable[Action], handler: DynamicRendezvousHandler, memory: SharedMemory | None = None) -> None:
     """Do what a watcher has asked for."""
     for action in actions:
-        if isinstance(action, Say):
-            logger.log(action.level, "%s", action.text)
-        elif isinstance(action, Emit):
-            handler.report_event(action.kind, **action.facts)
-        elif not isinstance(action, Notice):
-            handler.report_workers(action)
-        elif memory is not None:
-            memory.post(action)
+        match action:
+            case Say():
+                logger.log(action.level, "%s", action.text)
+            case Emit():
+                handler.report_event(action.kind, **action.facts)
+            case Notice():
+                if memory is not None:  # without it, no workers are left to warn
+                    memory.post(action)
+            case _:  # news of the workers, for the leader
+                handler.report_workers(action)
 
 
 class Monitor:
@@ -62,109 +74,131 @@ class Monitor:
     def __init__(
         self, handler: DynamicRendezvousHandler, watching: Iterable[Watcher], run_id: str, workers: int
     ) -> None:
-        self._handler, self._watchers = handler, watching
+        self._handler = handler
+        self._watchers = watching
         self.memory = SharedMemory(run_id, workers, handler.options)
         self.samplers: dict[int, WorkerSampler] = {}
         """By rank in the job."""
         self._round: Round | None = None
-        self._checked_at = self._timers_reset = self._changed_at = self._shown_at = NEVER
+        """None before the workers have started, and after the round."""
         self._has_timeout = bool(handler.options["hang_timeout"] or handler.options["stall_timeout"])
-        self._busy = processes.read_own_busy_time()
-        self._seen: object = None
         self._has_explained = False
 
-    def begin(self, this: Round, pids: Mapping[int, int]) -> None:
+        self._checked_at = NEVER
+        self._timers_reset = NEVER
+        """The time until then does not count toward a timeout."""
+        self._busy_time = processes.read_own_busy_time()
+        """That of the launcher, at the last check."""
+
+        self._snapshot: object = None
+        """All that a scene depends on, at the last check."""
+        self._changed_at = NEVER
+        self._shown_at = NEVER
+        """When the watchers last got a scene."""
+
+    def begin(self, current: Round, pids: Mapping[int, int]) -> None:
         """The workers have started, with these processes by rank."""
-        self._round, self._checked_at, options = this, this.began, self._handler.options
+        self._round = current
+        self._checked_at = current.began
+        options = self._handler.options
         self.samplers = {rank: WorkerSampler(rank, pid, self.memory, options) for rank, pid in pids.items()}
         for watcher in self._watchers:
-            self._carry_out(watcher.begin(this))
+            self._carry_out(watcher.begin(current))
 
     def check(self, now: float) -> None:
         """Look at the workers. Call it regularly until they are stopped."""
         if self._round is None:
             return
+
+        # Workers make no steps while they save for a notice, or while the job is suspended. Neither is a stall.
         was_suspended = self._has_timeout and self._was_suspended(self._round, now)
         if self._handler.notice or was_suspended:
             self._timers_reset = now
         self._checked_at = now
+
         if self._is_calm(now) and now < self._shown_at + CALM_INTERVAL:
             return
         self._shown_at = now
-        scene = self._look(self._round, now)
+        scene = self._take_scene(self._round, now)
         for watcher in self._watchers:
             self._carry_out(watcher.look(scene))
 
     def find_exits(self, now: float) -> None:
         """For workers whose exit status only the agent knows: note those whose process has gone."""
         if sources.Source.PROC in sources.missing():
-            return
+            return  # each process would seem to have gone
         for sampler in self.samplers.values():
-            if sampler.family.first and not processes.is_alive(sampler.family.first):
+            pid = sampler.family.first  # 0 if the agent has not told it
+            if pid and not processes.is_alive(pid):
                 sampler.note_exit(now)
 
     def explain(self, now: float) -> None:
         """If the workers have stalled, report where they are. Call it before any launcher stops its workers."""
         if self._round is None or self._has_explained:
             return
-        scene = self._look(self._round, now)
-        if not scene.at_work or not any(watcher.needs_stacks(scene) for watcher in self._watchers):
+        scene = self._take_scene(self._round, now)
+        if not scene.at_work:
             return
-        scene = self._look(self._round, now, closely=True)
+        if not any(watcher.needs_stacks(scene) for watcher in self._watchers):
+            return
+
+        scene = self._take_scene(self._round, now, closely=True)
         self._has_explained = True
-        found = stacks.collect({rank: self.samplers[rank].program for rank in scene.at_work})
-        found = {rank: text or scene.workers[rank].stack for rank, text in found.items()}
-        where = self._find_places(found)
-        for watcher in self._watchers if found else ():
-            self._carry_out(watcher.explain(scene, where))
-        for rank, text in found.items():
-            if text:
-                logger.warning("The stacks of rank %d:\n%s", rank, places.for_reading(text))
-            else:
-                why = scene.workers[rank].state or "does its program import rdzv_core.worker?"
-                logger.warning("Rank %d gave no stack (%s).", rank, why)
+        stacks_by_rank = self._collect_stacks(scene)
+        places_by_rank = self._find_places(stacks_by_rank)
+        if stacks_by_rank:  # the close look may have shown that all programs have ended
+            for watcher in self._watchers:
+                self._carry_out(watcher.explain(scene, places_by_rank))
+        _log_stacks(stacks_by_rank, scene)
 
     def end(self, now: float) -> None:
         """The round is over for this node."""
-        this, self._round = self._round, None
-        if this is not None:
-            scene = self._look(this, now)
+        ended, self._round = self._round, None
+        if ended is not None:
+            scene = self._take_scene(ended, now)
             for watcher in self._watchers:
                 self._carry_out(watcher.end(scene))
         self.memory.close()
 
-    def _was_suspended(self, this: Round, now: float) -> bool:
+    def _was_suspended(self, current: Round, now: float) -> bool:
         """Whether this check comes much too late, and the launcher's own work does not explain that."""
-        busy_before, self._busy = self._busy, processes.read_own_busy_time()
-        idle = now - self._checked_at - (self._busy - busy_before)
-        return idle > this.check_interval + SUSPENDED_SECONDS
+        busy_before = self._busy_time
+        self._busy_time = processes.read_own_busy_time()
+        busy_seconds = self._busy_time - busy_before
+        idle_seconds = now - self._checked_at - busy_seconds
+        return idle_seconds > current.check_interval + SUSPENDED_SECONDS
 
     def _is_calm(self, now: float) -> bool:
         """Whether the watchers have seen the same scene for a while, and wait for no time."""
+        # With a timeout or a notice, the mere passing of time may make a watcher act.
         if self._has_timeout or self._handler.notice:
-            self._seen = None
+            self._snapshot = None
             return False
+
         signs = [sampler.signs for sampler in self.samplers.values()]
-        seen = self.memory.copy_slots(), self.memory.read_warning(), self._handler.news.restart, signs
-        if seen != self._seen:
+        snapshot = self.memory.copy_slots(), self.memory.read_warning(), self._handler.news.restart, signs
+        if snapshot != self._snapshot:
             self._changed_at = now
-        self._seen = seen
+        self._snapshot = snapshot
         return now >= self._changed_at + CALM_SECONDS
 
-    def _look(self, this: Round, now: float, *, closely: bool = False) -> Scene:
+    def _take_scene(self, current: Round, now: float, *, closely: bool = False) -> Scene:
+        """Bring the signs up to date, and return them. ``closely`` reads the processes even if that is not due."""
         connections = Connections()
         news = self._handler.news  # first: a hard notice may replace a soft one meanwhile
         notice = self._handler.notice
+
         for sampler in self.samplers.values():
             sampler.look(now, connections, closely=closely)
-            if news.has_soft_notice:
+            if news.has_soft_notice:  # it lasts while workers save
                 sampler.watch_saves(now, connections)
+
         return Scene(
             now=now,
             workers={rank: sampler.signs for rank, sampler in self.samplers.items()},
-            round=this,
+            round=current,
             timers_reset=self._timers_reset,
-            notice=notice and Notice(notice.reason, notice.deadline),
+            notice=Notice(notice.reason, notice.deadline) if notice else None,
             has_soft_notice=news.has_soft_notice,
             restart=news.restart,
             resume_warning=self.memory.read_warning(),
@@ -173,23 +207,48 @@ class Monitor:
     def _carry_out(self, actions: Iterable[Action]) -> None:
         carry_out(actions, self._handler, self.memory)
 
-    def _find_places(self, found: Mapping[int, str]) -> dict[int, Place]:
-        innermost = {rank: frames[0] for rank, text in found.items() if (frames := places.main_thread(text))}
-        sources = stacks.read_lines({(frame.file, frame.line) for frame in innermost.values()})
-        where = {rank: Place(rank=rank) for rank in found}
-        for rank, frame in innermost.items():
-            loads = self.samplers[rank].signs.awaited is Awaited.LOADER
-            text = places.describe_place(found[rank], loads=loads, loader=self._find_fetch(rank) if loads else "")
-            where[rank] = Place(rank=rank, where=text, waits=places.may_wait(frame, sources.get(frame[:2])))
-        return where
+    def _collect_stacks(self, scene: Scene) -> dict[int, str]:
+        """Ask the programs that run for their stacks. For one that gives none, take that of its last sample."""
+        programs = {rank: self.samplers[rank].program for rank in scene.at_work}
+        answers = stacks.collect(programs)
+        return {rank: text or scene.workers[rank].stack for rank, text in answers.items()}
 
-    def _find_fetch(self, rank: int) -> str:
-        """Say where the process of a worker's DataLoader is that has not delivered its batch."""
+    def _find_places(self, stacks_by_rank: Mapping[int, str]) -> dict[int, Place]:
+        """Return where in its source each worker is. The place of a worker without a stack has only its rank."""
+        innermost: dict[int, places.Frame] = {}
+        for rank, text in stacks_by_rank.items():
+            if frames := places.main_thread(text):
+                innermost[rank] = frames[0]
+
+        # The line of source shows whether a worker waits for its peers.
+        source_lines = stacks.read_lines({(frame.file, frame.line) for frame in innermost.values()})
+
+        places_by_rank = {rank: Place(rank=rank) for rank in stacks_by_rank}
+        for rank, frame in innermost.items():
+            waits_for_loader = self.samplers[rank].signs.awaited is Awaited.LOADER
+            loader_place = self._find_loader_place(rank) if waits_for_loader else ""
+            where = places.describe_place(stacks_by_rank[rank], loads=waits_for_loader, loader=loader_place)
+            source_line = source_lines.get((frame.file, frame.line))
+            places_by_rank[rank] = Place(rank=rank, where=where, waits=places.may_wait(frame, source_line))
+        return places_by_rank
+
+    def _find_loader_place(self, rank: int) -> str:
+        """Say where the process of a worker's DataLoader is that has not delivered its batch, and log its stacks."""
         sampler = self.samplers[rank]
         sampler.family.look()
-        forks = [pid for pid, stat in sampler.family.members.items() if stat.parent == sampler.program]
-        for text in stacks.collect_of_forks(sampler.program, forks):
-            if where := places.describe_fetch(text):
+        children = [pid for pid, stat in sampler.family.members.items() if stat.parent == sampler.program]
+
+        for text in stacks.collect_of_forks(sampler.program, children):
+            if where := places.describe_fetch(text):  # empty for a process that is not fetching a batch
                 logger.warning("The stacks of a DataLoader's process of rank %d:\n%s", rank, places.for_reading(text))
                 return where
         return ""
+
+
+def _log_stacks(stacks_by_rank: Mapping[int, str], scene: Scene) -> None:
+    for rank, text in stacks_by_rank.items():
+        if text:
+            logger.warning("The stacks of rank %d:\n%s", rank, places.for_reading(text))
+        else:
+            why = scene.workers[rank].state or "does its program import rdzv_core.worker?"
+            logger.warning("Rank %d gave no stack (%s).", rank, why)
