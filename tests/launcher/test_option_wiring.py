@@ -262,7 +262,9 @@ class Launch:
     def closed_ttl_in_the_error(self) -> float:
         news = type(self.handler.news)
         with mock.patch.object(news, "closed_error", wraps=self.handler.news.closed_error) as closed_error:
-            self.launcher._leaving._after_outcome(mock.Mock(status=71, **{"ending.value": "closed"}), "")
+            self.launcher._leaving._after_outcome(
+                mock.Mock(status=71, **{"ending.value": "closed"}), has_finished=False
+            )
         return closed_error.call_args.args[1]
 
     @property

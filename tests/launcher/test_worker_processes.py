@@ -258,9 +258,9 @@ def test_after_a_hang_the_pause_of_a_callback_is_no_save_and_a_file_is(launch, p
     node = launch(worker := puppet(rank=0))
     worker.do("worker._pause_steps(600)")
     supervision = Supervision(Mock(news=News(waiting=1, restart=restart)), Limits(), Mock(), None, lambda: None)
-    assert supervision._facts(99, node.workers, 1).wrote_at == wrote_at
+    assert supervision._collect_facts(99, node.workers, 1).wrote_at == wrote_at
     worker.do("file = open('model', 'wb')")
-    assert supervision._facts(100, node.workers, 1).wrote_at == 100
+    assert supervision._collect_facts(100, node.workers, 1).wrote_at == 100
 
 
 def test_the_workers_know_before_the_launchers_sigterm_that_it_is_no_notice(launch, puppet, monkeypatch):
@@ -291,7 +291,7 @@ def test_a_crash_is_reported_before_the_launcher_looks_for_saves(launch, puppet)
     end(crashes.pid)
     node.look()
     node.workers.look_at_processes = Mock()
-    assert supervision._ask(supervision._facts(99, node.workers, 1)) == ReportEnd(work=Work.FAILED)
+    assert supervision._decide(supervision._collect_facts(99, node.workers, 1)) == ReportEnd(work=Work.FAILED)
     node.workers.look_at_processes.assert_not_called()
 
 

@@ -1,4 +1,8 @@
-"""How a launcher leaves its run, and which error or status ends it."""
+"""How a launcher leaves its run, and which error or status ends it.
+
+The *outcome* says how the whole job has ended, such as ``success``. A node that leaves without one lets the job go on.
+The *last line* of a launcher sums the job up. The *supervisor* decides when a launcher exits, and gives that *order*.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +40,19 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
     Returns:
         What this node reports of its work, None if it only leaves; and the reason.
     """
-    if isinstance(error, ChildFailedError) or (error is None and workers in ("FAILED", "UNHEALTHY")):
+    # torch returns a failure of the workers in their state, or raises it.
+    has_returned_failure = error is None and workers in ("FAILED", "UNHEALTHY")
+    if has_returned_failure or isinstance(error, ChildFailedError):
         return "failed", "its workers have failed, and no restart was left"
-    if error is None and workers == "SUCCEEDED":
-        return "success", "the workers have finished"
-    if error is None and workers is None:
-        return "ended", "shutdown() was called"
+
     if error is None:
+        if workers == "SUCCEEDED":
+            return "success", "the workers have finished"
+        if workers is None:  # a program calls the handler itself, and does not say how its job went
+            return "ended", "shutdown() was called"
         return None, "its launcher has ended"
+
+    # After any other error only this node leaves: one machine must not end the job of all others (rule 9).
     if isinstance(error, KeyboardInterrupt | SignalException):
         return None, "its launcher was interrupted"
     if isinstance(error, SystemExit):
@@ -53,7 +62,10 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
 
 def leave_at_signal(handler: DynamicRendezvousHandler, reason: str, kind: LeaveKind) -> None:
     """Ask the node to leave. Safe in a signal handler."""
-    log_of(handler).is_interrupted |= kind == "interrupted" and handler.outcome is None and not handler.news.is_failing
+    # If the run is closed after Ctrl-C, the log does not call that a failure, unless the job was failing before.
+    log = log_of(handler)
+    if kind == "interrupted" and handler.outcome is None and not handler.news.is_failing:
+        log.is_interrupted = True
     handler.post_leave(reason, kind=kind)
 
 
@@ -61,25 +73,28 @@ class Leaving:
     """The end of one launcher. It calls ``before`` each time that the node leaves."""
 
     def __init__(self, handler: DynamicRendezvousHandler, before: Callable[[], None]) -> None:
-        self._handler, self._before = handler, before
-        self._has_failed = False
+        self._handler = handler
+        self._before = before
+        self._has_logged_failure = False
 
     def leave(
         self, outcome: str | None, reason: str, *, kind: LeaveKind = "other", timeout: float | None = SHUTDOWN_SECONDS
     ) -> bool:
-        """Leave, and with an ``outcome`` end the job. Return whether the store has heard that. Never raises."""
+        """Leave, and with an ``outcome`` end the job. Return whether the backend has confirmed it. Never raises."""
         self._before()
+
         try:
             if outcome is None:
-                was_heard = self._handler.leave(reason, SHUTDOWN_SECONDS, kind=kind)
+                is_confirmed = self._handler.leave(reason, SHUTDOWN_SECONDS, kind=kind)
             else:
-                was_heard = self._handler.end(outcome, reason, timeout=timeout, kind=kind)
-        except Exception:
+                is_confirmed = self._handler.end(outcome, reason, timeout=timeout, kind=kind)
+        except Exception:  # torchrun would exit with 1, even after a success
             logger.exception("Could not leave the rendezvous: the others notice after the keep-alive TTL.")
-            was_heard = False
-        if not was_heard:
+            is_confirmed = False
+
+        if not is_confirmed:
             log_of(self._handler).leave_unheard(reason)
-        return was_heard
+        return is_confirmed
 
     def after_sigterm(self) -> BaseException:
         """Leave, and return what ends the launcher."""
@@ -90,53 +105,78 @@ class Leaving:
         """The agent has returned the failure of its workers. Close the run, if the leader has not."""
         if failure is not None:
             reason = f"the workers on {self._handler.local_addr} failed: {failure.text}; no restart was left"
-        was_heard = self.leave("failed", reason)
-        if self._has_failed:  # before torch 2.8, the agent calls shutdown() too
-            return was_heard
-        self._has_failed, line = True, last_line(self._handler, reason)
+        is_confirmed = self.leave("failed", reason)
+
+        if self._has_logged_failure:  # before torch 2.8, the agent calls shutdown() too
+            return is_confirmed
+        self._has_logged_failure = True
+
+        # If torch raises an error, the last line must follow torch's own report of it.
+        line = last_line(self._handler, reason)
         if error is not None:
             log_last_line(with_last_line(error, line))
-            return was_heard
+            return is_confirmed
         logger.error("%s", line)
+
+        # torch would return 0 for a worker that is stuck.
         if agent.final_state() == "UNHEALTHY" and agent.under_the_launcher():
-            # torch would return 0 for a worker that is stuck.
             raise SystemExit(exit_status("failed", LauncherResult.FAILED))
-        return was_heard
+        return is_confirmed
 
     def as_ordered(self, supervision: Supervision, order: Exit) -> BaseException | None:
         """Leave, and return what ends the launcher; None if the job has succeeded meanwhile."""
-        run = self._handler.get_run_id()
-        is_done = supervision.state.work is Work.FINISHED
-        unfinished = f"The workers of this node have finished, but run '{run}' has not succeeded"
-        error: RendezvousError
-        if order.ending is Ending.SIGTERM:
-            return self.after_sigterm()
-        if order.ending is Ending.OUTCOME:
-            return self._after_outcome(order, unfinished if is_done else "")
-        if order.ending is Ending.FINISH_TIMEOUT:
-            self.leave("success", order.ending.value, kind="finish_timeout", timeout=None)
-            if self._handler.outcome == "success":
-                return None
-            error = RendezvousClosedError(f"{unfinished}: others still work, and finish_timeout is over.")
-        elif order.ending is Ending.UNKILLABLE and supervision.workers is not None:
-            pids = some([str(pid) for pid in supervision.workers.abandon()], 8)
-            self.leave(None, order.ending.value, kind="unfit")
-            error = RendezvousVetoError(
-                f"SIGKILL has not ended these processes of the workers: {pids}. They may hold a GPU, so this node has "
-                f"left run '{run}'. Check the kernel's log, and restart the host."
-            )
+        match order.ending:
+            case Ending.SIGTERM:
+                return self.after_sigterm()
+            case Ending.OUTCOME:
+                return self._after_outcome(order, has_finished=supervision.state.work is Work.FINISHED)
+            case Ending.FINISH_TIMEOUT:
+                return self._after_finish_timeout(order)
+            case Ending.UNKILLABLE if supervision.workers is not None:
+                return self._after_unkillable(order, supervision.workers.abandon())
+            case _:
+                return self._after_other_ending(order, supervision)
+
+    def _after_outcome(self, order: Exit, *, has_finished: bool) -> BaseException:
+        """Say why the launcher exits, and then leave: the line that sums up is the last."""
+        run_id = self._handler.get_run_id()
+        news = self._handler.news
+        if has_finished:
+            error = _no_success_error(run_id, news.reason)
         else:
-            self.leave(None, order.ending.value)
-            error = supervision.store_error or RendezvousError(f"This node has left run '{run}': {order.ending.value}.")
+            error = news.closed_error(run_id, self._handler.options["closed_ttl"])
+
+        final_error = ending_with(order.status, error, last_line(self._handler))
+        self.leave(None, order.ending.value)
+        return final_error
+
+    def _after_finish_timeout(self, order: Exit) -> BaseException | None:
+        run_id = self._handler.get_run_id()
+
+        # This only reports that the own workers have finished. It ends the job if all others have finished too.
+        self.leave("success", order.ending.value, kind="finish_timeout", timeout=None)
+        if self._handler.outcome == "success":
+            return None
+        return ending_with(order.status, _no_success_error(run_id, "others still work, and finish_timeout is over"))
+
+    def _after_unkillable(self, order: Exit, pids: list[int]) -> BaseException:
+        run_id = self._handler.get_run_id()
+        listed_pids = some([str(pid) for pid in pids], 8)
+        self.leave(None, order.ending.value, kind="unfit")
+        error = RendezvousVetoError(
+            f"SIGKILL has not ended these processes of the workers: {listed_pids}. They may hold a GPU, so this node "
+            f"has left run '{run_id}'. Check the kernel's log, and restart the host."
+        )
         return ending_with(order.status, error)
 
-    def _after_outcome(self, order: Exit, unfinished: str) -> BaseException:
-        """Say why the launcher exits, and then leave: the line that sums up is the last."""
-        run, news = self._handler.get_run_id(), self._handler.news
-        if unfinished:
-            error = RendezvousClosedError(f"{unfinished}: {news.reason}.")
-        else:
-            error = news.closed_error(run, self._handler.options["closed_ttl"])
-        ending = ending_with(order.status, error, last_line(self._handler))
+    def _after_other_ending(self, order: Exit, supervision: Supervision) -> BaseException:
+        run_id = self._handler.get_run_id()
         self.leave(None, order.ending.value)
-        return ending
+        error = supervision.store_error or RendezvousError(f"This node has left run '{run_id}': {order.ending.value}.")
+        return ending_with(order.status, error)
+
+
+def _no_success_error(run_id: str, reason: str) -> RendezvousClosedError:
+    return RendezvousClosedError(
+        f"The workers of this node have finished, but run '{run_id}' has not succeeded: {reason}."
+    )

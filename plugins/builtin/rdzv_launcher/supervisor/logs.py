@@ -27,31 +27,45 @@ def prune_temporary_logs(error_file: str) -> None:
     path = Path(error_file)
     if not _is_temporary(path):
         return
-    attempts = (folder for folder in path.parents[2].glob("attempt_*") if re.fullmatch(r"attempt_\d+", folder.name))
-    for folder in sorted(attempts, key=lambda folder: int(folder.name.removeprefix("attempt_")))[:-KEPT_ROUNDS]:
+
+    # The path ends with attempt_N/LOCAL_RANK/FILE, and N counts the rounds.
+    launcher_folder = path.parents[2]
+    folders = [folder for folder in launcher_folder.glob("attempt_*") if re.fullmatch(r"attempt_\d+", folder.name)]
+    folders.sort(key=lambda folder: int(folder.name.removeprefix("attempt_")))
+    for folder in folders[:-KEPT_ROUNDS]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def cut_temporary_logs(printed_logs: Iterable[str]) -> None:
     """Cut these logs of a round that has ended to their last lines, unless the user has chosen their folder."""
-    for path in filter(_is_temporary, map(Path, printed_logs)):
-        with suppress(OSError), path.open("r+b") as file:
-            if (size := file.seek(0, os.SEEK_END)) > KEPT_BYTES:
-                file.seek(size - KEPT_BYTES)
-                end = file.read(KEPT_BYTES)
+    for path in map(Path, printed_logs):
+        if _is_temporary(path):
+            with suppress(OSError):
+                _cut_to_end(path)
 
-                # In place, because a full folder has no room for a copy.
-                file.seek(0)
-                file.write(end)
-                file.truncate()
+
+def _cut_to_end(path: Path) -> None:
+    with path.open("r+b") as file:
+        size = file.seek(0, os.SEEK_END)
+        if size <= KEPT_BYTES:
+            return
+        file.seek(size - KEPT_BYTES)
+        end = file.read(KEPT_BYTES)
+
+        # In place, because a full folder has no room for a copy.
+        file.seek(0)
+        file.write(end)
+        file.truncate()
 
 
 def describe_full_folder(error_file: str) -> str:
     """Say that the folder for a worker's logs and its ``error_file`` is full; nothing if it has room."""
     path = Path(error_file)
     with suppress(OSError):
-        room = shutil.disk_usage(path.parent)
-        if path.suffix == ".json" and room.total and room.free < FULL_BYTES:  # some file systems report no size
+        usage = shutil.disk_usage(path.parent)
+        has_log_folder = path.suffix == ".json"  # not so with --log-dir=/dev/null
+        is_full = usage.total > 0 and usage.free < FULL_BYTES  # some file systems report no size
+        if has_log_folder and is_full:
             folder = tempfile.gettempdir() if _is_temporary(path) else path.parent
             return (
                 f"The folder {folder} is full, so workers can neither write their logs nor record their errors there. "
@@ -61,5 +75,8 @@ def describe_full_folder(error_file: str) -> str:
 
 
 def _is_temporary(path: Path) -> bool:
-    temporary = tempfile.gettempdir()
-    return path.is_relative_to(temporary) and _TEMPORARY.fullmatch(path.relative_to(temporary).as_posix()) is not None
+    """Whether this file of a worker is in a folder that torch has chosen, and not the user."""
+    root = tempfile.gettempdir()
+    if not path.is_relative_to(root):
+        return False
+    return _TEMPORARY.fullmatch(path.relative_to(root).as_posix()) is not None

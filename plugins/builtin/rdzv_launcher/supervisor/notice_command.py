@@ -1,4 +1,7 @@
-"""Runs the option ``notice_command`` again and again, until it says that this node must leave."""
+"""Runs the option ``notice_command`` again and again, until it says that this node must leave.
+
+The workers then get a *notice*: the warning before a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,11 @@ from rdzv_launcher.proc.family import Family
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
-PAUSE, TIMEOUT = 2.0, 10.0
-"""Seconds between two runs of the command, and for one run."""
+PAUSE = 2.0
+"""Seconds between two runs of the command."""
+
+TIMEOUT = 10.0
+"""Seconds for one run."""
 
 _SHELL_ERRORS = {126: "the shell cannot execute it", 127: "the shell does not find it"}
 
@@ -33,7 +39,9 @@ def watch_command(command: str, give_notice: Callable[[], None], stop: threading
             if status == 0:
                 give_notice()
                 return
-            problem = _SHELL_ERRORS.get(status, "")
+            problem = _SHELL_ERRORS.get(status, "")  # any other status is the usual answer: the node may stay
+
+        # A broken command fails in each run, and one warning is enough.
         if problem and problem != last_problem:
             logger.warning("Option 'notice_command': %s. Trying again; this node may miss a notice.", problem)
         last_problem = problem
@@ -41,6 +49,7 @@ def watch_command(command: str, give_notice: Callable[[], None], stop: threading
 
 
 def _run(command: str) -> int:
+    """Return the exit status of a shell command. If that takes too long, kill all its processes, and raise."""
     nothing = subprocess.DEVNULL
     with subprocess.Popen(  # noqa: S602 - the user's own command, which needs pipes
         command, shell=True, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True

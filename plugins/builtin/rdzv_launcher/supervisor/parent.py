@@ -39,5 +39,8 @@ def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event)
         has_waited.append(processes.waits_for_child(parent))
         if stop.wait(PAUSE):
             return
-    if 2 * sum(has_waited) >= len(has_waited) > 0:
+
+    # This process has got another parent, so the old one has ended.
+    has_mostly_waited = has_waited.count(True) >= has_waited.count(False)
+    if has_waited and has_mostly_waited:
         on_end()

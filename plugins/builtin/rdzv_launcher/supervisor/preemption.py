@@ -1,4 +1,8 @@
-"""What tells a launcher that its node must leave: SIGTERM, ``notice_command``, or the end of its parent."""
+"""What tells a launcher that its node must leave: SIGTERM, ``notice_command``, or the end of its parent.
+
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. The option
+``leave_notice`` says how many seconds they get.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +35,11 @@ class Preemption:
     """Turns each of these into a notice, as far as the options say so."""
 
     def __init__(self, handler: DynamicRendezvousHandler, clock: Callable[[], float]) -> None:
-        self._handler, self._clock = handler, clock
+        self._handler = handler
+        self._clock = clock
         self.sigterm_at: float | None = None
         """When the launcher got the SIGTERM that it outlives."""
-        self._has_command = False
+        self._watches_command = False
         self._is_closed = threading.Event()
 
     def outlives_sigterm(self, work: Work | None) -> bool:
@@ -43,12 +48,17 @@ class Preemption:
         ``work`` is None unless the workers run or have finished. Safe in a signal handler.
         """
         seconds = self._handler.options["leave_notice"]
+
+        # Slurm and timeout send one signal more than once. That is no second SIGTERM.
         if self.sigterm_at is not None:
             return self._clock() - self.sigterm_at < ECHO_SECONDS
+
+        # Between two rounds, no worker has anything to save.
         if not seconds or work is None:
             return False
+
         self.sigterm_at = self._clock()
-        if work is not Work.FINISHED:
+        if work is not Work.FINISHED:  # otherwise the node only waits for the end of the job, and needs no restart
             self._handler.give_notice(seconds, TERMINATED)
         return True
 
@@ -61,15 +71,20 @@ class Preemption:
     def watch_command(self) -> None:
         """Begin to run ``notice_command``, unless that has happened."""
         options = self._handler.options
-        if options["notice_command"] and not self._has_command:
-            self._has_command, seconds = True, options["leave_notice"] or COMMAND_NOTICE
-            give_notice = partial(self._handler.give_notice, seconds, "its notice_command says that it must leave")
-            watch = partial(watch_command, options["notice_command"], give_notice, self._is_closed)
-            threading.Thread(target=watch, name="rdzv-notice-command", daemon=True).start()
+        if not options["notice_command"] or self._watches_command:
+            return
+        self._watches_command = True
+
+        seconds = options["leave_notice"] or COMMAND_NOTICE
+        give_notice = partial(self._handler.give_notice, seconds, "its notice_command says that it must leave")
+        watch = partial(watch_command, options["notice_command"], give_notice, self._is_closed)
+        threading.Thread(target=watch, name="rdzv-notice-command", daemon=True).start()
 
     def watch_parent(self) -> None:
         """From now on, take the end of a launcher that waits for this torchrun for SIGTERM."""
-        if self._handler.options["leave_notice"] and (parent := find_python_parent()):
+        if not self._handler.options["leave_notice"]:
+            return
+        if parent := find_python_parent():
             watch = partial(watch_parent, parent, self._take_end_of_parent, self._is_closed)
             threading.Thread(target=watch, name="rdzv-parent", daemon=True).start()
 
@@ -85,5 +100,9 @@ class Preemption:
 
 def terminated() -> BaseException:
     """Return what ends a launcher after SIGTERM."""
+    if under_the_launcher():
+        return SystemExit(exit_status(None, LauncherResult.TERMINATED))
+
+    # A program that uses torch's agent as a library gets torch's own error.
     error: BaseException = SignalException(f"Process {os.getpid()} got SIGTERM.", signal.SIGTERM)
-    return SystemExit(exit_status(None, LauncherResult.TERMINATED)) if under_the_launcher() else error
+    return error

@@ -1,4 +1,10 @@
-"""The rounds of one agent. If we know torch's agent, the supervisor steers it. Any other one decides for itself."""
+"""The rounds of one agent. If we know torch's agent, the supervisor steers it. Any other one decides for itself.
+
+The *supervisor* decides whether a launcher lets its workers run, stops them, joins again or exits. A
+:class:`Supervision` runs it for one round. The :class:`Monitor` of a round shows what the workers do to the *watchers*,
+each of which answers one question, such as whether they hang. A *notice* is the warning that workers get before a
+planned restart or a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +53,14 @@ class Rounds:
         watchers: Sequence[Watcher],
         sigterm_at: Callable[[], float | None],
     ) -> None:
-        self._handler, self._watchers, self._sigterm_at = handler, watchers, sigterm_at
+        self._handler = handler
+        self._watchers = watchers
+        self._sigterm_at = sigterm_at
         self.agent = agent
         self.current: Supervision | None = None
         """None between two rounds."""
         self._store: AgentStore | None = None
-        """C++ keeps no reference to it."""
+        """The TCPStore of the round. It must stay alive, and torch's C++ keeps no reference to it."""
         self._monitor: Monitor | None = None
         self._has_said_loss_is_free = False
 
@@ -66,8 +74,12 @@ class Rounds:
         """Whether the workers run or have finished; None if they do neither."""
         if self.current is not None and self.current.state.work is Work.FINISHED:
             return Work.FINISHED
-        has_started = self._monitor is not None and bool(self._monitor.samplers)  # the agent notes that a little later
-        return Work.RUNNING if has_started or self.state_of_workers == "HEALTHY" else None
+
+        # The monitor knows of the start a little earlier than the agent.
+        has_started = self._monitor is not None and bool(self._monitor.samplers)
+        if has_started or self.state_of_workers == "HEALTHY":
+            return Work.RUNNING
+        return None
 
     @property
     def has_ranks(self) -> bool:
@@ -77,20 +89,27 @@ class Rounds:
     def begin(self, info: RendezvousInfo) -> AgentStore:
         """A round has formed, and the agent starts its workers next. Return the store for it."""
         self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self.await_outcome)
-        if self.agent is not None:
+
+        if self.agent is not None:  # without one, the launcher knows no workers
             spec = self.agent.get_worker_group().spec
             run_id = spec.rdzv_handler.get_run_id()
             self._monitor = Monitor(self._handler, self._watchers, run_id, spec.local_world_size)
             pass_variables(spec, is_watched=bool(self._handler.options["hang_timeout"]))
-        limits = limits_of(self._handler, self.agent if self.is_steered else None)
+
+        steered_agent = self.agent if self.is_steered else None
+        limits = limits_of(self._handler, steered_agent)
         self.current = Supervision(self._handler, limits, self._store, self._monitor, self._sigterm_at)
         return self._store
 
     def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
         """Let the agent start its workers, and watch them from then on."""
         cut_temporary_logs(torch_agent.printed_logs(self.agent))
-        with torch_agent.telling_restarts(self.agent, self._handler.round - 1):
+
+        # torch would tell the workers only the restarts of their own node. Those of the job are the same everywhere.
+        restarts = self._handler.round - 1
+        with torch_agent.telling_restarts(self.agent, restarts):
             ids = start(group)
+
         self._watch_workers(ids)
         prune_temporary_logs(torch_agent.first_error_file(self.agent))
         return ids
@@ -99,14 +118,21 @@ class Rounds:
         """Answer ``num_nodes_waiting()``. If there are any, torch's agent stops its workers."""
         with torch_errors(self._handler):
             waiting = self._handler.num_nodes_waiting()
+
+        # Workers with ranks that are only assumed must restart, even if the leader has not noticed anything yet.
         if self._store is not None and not self._store.has_ranks:
             waiting = max(waiting, 1)
+
+        # An agent that is not steered makes no other regular call, so this is the time to look at its workers.
         if self._monitor is not None:
             self._watch_workers()
-            self._monitor.find_exits(now := time.monotonic())
+            now = time.monotonic()
+            self._monitor.find_exits(now)
             self._monitor.check(now)
-            if waiting:
+            if waiting:  # the last chance to get their stacks
                 self._monitor.explain(now)
+
+        # All members stop their workers together. A worker whose peer is stopped first would fail, and cost a restart.
         if waiting and self._store is not None and self._handler.restart_is_planned:
             await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
         return waiting
@@ -124,7 +150,9 @@ class Rounds:
 
     def end(self) -> None:
         """Before the next join: report how the workers have ended."""
-        if self._monitor is not None and not self.is_steered and (failure := agents_failure()):
+        # For a steered agent, the supervisor has reported that already.
+        must_report = self._monitor is not None and not self.is_steered
+        if must_report and (failure := agents_failure()):
             self._handler.report_workers(WorkersEnded(None, failure))
         self._forget_round()
 
@@ -136,11 +164,16 @@ class Rounds:
 
     def _watch_workers(self, ids: Mapping[int, Any] | None = None) -> None:
         """The workers have started, with these ids by local rank. Without ``ids``, the agent has noted them."""
-        if self._monitor is None or self._monitor.samplers:
+        if self._monitor is None or self._monitor.samplers:  # there is nothing to watch, or the watch has begun
             return
+
         group = self.agent.get_worker_group()
-        given = {worker.global_rank: (ids or {}).get(worker.local_rank, worker.id) for worker in group.workers}
-        this = Round(
+        pids: dict[int, int] = {}
+        for worker in group.workers:
+            worker_id = ids.get(worker.local_rank, worker.id) if ids else worker.id
+            pids[worker.global_rank] = worker_id if isinstance(worker_id, int) else 0  # other agents have other ids
+
+        current = Round(
             run_id=self._handler.get_run_id(),
             number=self._handler.round,
             node_rank=group.group_rank or 0,
@@ -148,23 +181,25 @@ class Rounds:
             began=time.monotonic(),
             check_interval=group.spec.monitor_interval,
         )
-        # Other agents than torch's have other ids.
-        self._monitor.begin(this, {rank: pid if isinstance(pid, int) else 0 for rank, pid in given.items()})
+        self._monitor.begin(current, pids)
 
     def _forget_round(self) -> None:
-        monitor, supervision, self._monitor, self.current = self._monitor, self.current, None, None
+        monitor, self._monitor = self._monitor, None
+        supervision, self.current = self.current, None
         if monitor is not None:
             monitor.end(time.monotonic())
         if supervision is not None:
             supervision.close()
 
     def _say_loss_is_free(self) -> None:
-        if not self._handler.options["max_rounds_without_progress"] and not self._has_said_loss_is_free:
-            self._has_said_loss_is_free = True
-            logger.info(
-                "The loss of a node does not count toward --max-restarts. To end a job that keeps losing nodes, set "
-                "max_rounds_without_progress."
-            )
+        """Tell the user once that nothing limits the restarts after lost nodes."""
+        if self._handler.options["max_rounds_without_progress"] or self._has_said_loss_is_free:
+            return
+        self._has_said_loss_is_free = True
+        logger.info(
+            "The loss of a node does not count toward --max-restarts. To end a job that keeps losing nodes, set "
+            "max_rounds_without_progress."
+        )
 
 
 class SteeredRounds(Rounds):
@@ -179,7 +214,9 @@ class SteeredRounds(Rounds):
 
     def begin(self, info: RendezvousInfo) -> AgentStore:
         """Also count the restart that has led here."""
-        self._orphans = self._orphans or Orphans(owns_process=torch_agent.under_the_launcher())
+        if self._orphans is None:
+            self._orphans = Orphans(owns_process=torch_agent.under_the_launcher())
+
         last, self._last = self._last, None
         if last is not None:
             self._count_restart(last)
@@ -195,18 +232,26 @@ class SteeredRounds(Rounds):
         The agent goes on after ``HEALTHY``, and joins again if :meth:`count_waiting` is then above 0.
         """
         supervision = self.current
-        if supervision is None:
+        if supervision is None:  # between two rounds, the supervisor has nothing to decide
             return check(group)
+
         self._watch_workers()
         supervision.steer(self.agent, partial(check, group))
-        end, workers = supervision.end, supervision.workers
+        end = supervision.end
+        workers = supervision.workers
         if not isinstance(end, Exit) or workers is None:
             return RunResult(state=WorkerState.HEALTHY)
+
+        # If the own workers have failed, and so has the job, let torch end with its own report of the failures.
         has_job_failed = end.ending is Ending.OUTCOME and self._handler.outcome in ("failed", "ended")
-        if supervision.state.work is Work.FAILED and (has_job_failed or end.ending is Ending.NO_RESTART):
-            self.agent._remaining_restarts = 0  # so torch ends with its own report of the failures
+        ends_as_failure = has_job_failed or end.ending is Ending.NO_RESTART
+        if supervision.state.work is Work.FAILED and ends_as_failure:
+            self.agent._remaining_restarts = 0
             return workers.result()
-        if (end.status or workers.work is not Work.FINISHED) and (error := leave(supervision, end)):
+
+        # torch ends well only after workers that have finished. Any other end needs an error with our exit status.
+        has_succeeded = end.status == 0 and workers.work is Work.FINISHED
+        if not has_succeeded and (error := leave(supervision, end)):
             raise error
         return workers.result()
 
@@ -214,31 +259,38 @@ class SteeredRounds(Rounds):
         """Answer with more than 0 only when the supervisor has stopped the workers, and wants the next round."""
         if self.current is None:
             return super().count_waiting()
-        return max(1, self._handler.news.waiting) if isinstance(self.current.end, Rejoin) else 0
+        if isinstance(self.current.end, Rejoin):
+            return max(1, self._handler.news.waiting)
+        return 0
 
     def end(self) -> None:
         """Also keep what is needed to count the restart."""
-        self._last, self._was_requested = self.current, self._handler.news.restart is Restart.REQUEST
+        self._was_requested = self._handler.news.restart is Restart.REQUEST
+        self._last = self.current
         super().end()
 
     def close(self) -> None:
         """Also adopt no more orphans."""
         super().close()
-        orphans, self._orphans, self._last = self._orphans, None, None
+        orphans, self._orphans = self._orphans, None
+        self._last = None
         if orphans is not None:
             orphans.close()
 
     def _watch_workers(self, ids: Mapping[int, Any] | None = None) -> None:
         super()._watch_workers(ids)
-        if self.current is not None and self.current.workers is None and self._monitor and self._orphans:
+        if self.current is None or self.current.workers is not None:
+            return
+        if self._monitor and self._orphans:
             self.current.workers = WorkerProcesses(self.agent, self._monitor.samplers, self._orphans)
 
     def _count_restart(self, last: Supervision) -> None:
         """The next round has formed, so it is known what the end of the last one costs."""
         if costs_restart(last.state, follows_loss=self._handler.follows_loss):
             self.agent._remaining_restarts -= 1
-            most = self.agent.get_worker_group().spec.max_restarts
-            logger.info("This node has used %d of its %d restarts.", most - self.agent._remaining_restarts, most)
+            allowed = self.agent.get_worker_group().spec.max_restarts
+            used = allowed - self.agent._remaining_restarts
+            logger.info("This node has used %d of its %d restarts.", used, allowed)
         elif self._handler.follows_loss and not self._was_requested:
             self._say_loss_is_free()
 
@@ -246,4 +298,6 @@ class SteeredRounds(Rounds):
 def agents_failure() -> WorkerFailure | None:
     """Return why the workers have failed, if the agent's last check found that they have."""
     result = torch_agent.last_result()
-    return max(failures_in(result), key=lambda failure: failure.evidence, default=None) if result else None
+    if not result:
+        return None
+    return max(failures_in(result), key=lambda failure: failure.evidence, default=None)

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import wraps
 from time import monotonic
 from types import FrameType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv_core.events import LeaveKind
 from rdzv_launcher.private_torch.assumptions import find_signal_handler, is_torchs_signal_handler
@@ -34,6 +34,11 @@ SPREAD_SECONDS = 2.0
 This node stays so long: when it leaves, the others stop their workers."""
 
 
+class _HeldSignal(NamedTuple):
+    number: int
+    came_at: float
+
+
 class LeaveSignals:
     """Calls ``leave`` when this process gets a signal that ends its agent.
 
@@ -46,13 +51,15 @@ class LeaveSignals:
         self._leave = leave
         self._postpone = postpone
         self._pid = os.getpid()
+        """A forked worker inherits the handlers. A signal to it must not make the node leave."""
         self._replaced: dict[int, Any] = {}
+        """By signal: the handler before :meth:`handle_unhandled`."""
 
     def wrap(self) -> None:
         """Wrap those of torch's signal handlers that are not wrapped yet."""
         if not self._may_install():
             return
-        for number in _signals():
+        for number in _handled_signals():
             present = signal.getsignal(number)
             if callable(present) and is_torchs_signal_handler(present):
                 signal.signal(number, self._leave_before(present))
@@ -64,31 +71,38 @@ class LeaveSignals:
         torch's handler would raise at once, and torch would not know the workers that it has started so far.
         """
         place = find_signal_handler() if self._may_install() else None
-        if place is None:
+        if place is None:  # with an unknown torch, its handlers can only be wrapped afterwards
             yield
             self.wrap()
             return
-        torchs, held = getattr(*place), []
 
-        @wraps(torchs)
+        module, name = place
+        torch_handler = getattr(module, name)
+        held: list[_HeldSignal] = []
+
+        @wraps(torch_handler)
         def hold(number: int, frame: FrameType | None) -> None:
-            if os.getpid() != self._pid:  # a worker that was forked meanwhile
-                torchs(number, frame)
-            held.append((number, monotonic()))
-            if held[-1][1] - held[0][1] >= ECHO_SECONDS:  # the start may hang
-                self._leave_before(torchs)(number, frame)
+            if self._is_fork():  # a worker that was forked meanwhile holds nothing back
+                torch_handler(number, frame)
+            held.append(_HeldSignal(number, came_at=monotonic()))
 
-        setattr(*place, hold)
+            # The start may hang. So a second signal takes effect at once, unless it only repeats the first.
+            if held[-1].came_at - held[0].came_at >= ECHO_SECONDS:
+                self._leave_before(torch_handler)(number, frame)
+
+        # torch looks its handler up under this name, so it installs ours.
+        setattr(module, name, hold)
         try:
-            with _keeping_nohup(place[0]):
+            with _keeping_nohup(module):
                 yield
         finally:
-            setattr(*place, torchs)
-            for number in _signals():
+            setattr(module, name, torch_handler)
+            for number in _handled_signals():
                 if signal.getsignal(number) is hold:
-                    signal.signal(number, self._leave_before(torchs))
-        for number, _ in held[:1]:
-            self._leave_before(torchs)(number, None)
+                    signal.signal(number, self._leave_before(torch_handler))
+
+        if held:
+            self._leave_before(torch_handler)(held[0].number, None)
 
     @contextmanager
     def handle_unhandled(self) -> Iterator[None]:
@@ -97,12 +111,13 @@ class LeaveSignals:
         They stay after the block, until torch installs its own or :meth:`restore` is called.
         """
         if self._may_install():
-            for number in _signals():
+            for number in _handled_signals():
                 if signal.getsignal(number) is signal.SIG_DFL:
                     self._replaced[number] = signal.signal(number, self._exit)
+
         try:
             yield
-        except BaseException:
+        except BaseException:  # no workers follow, so torch will not replace them
             self.restore()
             raise
 
@@ -115,30 +130,43 @@ class LeaveSignals:
                 signal.signal(number, before)
         self._replaced.clear()
 
-    def _got(self, number: int) -> None:
+    def _leave_for(self, number: int) -> None:
         """Leave because of a signal, unless this is a forked child process."""
-        if os.getpid() == self._pid:
+        if not self._is_fork():
             name = signal.Signals(number).name
             self._leave(f"its launcher got {name}", _FROM_A_TERMINAL.get(name, "preempted"))
 
     def _leave_before(self, handler: Callable[[int, FrameType | None], Any]) -> Callable[..., Any]:
+        """Return a signal handler that makes the node leave, and then calls ``handler``."""
+
         def leave_first(number: int, frame: FrameType | None) -> Any:
-            if number == signal.SIGTERM and os.getpid() == self._pid and self._postpone():
+            if self._is_fork():
+                return handler(number, frame)
+
+            # With leave_notice, the launcher outlives SIGTERM so that its workers can save.
+            if number == signal.SIGTERM and self._postpone():
                 return None
+
             if signal.Signals(number).name in _DEFAULT_SIGNALS.split(","):
-                self._got(number)
-            elif os.getpid() == self._pid:
-                threading.Timer(SPREAD_SECONDS, self._got, [number]).start()  # the process ends after it
+                self._leave_for(number)
+            else:
+                # The user has added this signal, and it must first reach the workers of the other nodes.
+                # The timer is no daemon, so the process ends after it.
+                threading.Timer(SPREAD_SECONDS, self._leave_for, [number]).start()
             return handler(number, frame)
 
         return leave_first
 
     def _exit(self, number: int, _frame: FrameType | None) -> None:
-        self._got(number)
-        raise SystemExit(128 + number)
+        self._leave_for(number)
+        raise SystemExit(128 + number)  # the status that a shell gives for this signal
 
     def _may_install(self) -> bool:
-        return threading.current_thread() is threading.main_thread() and os.getpid() == self._pid
+        """Python lets only the main thread install a signal handler."""
+        return threading.current_thread() is threading.main_thread() and not self._is_fork()
+
+    def _is_fork(self) -> bool:
+        return os.getpid() != self._pid
 
 
 @contextmanager
@@ -147,13 +175,16 @@ def _keeping_nohup(module: Any) -> Iterator[None]:
 
     That does not apply to SIGINT and SIGQUIT: a shell ignores those for each job in the background, unasked.
     """
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN or getattr(module, "signal", None) is not signal:
+    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    can_intercept = getattr(module, "signal", None) is signal  # another version of torch may import it differently
+    if not is_nohup or not can_intercept:
         yield
         return
 
     def install(number: int, handler: Any) -> Any:
         return signal.signal(number, signal.SIG_IGN if number == signal.SIGHUP else handler)
 
+    # Only this module of torch gets a copy of the module signal, in which signal() is ours.
     module.signal = SimpleNamespace(**{**vars(signal), "signal": install})
     try:
         yield
@@ -161,7 +192,8 @@ def _keeping_nohup(module: Any) -> Iterator[None]:
         module.signal = signal
 
 
-def _signals() -> list[int]:
+def _handled_signals() -> list[int]:
+    """Return the signals for which torch installs its handler. A name that is no signal is left out."""
     names = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", _DEFAULT_SIGNALS).split(",")
     found = (getattr(signal, name.strip(), None) for name in names)
     return [number for number in found if isinstance(number, signal.Signals)]

@@ -35,8 +35,10 @@ class Stderr:
         self._rank = rank
         self._is_shared = not path
         self._path = path or INHERITED
-        self._start = (_size(self._path) or 0) if self._is_shared else 0
-        """What comes before is from earlier rounds."""
+        self._start = 0
+        """In a shared file, what comes before this offset is from earlier rounds."""
+        if self._is_shared:
+            self._start = _size(self._path) or 0
 
     @property
     def is_readable(self) -> bool:
@@ -45,26 +47,37 @@ class Stderr:
 
     def last_error(self) -> str:
         """Return the error that has ended the worker; empty if there is none, or if it may be another worker's."""
-        return next(self._errors(reversed(self._tail().splitlines()), _FATAL), "")
+        lines = self._read_tail()
+        return next(self._errors(reversed(lines), _FATAL), "")
 
     def watchdog_errors(self, exception: str) -> Iterator[str]:
         """Yield what NCCL's watchdog has logged, oldest first, until the worker printed this line of an exception."""
-        lines = filter(self._is_own, self._tail().splitlines())
-        earlier = takewhile(lambda line: not (exception and line.endswith(exception)), lines)
-        return (_FATAL.split(error)[-1] for error in self._errors(earlier, _OF_NCCL))
+        lines: Iterable[str] = filter(self._is_own, self._read_tail())
+        if exception:  # an error after it cannot be its cause
+            lines = takewhile(lambda line: not line.endswith(exception), lines)
 
-    def _errors(self, lines: Iterable[str], start: re.Pattern[str]) -> Iterator[str]:
-        return (start.split(line)[-1].strip() for line in lines if start.search(line) and self._is_own(line))
+        # The watchdog's line may quote the error, after words such as "terminated with exception: ".
+        return (_FATAL.split(error)[-1] for error in self._errors(lines, _OF_NCCL))
+
+    def _errors(self, lines: Iterable[str], prefix: re.Pattern[str]) -> Iterator[str]:
+        """Yield what follows the ``prefix`` in the worker's own lines."""
+        for line in lines:
+            if prefix.search(line) and self._is_own(line):
+                yield prefix.split(line)[-1].strip()
 
     def _is_own(self, line: str) -> bool:
         return not self._is_shared or _rank_in(line) == str(self._rank)
 
-    def _tail(self) -> str:
-        if (size := _size(self._path)) is not None:  # to read a pipe would take output away
-            with suppress(OSError), open(self._path, "rb") as file:
-                file.seek(max(self._start, size - TAIL))
-                return file.read(TAIL).decode(errors="replace")
-        return ""
+    def _read_tail(self) -> list[str]:
+        """Return the last lines of this round; none if they cannot be read."""
+        size = _size(self._path)
+        if size is None:
+            return []  # to read a pipe would take output away
+
+        with suppress(OSError), open(self._path, "rb") as file:
+            file.seek(max(self._start, size - TAIL))
+            return file.read(TAIL).decode(errors="replace").splitlines()
+        return []
 
 
 def _rank_in(line: str) -> str | None:
@@ -74,6 +87,7 @@ def _rank_in(line: str) -> str | None:
 
 
 def _size(path: str) -> int | None:
+    """Return the size of a regular file; None for anything else."""
     with suppress(OSError):
         found = os.stat(path)
         return found.st_size if stat.S_ISREG(found.st_mode) else None

@@ -1,6 +1,10 @@
 """Runs the supervisor for one round of torch's agent: collects the facts, and carries out the orders.
 
 :func:`rdzv_launcher.rules.supervise.supervise` decides. Here is only how each order is done.
+
+The supervisor *steers* torch's own agent. Any other agent stops its workers itself. The *monitor* watches what the
+workers do. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+The *evidence* of a failure is its kind, ordered by how much it says about the cause.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from typing import Any
 
 from rdzv_core.errors import RendezvousError
 from rdzv_core.options.handler import ttl_of
-from rdzv_engine.for_launcher import DynamicRendezvousHandler, Restart, WorkerFailure, WorkersEnded
+from rdzv_engine.for_launcher import DynamicRendezvousHandler, News, Restart, WorkerFailure, WorkersEnded
 from rdzv_launcher.barriers.departure import await_all_told
 from rdzv_launcher.barriers.exit_barrier import Tally
 from rdzv_launcher.barriers.store import AgentStore
@@ -42,8 +46,11 @@ from rdzv_launcher.supervisor.worker_processes import WorkerProcesses
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
-PAUSE, STOP_PAUSE = 0.02, 0.005
-"""Seconds between two looks while no worker runs, and while the workers are being stopped."""
+PAUSE = 0.02
+"""Seconds between two looks while no worker runs."""
+
+STOP_PAUSE = 0.005
+"""The same while the workers are being stopped: the next round waits for their end."""
 
 FAILURE_PATIENCE = 3.0
 """With ``max_node_failures``: seconds after another node's failure in which these workers may still fail too."""
@@ -52,15 +59,20 @@ FAILURE_PATIENCE = 3.0
 def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
     """Return the limits for a launcher. ``agent`` is None unless the supervisor steers it."""
     options = handler.options
-    follows_torch = (
-        agent is not None and options.sources["kill_timeout"] == "default" and has_set_shutdown_timeout(agent)
-    )
+
+    # torchrun's --shutdown-timeout replaces the default of kill_timeout, but not a value that the user has chosen.
+    has_default_kill_timeout = options.sources["kill_timeout"] == "default"
+    follows_torch = agent is not None and has_default_kill_timeout and has_set_shutdown_timeout(agent)
+
+    # Before the leader lets a job fail, a dead member must have time to count as lost. A single node has no others.
+    verdict_timeout = 2 * ttl_of(options) if handler.settings.max_nodes > 1 else 1.0
+
     return Limits(
         exit_timeout=options["exit_timeout"],
         kill_timeout=shutdown_timeout(agent) if follows_torch else options["kill_timeout"],
         shutdown_timeout=shutdown_timeout(agent),
         evidence_timeout=FAILURE_PATIENCE if options["max_node_failures"] else 0.0,
-        verdict_timeout=2 * ttl_of(options) if handler.settings.max_nodes > 1 else 1.0,
+        verdict_timeout=verdict_timeout,
         finish_timeout=options["finish_timeout"],
         leave_notice=options["leave_notice"],
         fail_when_drained=options["fail_when_drained"],
@@ -93,6 +105,7 @@ class Supervision:
         self._store = store
         self._monitor = monitor
         self._sigterm_at = sigterm_at
+
         self.state = State()
         self.workers: WorkerProcesses | None = None
         """None until the workers have started, and for an agent that stops its workers itself."""
@@ -102,26 +115,36 @@ class Supervision:
         self.failure: WorkerFailure | None = None
         """The one that was reported last."""
         self._tally: Tally | None = None
-        self._said = ""
+        """Counts the members that have finished; None until this one has."""
+        self._last_logged = ""
+        """The reason for a wait, so that it is not repeated at each look."""
 
     def steer(self, agent: Any, ask_agent: Callable[[], Any]) -> None:
         """Follow the supervisor until the workers may run on, or the round has an :attr:`end` for this node."""
-        workers, monitor = self.workers, self._monitor
+        workers = self.workers
+        monitor = self._monitor
         assert workers is not None
         assert monitor is not None
+
         while self.end is None:
             now = time.monotonic()
             workers.look(ask_agent, now, has_notice=self._handler.notice is not None)
-            if not workers.knows_processes:
+            if not workers.knows_processes:  # then no exit status tells the monitor of an end
                 monitor.find_exits(now)
-            if self.state.terminated_at is None:
+
+            is_stopping = self.state.terminated_at is not None
+            if not is_stopping:
                 monitor.check(now)
-            is_running = self.state.terminated_at is None and workers.has_workers
-            order = self._ask(self._facts(now, workers, agent._remaining_restarts))
+            are_running = not is_stopping and workers.has_workers
+
+            facts = self._collect_facts(now, workers, agent._remaining_restarts)
+            order = self._decide(facts)
             agent._in_exit_barrier = self.state.work is Work.FINISHED  # for torch's health check: no worker shows life
-            if isinstance(order, GoOn) or (isinstance(order, Wait) and is_running):
-                self._report_failure()
-                return  # the agent asks again after its monitor interval
+
+            # While workers run, the waiting is left to the agent. It asks again after its monitor interval.
+            if isinstance(order, GoOn) or (isinstance(order, Wait) and are_running):
+                self._report_stronger_failure()
+                return
             self._carry_out(order, workers)
 
     def await_outcome(self) -> None:
@@ -131,28 +154,30 @@ class Supervision:
             if self._monitor is not None:
                 self._monitor.find_exits(now)
                 self._monitor.check(now)
-            self._carry_out(self._ask(self._facts(now, None, 0)), None)
+
+            facts = self._collect_facts(now, workers=None, restarts_left=0)
+            order = self._decide(facts)
+            self._carry_out(order, workers=None)
 
     def close(self) -> None:
         """End the round's thread."""
         tally, self._tally = self._tally, None
         if tally is not None:
-            tally.close(has_succeeded=isinstance(self.end, Exit) and self._handler.outcome == "success")
+            has_succeeded = isinstance(self.end, Exit) and self._handler.outcome == "success"
+            tally.close(has_succeeded=has_succeeded)
 
-    def _facts(self, now: float, workers: WorkerProcesses | None, restarts_left: int) -> Facts:
-        try:
-            self._handler.num_nodes_waiting()
-        except RendezvousError as error:
-            self.store_error = error
-        else:
-            self.store_error = None
-        facts = partial(
+    def _collect_facts(self, now: float, workers: WorkerProcesses | None, restarts_left: int) -> Facts:
+        """Return what the supervisor needs to know. Without ``workers``, the agent has seen them exit with 0."""
+        self.store_error = self._find_store_error()
+        news = self._handler.news
+        notice = self._handler.notice
+        facts_with = partial(
             Facts,
             now=now,
-            news=(news := self._handler.news),
+            news=news,
             restarts_left=restarts_left,
             has_ranks=self._store.has_ranks,
-            has_notice=(notice := self._handler.notice) is not None,
+            has_notice=notice is not None,
             are_unaware=notice is not None and workers is not None and workers.are_unaware,
             notice_ends_at=math.inf if notice is None else notice.deadline,
             sigterm_at=self._sigterm_at(),
@@ -160,13 +185,17 @@ class Supervision:
             hosts_store=self._store.rank == 0,
         )
         if workers is None:
-            return facts(work=Work.FINISHED, has_workers=False, has_processes=False)
-        is_calm = not (news.waiting or self.store_error or workers.work is Work.FAILED)
-        must_report_end = self.state.work is Work.RUNNING and workers.work is Work.FAILED  # other nodes wait for that
-        if (is_calm or must_report_end) and self.state.terminated_at is None:
-            return facts(work=workers.work, has_workers=workers.has_workers, died_of_sigterm=workers.died_of_sigterm)
+            return facts_with(work=Work.FINISHED, has_workers=False, has_processes=False)
+
+        if not self._needs_processes(news, workers):
+            return facts_with(
+                work=workers.work,
+                has_workers=workers.has_workers,
+                died_of_sigterm=workers.died_of_sigterm,
+            )
+
         workers.look_at_processes(now)
-        return facts(
+        return facts_with(
             work=workers.work,
             has_workers=workers.has_workers,
             has_processes=workers.has_processes,
@@ -177,24 +206,42 @@ class Supervision:
             died_of_sigterm=workers.died_of_sigterm,
         )
 
-    def _ask(self, facts: Facts) -> Order:
+    def _find_store_error(self) -> RendezvousError | None:
+        """Return the handler's error if the backend has been away for too long, or the handler has failed."""
+        try:
+            self._handler.num_nodes_waiting()
+        except RendezvousError as error:
+            return error
+        return None
+
+    def _needs_processes(self, news: News, workers: WorkerProcesses) -> bool:
+        """Whether a stop is near or under way. Only then is it worth the cost to read the workers' processes."""
+        if self.state.terminated_at is not None:
+            return True
+
+        # A new failure is reported first, because the other nodes wait for that.
+        if workers.work is Work.FAILED:
+            return self.state.work is not Work.RUNNING
+        return bool(news.waiting or self.store_error)
+
+    def _decide(self, facts: Facts) -> Order:
+        """Return the supervisor's next order, and log the reason for a new wait."""
         self.state, order = supervise(self.state, facts, self._limits)
-        if isinstance(order, Wait) and order.why not in ("", self._said):
-            self._said = order.why
+        if isinstance(order, Wait) and order.why not in ("", self._last_logged):
+            self._last_logged = order.why
             logger.info("%s", order.why)
         return order
 
     def _carry_out(self, order: Order, workers: WorkerProcesses | None) -> None:
         match order:
             case Wait():
-                is_stopping = self.state.terminated_at is not None and workers is not None and workers.has_processes
-                time.sleep(STOP_PAUSE if is_stopping else PAUSE)
+                self._pause(workers)
             case ReportEnd():
                 self._report_end(order.work)
             case ReportStop():
                 self._report(stopped=True)
             case Gather():
-                self._report_stacks()
+                self._report_stacks()  # first: when all have gathered, the other nodes stop their workers
                 await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
             case Terminate():
                 self._terminate(workers)
@@ -206,42 +253,67 @@ class Supervision:
             case Rejoin() | Exit():
                 self.end = order
 
+    def _pause(self, workers: WorkerProcesses | None) -> None:
+        is_stopping = self.state.terminated_at is not None
+        awaits_processes = is_stopping and workers is not None and workers.has_processes
+        time.sleep(STOP_PAUSE if awaits_processes else PAUSE)
+
     def _report_end(self, work: Work) -> None:
+        """Tell the other nodes how the workers have ended by themselves."""
         if work is Work.FINISHED:
             self._handler.finish(rejoins=self._limits.can_restart)
-            complete = partial(self._handler.finish, self._store.world)
-            self._tally = Tally(self._store, self._store.rank, self._store.world, complete)
+
+            # The members also count themselves in rank 0's TCPStore. So the job can succeed while the backend is away.
+            finish_all = partial(self._handler.finish, self._store.world)
+            self._tally = Tally(self._store, self._store.rank, self._store.world, finish_all)
         elif work is Work.GAVE_UP:
             logger.warning("The workers exited with 0 after a signal or a notice, so they have not finished.")
             self._handler.report_saved()  # nobody needs to wait for them
         else:
+            # If all have exited with 0, the supervisor has found that SIGTERM ended them.
             if self.workers is not None and self.workers.work is Work.FINISHED:
                 self.workers.fail_terminated()
             self.failure = self.workers.failure() if self.workers else None
             self._report()
 
-    def _report_failure(self, *, also_recorded: bool = False) -> None:
-        """Report a failure that says more than the last one: workers that end by themselves add evidence."""
-        if self.workers is None or not (also_recorded or self.state.work is Work.FAILED):
+    def _report_stronger_failure(self, *, also_recorded: bool = False) -> None:
+        """Report a failure that says more than the last one: workers that end by themselves add evidence.
+
+        With ``also_recorded``, the exception in an error file counts even if no worker of this node has failed.
+        """
+        may_have_failure = also_recorded or self.state.work is Work.FAILED
+        if self.workers is None or not may_have_failure:
             return
+
         failure = self.workers.failure()
-        if failure is not None and (self.failure is None or failure.evidence > self.failure.evidence):
+        if failure is None:
+            return
+        if self.failure is None or failure.evidence > self.failure.evidence:
             self.failure = failure
             self._report()
 
     def _report(self, *, stopped: bool = False) -> None:
-        step = furthest_step(sampler.signs for sampler in self._monitor.samplers.values()) if self._monitor else None
-        final, allowed = self.state.is_final, self._limits.max_restarts
-        self._handler.report_workers(WorkersEnded(step, self.failure, final=final, stopped=stopped, allowed=allowed))
+        """Tell the leader of the failure, and of the step that the workers have reached."""
+        step = None
+        if self._monitor is not None:
+            step = furthest_step(sampler.signs for sampler in self._monitor.samplers.values())
+
+        ended = WorkersEnded(
+            step, self.failure, final=self.state.is_final, stopped=stopped, allowed=self._limits.max_restarts
+        )
+        self._handler.report_workers(ended)
 
     def _report_stacks(self) -> None:
         if self._monitor is not None:
             self._monitor.explain(time.monotonic())
 
     def _terminate(self, workers: WorkerProcesses | None) -> None:
-        self._report_failure(also_recorded=self._handler.news.restart is Restart.FAILURE)
+        """Report what the workers can still show, and then send them SIGTERM."""
+        # After the failure of another node, an exception of these workers may be the true cause.
+        self._report_stronger_failure(also_recorded=self._handler.news.restart is Restart.FAILURE)
         self._report_stacks()
+
         if self._monitor is not None:
-            self._monitor.memory.explain_sigterm(is_notice=False)  # they must not take ours for a notice
+            self._monitor.memory.explain_sigterm(is_notice=False)  # they must not take our SIGTERM for a notice
         if workers is not None:
             workers.terminate()

@@ -1,4 +1,8 @@
-"""Finds out how a worker has failed: from its exit status, its stderr, and the file that torch's ``@record`` writes."""
+"""Finds out how a worker has failed: from its exit status, its stderr, and the file that torch's ``@record`` writes.
+
+The *evidence* of a failure is its kind, such as a GPU fault or a lost peer. The leader compares the evidence of all
+nodes to find the cause, and to decide whether that counts against a host.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import re
 import signal
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from rdzv_core.text import mask_secrets
 from rdzv_engine.for_launcher import (
@@ -22,15 +27,29 @@ from rdzv_launcher.worker.evidence import EXIT_SUFFIX, LATE_SUFFIX
 KERNEL_COUNTERS = Path("/proc/vmstat")
 
 _KILLED = (-signal.SIGKILL, 128 + signal.SIGKILL)
+"""The status of a process that SIGKILL has ended, and the one that a shell passes on for it."""
+
 _LOADER_KILLED = "is killed by signal: Killed"
 """What a DataLoader raises when one of its processes has got SIGKILL."""
 
+_LONGEST_ERROR = 200
+"""Characters of an error's line that are kept."""
+
 _FRAME = re.compile(r'\s+File "(.*)", line \d')
 _IN_GROUP = re.compile(r"^ +\| ", re.MULTILINE)
+"""The margin that Python prints before each line of an ``ExceptionGroup``."""
+
 _BETWEEN_EXCEPTIONS = re.compile(
     r"^(?:.*Traceback \(most recent call last\):|During handling of the above .*|The above exception was .*)$",
     re.MULTILINE,
 )
+
+
+class RecordedError(NamedTuple):
+    """What a worker's error file says."""
+
+    message: str = ""
+    traceback: str = ""
 
 
 def describe_failure(
@@ -53,36 +72,91 @@ def describe_failure(
         lacked_memory: The kernel has killed some process of this host for memory while the worker ran.
         records_exceptions: Our module is in its program.
     """
-    has_given_up = status is not None and status > 0
-    if chain := recorded_exceptions(error_file) or (has_given_up and recorded_exceptions(error_file + EXIT_SUFFIX)):
-        evidence, line = judge_exception(chain)
-        if evidence is Evidence.OWN_ERROR and Path(error_file + LATE_SUFFIX).exists():
-            evidence = Evidence.HIDDEN
-    elif status is None:
-        evidence, line = Evidence.UNEXPLAINED, ""
-    elif judge_status(status) is Evidence.ABORTED and stderr is not None:
-        evidence = judge_status(status, line := stderr.last_error())
-    elif status == 1 and records_exceptions:  # the program may have caught an exception, and printed it itself
-        evidence, line = Evidence.HIDDEN, ""
+    exceptions = _find_exceptions(error_file, status)
+    if exceptions:
+        evidence, line = _judge_exceptions(exceptions, error_file)
     else:
-        evidence, line = judge_status(status or -signal.SIGTERM), ""
+        evidence, line = _judge_exit(status, stderr, records_exceptions=records_exceptions)
+
+    # After an error of NCCL's watchdog, the program runs on with empty results, and may raise anything. So the
+    # watchdog's error decides. Only a GPU fault stands in any case.
     if stderr is not None and evidence is not Evidence.CARD_FAULT:
-        evidence, line = _judge_watchdog(stderr, chain[0].lines[0] if chain else "") or (evidence, line)
-    if lacked_memory and (_LOADER_KILLED in line if line else status in _KILLED):
+        exception_line = exceptions[0].lines[0] if exceptions else ""
+        if watchdog_verdict := _judge_watchdog(stderr, exception_line):
+            evidence, line = watchdog_verdict
+
+    # The kernel kills for memory with SIGKILL. It may have hit the worker, or a process of its DataLoader.
+    was_killed = _LOADER_KILLED in line if line else status in _KILLED
+    if lacked_memory and was_killed:
         evidence = Evidence.OUT_OF_MEMORY
-    how, error = "raised an exception" if status is None else f"exited with status {status}", mask_secrets(line)[:200]
+
+    how = _describe_status(status)
+    error = mask_secrets(line)[:_LONGEST_ERROR]
+    if not error:
+        return WorkerFailure(text=f"rank {rank} {how}", evidence=evidence, symptom=how)
+    return WorkerFailure(text=f"rank {rank} {how} ({error})", evidence=evidence, symptom=error)
+
+
+def _find_exceptions(error_file: str, status: int | None) -> list[Raised]:
+    """Return the exception that has ended a worker, and those that led to it."""
+    if exceptions := recorded_exceptions(error_file):
+        return exceptions
+
+    # A program may print its exception itself, and call sys.exit(). Our module records that in a second file.
+    # The program may have caught that exit, so the file counts only if the status shows a failure.
+    if status is not None and status > 0:
+        return recorded_exceptions(error_file + EXIT_SUFFIX)
+    return []
+
+
+def _judge_exceptions(exceptions: list[Raised], error_file: str) -> tuple[Evidence, str]:
+    """Return the evidence of a worker's exceptions, and the line that shows it."""
+    evidence, line = judge_exception(exceptions)
+
+    # This file says that NCCL's watchdog had given up before. An unknown exception may then only be a consequence.
+    if evidence is Evidence.OWN_ERROR and Path(error_file + LATE_SUFFIX).exists():
+        return Evidence.HIDDEN, line
+    return evidence, line
+
+
+def _judge_exit(status: int | None, stderr: Stderr | None, *, records_exceptions: bool) -> tuple[Evidence, str]:
+    """Return the evidence of a worker without a recorded exception, and the line of its stderr that shows it."""
+    if status is None:
+        return Evidence.UNEXPLAINED, ""
+
+    # NCCL's watchdog aborts a worker whose GPU has failed, and also one that only waited. Only the log tells which.
+    if judge_status(status) is Evidence.ABORTED and stderr is not None:
+        line = stderr.last_error()
+        return judge_status(status, line), line
+
+    # The program may have caught an exception of any kind, and printed it itself.
+    if status == 1 and records_exceptions:
+        return Evidence.HIDDEN, ""
+
+    # A handler of SIGTERM has exited with 0. That counts as if the signal had killed the worker.
     if status == 0:
-        how = "exited with status 0 after SIGTERM"
-    with suppress(ValueError):
-        how = f"was killed by {signal.Signals(-(status or 0)).name}"
-    text = f"rank {rank} {how}" + (error and f" ({error})")
-    return WorkerFailure(text=text, evidence=evidence, symptom=error or how)
+        return judge_status(-signal.SIGTERM), ""
+    return judge_status(status), ""
 
 
-def _judge_watchdog(stderr: Stderr, exception: str) -> tuple[Evidence, str] | None:
-    """Its first known error decides. After that, the program runs on with empty results, and may raise anything."""
-    judged = ((judge_status(-signal.SIGABRT, line), line) for line in stderr.watchdog_errors(exception))
-    return next((found for found in judged if found[0] is not Evidence.ABORTED), None)
+def _judge_watchdog(stderr: Stderr, exception_line: str) -> tuple[Evidence, str] | None:
+    """Return the evidence and the line of the first known error that NCCL's watchdog has logged; None without one."""
+    for line in stderr.watchdog_errors(exception_line):
+        evidence = judge_status(-signal.SIGABRT, line)
+        if evidence is not Evidence.ABORTED:  # that is the answer for an unknown line
+            return evidence, line
+    return None
+
+
+def _describe_status(status: int | None) -> str:
+    if status is None:
+        return "raised an exception"
+    if status == 0:
+        return "exited with status 0 after SIGTERM"
+    try:
+        return f"was killed by {signal.Signals(-status).name}"
+    except ValueError:  # it is no signal, or one without a name
+        return f"exited with status {status}"
 
 
 def count_memory_kills() -> int:
@@ -95,24 +169,36 @@ def count_memory_kills() -> int:
 
 def recorded_exceptions(file: str) -> list[Raised]:
     """Return the exception in a worker's error file, and then those of its traceback, the last first."""
-    message, trace = recorded(file)
-    parts = message, *reversed(_BETWEEN_EXCEPTIONS.split(_IN_GROUP.sub("", trace)))
-    return [error for error in map(_exception_in, parts) if error]
+    message, traceback = read_error_file(file)
+    printed = _BETWEEN_EXCEPTIONS.split(_IN_GROUP.sub("", traceback))
+    parsed = [_parse_exception(text) for text in (message, *reversed(printed))]
+    return [exception for exception in parsed if exception]
 
 
-def _exception_in(text: str) -> Raised | None:
-    """Read what Python prints of one exception. Frames and lines of source are indented."""
+def _parse_exception(text: str) -> Raised | None:
+    """Read what Python prints of one exception; None if the text has none."""
+    # Frames and lines of source are indented, and the message is not.
     lines = text.splitlines()
-    said = tuple(line for line in lines if line[:1].strip())
-    if not said:
+    message = tuple(line for line in lines if line and not line[0].isspace())
+    if not message:
         return None
-    files = [frame[1] for line in lines[: lines.index(said[0])] if (frame := _FRAME.match(line))]
-    return Raised(name=said[0].partition(":")[0].rpartition(".")[2], lines=said, file="".join(files[-1:]))
+
+    # The message begins as in "torch.distributed.DistStoreError: ...".
+    qualified_name = message[0].partition(":")[0]
+    name = qualified_name.rpartition(".")[2]
+
+    # The last frame before the message has raised it.
+    file = ""
+    for line in lines[: lines.index(message[0])]:
+        if frame := _FRAME.match(line):
+            file = frame[1]
+    return Raised(name=name, lines=message, file=file)
 
 
-def recorded(file: str) -> tuple[str, str]:
-    """Return the message and the traceback in a worker's error file; empty without one."""
+def read_error_file(file: str) -> RecordedError:
+    """Return the message and the traceback in a worker's error file; empty if that is missing or incomplete."""
     with suppress(OSError, ValueError, TypeError, LookupError, AttributeError):
-        found = json.loads(Path(file).read_bytes())["message"]
-        return str(found["message"]), str(found.get("extraInfo", {}).get("py_callstack", ""))
-    return "", ""
+        error = json.loads(Path(file).read_bytes())["message"]
+        traceback = error.get("extraInfo", {}).get("py_callstack", "")
+        return RecordedError(message=str(error["message"]), traceback=str(traceback))
+    return RecordedError()

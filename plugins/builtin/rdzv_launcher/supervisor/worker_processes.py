@@ -1,6 +1,14 @@
 """The processes of one round's workers: how they have ended, and the one routine that stops them.
 
-A worker is its whole session. Its DataLoader's processes keep the memory of its card until they have ended too.
+A worker is its whole session. Its DataLoader's processes keep the memory of its GPU until they have ended too.
+
+- The *family* of a worker is the *first* process, which torch has started, and all that come from it. Those that are
+  still in the worker's session are *attached*, and the others are *daemons*.
+- The *program* is the process that trains. A *wrapper*, such as a shell, may be above it. If the wrapper ends first,
+  the launcher adopts the process below it, and waits for that *heir*.
+- The *signs* of a worker are the times at which it last did each thing. Its *sampler* keeps them.
+- A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+- The *evidence* of a failure is its kind, ordered by how much it says about the cause.
 """
 
 from __future__ import annotations
@@ -9,7 +17,7 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -34,7 +42,7 @@ from rdzv_launcher.supervisor.stderr import Stderr
 from rdzv_launcher.supervisor.worker_failures import (
     count_memory_kills,
     describe_failure,
-    recorded,
+    read_error_file,
     recorded_exceptions,
 )
 
@@ -46,8 +54,12 @@ LEFTOVER_SECONDS = 2.0
 RECORDED_SECONDS = 10.0
 """A worker that runs so long after its error file was written gets a warning."""
 
+_CLOSE_PAUSE = 0.02
+"""After a signal to the launcher: seconds between two looks at the processes that are left."""
+
 _STUCK = WorkerFailure(text="a worker is stuck in the kernel", evidence=Evidence.OWN_ERROR, symptom="stuck")
 _BY_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
+"""The status of a process that SIGTERM has ended, and the one that a shell passes on for it."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -62,18 +74,24 @@ class _Worker:
     heir: int | None = None
     """If that was a wrapper, and its program goes on: the process to wait for now."""
     wrapper_status: int = 0
+    """The exit status of a wrapper that has ended before its program."""
     status: int | None = None
+    """The exit status of the worker as a whole; None until its program has ended."""
     failure: WorkerFailure | None = None
-    is_reported: bool = False
+    has_warned: bool = False
     """The log has said that it runs on after its error file."""
 
     @property
     def family(self) -> Family:
         return self.sampler.family
 
+    def read_status(self) -> int | None:
+        """Return the exit status of the process that the launcher waits for; None while that runs."""
+        return _reap_child(self.heir) if self.heir else self.poll()
+
     def kill(self) -> None:
         """A killed program cannot end its daemons, which may hold a port or a GPU. Only those that save are spared."""
-        self.family.send({*self.family.living} - {*self.daemons.saving}, signal.SIGKILL)
+        self.family.send(set(self.family.living) - set(self.daemons.saving), signal.SIGKILL)
 
 
 class WorkerProcesses:
@@ -83,34 +101,33 @@ class WorkerProcesses:
     """
 
     def __init__(self, agent: Any, samplers: Mapping[int, WorkerSampler], orphans: Orphans) -> None:
-        self._samplers, self._orphans = samplers, orphans
+        self._samplers = samplers
+        self._orphans = orphans
         self._context: Any = getattr(agent, "_pcontext", None)
-        self._prints_errors = isinstance(agent.get_worker_group().spec.entrypoint, str)
-        polls, error_files = _polls(self._context), getattr(self._context, "error_files", {})
-        stderrs, self._memory_kills = getattr(self._context, "stderrs", {}), count_memory_kills()
-        self._workers = [
-            _Worker(
-                sampler=samplers[worker.global_rank],
-                local_rank=worker.local_rank,
-                poll=polls[worker.local_rank],
-                error_file=error_files.get(worker.local_rank, ""),
-                stderr=Stderr(worker.global_rank, stderrs.get(worker.local_rank, "")),
-                daemons=Daemons(samplers[worker.global_rank].family),
-            )
-            for worker in agent.get_worker_group().workers
-            if worker.local_rank in polls
-        ]
+        """torch's ``PContext``, which has started the workers."""
+        self._are_commands = isinstance(agent.get_worker_group().spec.entrypoint, str)
+        """Otherwise the workers are functions, as with ``elastic_launch``."""
+        self._memory_kills_at_start = count_memory_kills()
+        self._workers = _find_workers(agent, self._context, samplers)
+
         self._failed: list[_Worker] = []
         """In the order in which that was seen."""
-        self._result: Any = None
-        """The agent's own last word about the workers, if it has said one."""
-        self._looked_at = self._polled_at = NEVER
-        self._known: list[int] = []
+        self._agent_result: Any = None
+        """The ``RunResult`` in which the agent has said that the workers have ended; None before that."""
+        self._polled_at = NEVER
+        self._looked_at = NEVER
+        self._known_pids: list[int] = []
         """The processes that were found last, and have not been seen to end since."""
+
+        # A function returns before its process ends, and another program than torchrun may reap its children.
         are_children = bool(self._workers) and all(map(_is_child, self._workers))
-        self._ends_leave_zombies = are_children and self._prints_errors and under_the_launcher()
-        """Not so for a function, which returns before its process ends; nor in a program that may reap children."""
-        self._is_asking = self._is_stopping = self._is_killing = self._is_abandoned = False
+        self._ends_leave_zombies = are_children and self._are_commands and under_the_launcher()
+
+        self._is_asking_agent = False
+        self._is_stopping = False
+        self._is_killing = False
+        self._is_abandoned = False
+
         if self._workers and self._context is not None:
             self._context._close = self._close
 
@@ -118,24 +135,20 @@ class WorkerProcesses:
 
     def look(self, ask_agent: Callable[[], Any], now: float, *, has_notice: bool = False) -> None:
         """Find out whether workers have ended. ``ask_agent`` is the agent's own check."""
+        # The agent calls this ten times a second. A full poll is needed only for error files, or after a change.
         if now >= self._polled_at + ERROR_INTERVAL:
             self._polled_at = now
         elif self._is_unchanged():
             return
+
         self._poll(now, has_notice=has_notice)
         if self._orphans.is_due(now):
-            self._reap(now)
-        if self._is_stopping or self._failed or self._result is not None or self._has_heirs:
-            return
-        self._is_asking = True
-        try:
-            result = ask_agent()
-        finally:
-            self._is_asking = False
-        if result.state != WorkerState.HEALTHY or self._ends_leave_zombies:
-            self._poll(now, has_notice=has_notice)  # one may have ended just now, and the agent has reaped it
-        if result.state != WorkerState.HEALTHY:
-            self._result = None if self._failed or self._has_heirs else result
+            self._reap_orphans(now)
+
+        # With an heir, torch would take the end of the wrapper for that of the worker.
+        is_end_known = self._is_stopping or self._failed or self._agent_result is not None
+        if not is_end_known and not self._has_heirs:
+            self._ask_agent(ask_agent, now, has_notice=has_notice)
 
     @property
     def knows_processes(self) -> bool:
@@ -145,30 +158,38 @@ class WorkerProcesses:
     @property
     def work(self) -> Work:
         """How the workers have ended by themselves."""
-        if self._result is None and not self._failed:
+        if self._failed:
+            return Work.FAILED
+        if self._agent_result is None:
             return Work.RUNNING
-        return Work.FINISHED if not self._failed and self._result.state == WorkerState.SUCCEEDED else Work.FAILED
+        return Work.FINISHED if self._agent_result.state == WorkerState.SUCCEEDED else Work.FAILED
 
     @property
     def has_workers(self) -> bool:
         """Whether a worker lives that may still end by itself."""
         if not self._workers:
-            return self._result is None
-        living = (worker for worker in self._workers if worker.status is None)
-        return any(not (self._failed and _has_returned(self._context, worker.local_rank)) for worker in living)
+            return self._agent_result is None  # only the agent knows them
+
+        living = [worker for worker in self._workers if worker.status is None]
+        if not self._failed:
+            return bool(living)
+
+        # A function that has returned waits until all others have. After a failure, that never happens.
+        return not all(_has_returned(self._context, worker.local_rank) for worker in living)
 
     @property
     def died_of_sigterm(self) -> bool:
         """Whether a worker has ended after SIGTERM: by the signal, or by its handler with any status."""
-        ended = self._failed or (self._workers if self.work is Work.FINISHED else ())
+        ended = self._workers if self.work is Work.FINISHED else self._failed
         return any(worker.status in _BY_SIGTERM or worker.sampler.signs.got_sigterm for worker in ended)
 
     @property
     def are_unaware(self) -> bool:
         """Whether the workers ask for notices, and none has got one or has saved for one."""
-        signs = [worker.sampler.signs for worker in self._workers]
-        asks = any(each.asks_for_notices for each in signs)
-        return asks and not any(each.got_notice or each.saved > NEVER for each in signs)
+        all_signs = [worker.sampler.signs for worker in self._workers]
+        if not any(signs.asks_for_notices for signs in all_signs):
+            return False
+        return not any(signs.got_notice or signs.saved > NEVER for signs in all_signs)
 
     def fail_terminated(self) -> None:
         """All have exited with 0. Count those as failed that had got SIGTERM before."""
@@ -177,67 +198,113 @@ class WorkerProcesses:
                 self._fail(worker)
 
     def failure(self) -> WorkerFailure | None:
-        """Return the failure that says most; also that of a worker which has recorded an error, and not ended yet."""
+        """Return the failure that says most about the cause."""
         failures = [worker.failure for worker in self._failed if worker.failure]
-        running = [worker for worker in self._workers if worker.status is None and not self._is_stopping]
-        failures += [self._describe(worker) for worker in running if recorded_exceptions(worker.error_file)]
-        if self._result is not None and self._result.state != WorkerState.SUCCEEDED:
-            failures += failures_in(self._result)
+
+        # A worker may have recorded its error, and not have ended yet. After our SIGTERM, an error proves nothing.
+        if not self._is_stopping:
+            running = [worker for worker in self._workers if worker.status is None]
+            failures += [self._describe(worker) for worker in running if recorded_exceptions(worker.error_file)]
+
+        if self._agent_result is not None and self._agent_result.state != WorkerState.SUCCEEDED:
+            failures += failures_in(self._agent_result)
         return max(failures, key=lambda failure: failure.evidence, default=None)
 
     def result(self) -> Any:
         """Return the ``RunResult`` for workers that have finished or failed. Those that were stopped are not in it."""
         if not self._failed:
-            return self._result
+            return self._agent_result
+
+        # The likeliest causes come first. Otherwise the order stays that in which they were seen.
         strongest = max(worker.failure.evidence for worker in self._failed if worker.failure)
-        first = sorted(self._failed, key=lambda worker: not worker.failure or worker.failure.evidence < strongest)
-        return RunResult(state=WorkerState.FAILED, failures={one.sampler.rank: _for_torch(one) for one in first})
+
+        def is_weaker(worker: _Worker) -> bool:
+            return not worker.failure or worker.failure.evidence < strongest
+
+        ordered = sorted(self._failed, key=is_weaker)
+        failures = {worker.sampler.rank: _make_process_failure(worker) for worker in ordered}
+        return RunResult(state=WorkerState.FAILED, failures=failures)
 
     @property
     def _has_heirs(self) -> bool:
-        """torch would take the end of a wrapper for that of its worker."""
         return any(worker.heir for worker in self._workers)
 
     def _is_unchanged(self) -> bool:
         """Whether all workers still run well. This takes one system call, and a poll takes two for each worker."""
-        if not self._ends_leave_zombies or self._is_stopping or may_have_zombie():
+        if not self._ends_leave_zombies or self._is_stopping:
             return False
-        return not any(w.status is not None or w.heir or may_hang_at_exit(w.sampler.signs) for w in self._workers)
+        if may_have_zombie():
+            return False
+        return all(map(_runs_well, self._workers))
+
+    def _ask_agent(self, ask_agent: Callable[[], Any], now: float, *, has_notice: bool) -> None:
+        """Run the agent's own check, and keep its result if that says more than our poll."""
+        self._is_asking_agent = True  # its check may call _close()
+        try:
+            result = ask_agent()
+        finally:
+            self._is_asking_agent = False
+
+        # A worker may have ended just now. The agent has then reaped it, so no zombie will show that.
+        have_ended = result.state != WorkerState.HEALTHY
+        if have_ended or self._ends_leave_zombies:
+            self._poll(now, has_notice=has_notice)
+
+        # Our own failures say more than the agent's. With an heir, the agent has only seen a wrapper end.
+        if have_ended and not self._failed and not self._has_heirs:
+            self._agent_result = result
 
     def _poll(self, now: float, *, has_notice: bool) -> None:
+        """Collect the exit statuses, and find the workers that have failed."""
         connections = Connections()
         for worker in self._workers:
-            while (
-                worker.status is None and (status := _reap(worker.heir) if worker.heir else worker.poll()) is not None
-            ):
-                self._note_end(worker, status, now, has_notice=has_notice)
-            if self._is_stopping or worker.failure is not None:
+            self._collect_status(worker, now, has_notice=has_notice)
+            if self._is_stopping or worker.failure is not None:  # after our SIGTERM, no end is a failure
                 continue
+
             if worker.status is None:
                 worker.sampler.look_for_error(worker.error_file, now, connections)
-                _report_recorded_error(worker, now)
-            # The others may wait for it for ever. If all have ended, the supervisor judges them together.
-            is_missed = worker.status == 0 and worker.sampler.signs.got_sigterm and not has_notice and self.has_workers
-            if worker.status or is_missed or (worker.status is None and worker.sampler.hangs_at_exit(now)):
+                _warn_of_recorded_error(worker, now)
+            if self._has_failed(worker, now, has_notice=has_notice):
                 self._fail(worker)
 
+    def _collect_status(self, worker: _Worker, now: float, *, has_notice: bool) -> None:
+        while worker.status is None:  # after a wrapper, its heir may have ended too
+            status = worker.read_status()
+            if status is None:
+                return
+            self._note_end(worker, status, now, has_notice=has_notice)
+
+    def _has_failed(self, worker: _Worker, now: float, *, has_notice: bool) -> bool:
+        if worker.status is None:
+            return worker.sampler.hangs_at_exit(now)
+        if worker.status != 0:
+            return True
+
+        # A handler of SIGTERM may exit with 0. That is expected at a notice. Otherwise the other workers may wait for
+        # this one for ever. If all have ended, the supervisor judges them together.
+        return worker.sampler.signs.got_sigterm and not has_notice and self.has_workers
+
     def _note_end(self, worker: _Worker, status: int, now: float, *, has_notice: bool) -> None:
-        """A worker has ended when its program has. It has succeeded only if its wrapper has too."""
-        worker.sampler.look(now, Connections())
-        status = status or worker.wrapper_status
-        was_first = worker.heir is None
+        """The process that the launcher waited for has ended. The worker has ended only if its program has."""
+        worker.sampler.look(now, Connections())  # for what it has written last
+        if status == 0:
+            status = worker.wrapper_status  # a worker has succeeded only if its wrapper has too
+
+        was_first_process = worker.heir is None
         worker.heir = None
-        if not self._is_stopping:
+        if not self._is_stopping:  # during a stop, the launcher waits for all processes in any case
             worker.family.look()
-            self._looked_at = NEVER
+            self._looked_at = NEVER  # so the next look_at_processes() is due
             worker.heir = _find_heir(worker, status, has_notice=has_notice)
 
         if worker.heir is None:
             worker.status = status
             worker.sampler.note_exit(now)
             return
+
         worker.wrapper_status = status
-        if was_first:
+        if was_first_process:  # one line is enough for wrappers inside wrappers
             text = "The wrapper of local rank %d has ended with status %d. Waiting for its program, process %d."
             logger.warning(text, worker.local_rank, status, worker.sampler.program or worker.heir)
 
@@ -247,41 +314,56 @@ class WorkerProcesses:
             worker.status,
             worker.error_file,
             worker.stderr,
-            lacked_memory=count_memory_kills() > self._memory_kills,
+            lacked_memory=count_memory_kills() > self._memory_kills_at_start,
             records_exceptions=bool(worker.sampler.program),
         )
 
     def _fail(self, worker: _Worker) -> None:
-        failure = worker.failure = self._describe(worker)
+        worker.failure = self._describe(worker)
         self._failed.append(worker)
+        self._log_failure(worker, worker.failure)
+
+    def _log_failure(self, worker: _Worker, failure: WorkerFailure) -> None:
+        # A command prints its own traceback. That of a function is only in its error file.
+        traceback = "" if self._are_commands else read_error_file(worker.error_file).traceback.rstrip()
+        details = f"\n{traceback}" if traceback else ""
         how = "has failed, and does not end" if worker.status is None else "has failed"
-        trace = "" if self._prints_errors else recorded(worker.error_file)[1].rstrip()
         text = "The worker of local rank %d (process %d) %s: %s.%s"
-        logger.warning(text, worker.local_rank, worker.family.first, how, failure.text, trace and f"\n{trace}")
-        if len(self._failed) == 1 and (full_folder := describe_full_folder(worker.error_file)):
+        logger.warning(text, worker.local_rank, worker.family.first, how, failure.text, details)
+
+        # All workers share the folder of the logs, so one line is enough.
+        is_first_failure = len(self._failed) == 1
+        if is_first_failure and (full_folder := describe_full_folder(worker.error_file)):
             logger.warning("%s", full_folder)
+
         if failure.evidence is Evidence.ABORTED and not worker.stderr.is_readable:
             logger.info(
                 "An abort counts as a host failure only if the launcher can read its error message. To allow that, "
                 "pass --tee=2 to torchrun."
             )
 
-    def _reap(self, now: float) -> None:
-        running = [sampler for sampler in self._samplers.values() if not sampler.signs.has_exited]
-        awaited = {pid for sampler in running for pid in (sampler.family.first, sampler.program)}
-        awaited.update(worker.heir for worker in self._workers if worker.heir)
-        self._orphans.reap(now, [worker.family for worker in self._workers], awaited)
+    def _reap_orphans(self, now: float) -> None:
+        # The exit statuses of these processes decide about a worker, so only a poll may take them.
+        awaited = {worker.heir for worker in self._workers if worker.heir}
+        for sampler in self._samplers.values():
+            if not sampler.signs.has_exited:
+                awaited |= {sampler.family.first, sampler.program}
+
+        families = [worker.family for worker in self._workers]
+        self._orphans.reap(now, families, awaited)
 
     # --- stopping them -------------------------------------------------------------------------------------
 
     def look_at_processes(self, now: float) -> None:
         """Find out which processes live, and whether they save. This costs more than :meth:`look`."""
+        # The next round waits for the last process, so its end is not left until the next look is due.
         is_due = now >= self._looked_at + saves.INTERVAL
         may_all_have_ended = self._is_stopping and self._forget_ended_processes()
         if not (is_due or may_all_have_ended):
             return
 
-        self._looked_at, connections = now, Connections()
+        self._looked_at = now
+        connections = Connections()
         for worker in self._find_processes():
             if self._is_killing:  # one may have forked just before SIGKILL
                 worker.kill()
@@ -289,13 +371,13 @@ class WorkerProcesses:
                 worker.daemons.look(now, connections)
                 worker.sampler.look_for_save(now, connections)
                 worker.sampler.look(now, connections, closely=not self._is_stopping)
-        self._reap(now)
+        self._reap_orphans(now)
 
     def _forget_ended_processes(self) -> bool:
         """Return whether all known ones have ended. This is called very often, and mostly reads one process."""
-        while self._known and not processes.is_alive(self._known[-1]):
-            self._known.pop()
-        return not self._known
+        while self._known_pids and not processes.is_alive(self._known_pids[-1]):
+            self._known_pids.pop()
+        return not self._known_pids
 
     @property
     def has_processes(self) -> bool:
@@ -305,7 +387,7 @@ class WorkerProcesses:
     @property
     def orphaned_at(self) -> float:
         """When the last worker ended that has left one of these behind."""
-        return max((signs.ended for signs in self._orphaned), default=NEVER)
+        return max((signs.ended for signs in self._signs_with_orphans), default=NEVER)
 
     def wrote_at(self, now: float, *, have_hung: bool = False) -> float:
         """Return when a worker that lives, or a child of it, last saved. See :func:`last_saving`."""
@@ -314,10 +396,10 @@ class WorkerProcesses:
 
     def orphans_wrote_at(self, now: float) -> float:
         """Return when a process last saved that has outlived its worker."""
-        return last_saving(self._orphaned, now)
+        return last_saving(self._signs_with_orphans, now)
 
     @property
-    def _orphaned(self) -> list[Signs]:
+    def _signs_with_orphans(self) -> list[Signs]:
         """The signs of the workers that have ended, and have left processes behind."""
         ended = (worker for worker in self._workers if worker.status is not None)
         return [worker.sampler.signs for worker in ended if worker.family.attached]
@@ -330,12 +412,13 @@ class WorkerProcesses:
 
     def kill(self) -> list[int]:
         """Send SIGKILL to the workers that have processes left. Return their ranks."""
-        self._is_killing, left = True, self._find_processes()
+        self._is_killing = True
+        left = self._find_processes()
         for worker in left:
             worker.kill()
-            if spared := ", ".join(map(str, worker.daemons.saving)):
+            if spared := worker.daemons.saving:
                 text = "Local rank %d has detached processes that were saving, so they are not killed: %s."
-                logger.warning(text, worker.local_rank, spared)
+                logger.warning(text, worker.local_rank, _join(spared))
         return [worker.sampler.rank for worker in left]
 
     def abandon(self) -> list[int]:
@@ -349,56 +432,101 @@ class WorkerProcesses:
             del self._context._close
 
     def _find_processes(self) -> list[_Worker]:
-        """Return the workers that still have some."""
+        """Find the processes of the workers anew. Return the workers that still have some."""
         children = processes.find_children()
-        left = [worker for worker in self._workers if worker.status is None or worker.family.attached]
-        for worker in left:
+
+        # A worker that has ended, and has no process left, cannot get a new one.
+        candidates = [worker for worker in self._workers if worker.status is None or worker.family.attached]
+        for worker in candidates:
             worker.family.look(children)
-        self._known = [pid for worker in left for pid in worker.family.attached]
-        return [worker for worker in left if worker.family.attached]
+
+        self._known_pids = [pid for worker in candidates for pid in worker.family.attached]
+        return [worker for worker in candidates if worker.family.attached]
+
+    # --- torch stops them ----------------------------------------------------------------------------------
 
     def _close(self, death_sig: signal.Signals, timeout: float = 30) -> None:
         """Takes the place of torch's routine, which signals and awaits only the processes that it has started.
 
         torch calls it in its check if a worker has ended, and when the launcher ends or gets a signal.
         """
-        if self._is_abandoned or (self._is_asking and self.has_workers):
+        if self._is_abandoned:
+            return  # torch would wait for processes that SIGKILL has not ended
+        if self._is_asking_agent and self.has_workers:
             return  # one may fail just now, and torch would then stop the others
-        deadline, programs = time.monotonic() + timeout, []
-        left = [] if self._is_asking or self.work is Work.FINISHED else self._find_processes()
+        deadline = time.monotonic() + timeout
+
+        # In the agent's check, the supervisor still decides about the processes that are left.
+        # What a successful worker has started is left running.
+        must_stop_processes = not self._is_asking_agent and self.work is not Work.FINISHED
+        left = self._find_processes() if must_stop_processes else []
+
+        programs: list[tuple[Family, int]] = []
         for worker in left:
-            family, program = worker.family, worker.sampler.program
-            programs += [(family, pid) for pid in ([program] if program else family.pythons())]
-            if family.has_session:
-                reached = family.first if family.first in family.living else None  # torch signals this group
-                family.send([pid for pid in family.attached if family.members[pid].group != reached], death_sig)
+            programs += [(worker.family, pid) for pid in _find_programs(worker)]
+            _signal_what_torch_misses(worker.family, death_sig)
         type(self._context)._close(self._context, death_sig=death_sig, timeout=timeout)
-        self._is_stopping, needed_at = self._is_stopping or bool(left), time.monotonic()
-        while left and (now := time.monotonic()) < min(deadline, needed_at + LEFTOVER_SECONDS):
+
+        if left:
+            self._is_stopping = True
+        have_ended = self._await_processes(left, programs, deadline)
+        if not have_ended and (ranks := self.kill()):
+            text = "Killing the processes of rank %s: they are still running after the signal."
+            logger.warning(text, _join(ranks))
+
+    def _await_processes(self, left: list[_Worker], programs: list[tuple[Family, int]], deadline: float) -> bool:
+        """Wait for the processes of these workers, and return whether all have ended.
+
+        The ``programs`` get the time until the ``deadline``. What outlives them gets it only while it saves.
+        """
+        needed_at = time.monotonic()
+        while left:
+            now = time.monotonic()
+            if now >= min(deadline, needed_at + LEFTOVER_SECONDS):
+                return False
+
             self.look_at_processes(now)
             left = [worker for worker in left if worker.family.attached]
-            has_program = any(pid in family.living for family, pid in programs)
-            needed_at = now if has_program else max(needed_at, self.wrote_at(now), self.orphans_wrote_at(now))
-            time.sleep(0.02 if left else 0)
-        if left and (ranks := self.kill()):
-            logger.warning(
-                "Killing the processes of rank %s: they are still running after the signal.", ", ".join(map(str, ranks))
-            )
+            if any(pid in family.living for family, pid in programs):
+                needed_at = now
+            else:
+                needed_at = max(needed_at, self.wrote_at(now), self.orphans_wrote_at(now))
+            time.sleep(_CLOSE_PAUSE if left else 0)
+        return True
 
 
 def failures_in(result: Any) -> list[WorkerFailure]:
-    """Describe the failures in a ``RunResult`` of the agent. It lists the workers that it has stopped too."""
+    """Describe the failures in a ``RunResult`` of the agent."""
     if not result.failures:
+        # torch says UNHEALTHY, and lists nothing, when it gives up a worker that is stuck in the kernel.
         return [_STUCK] if result.state == WorkerState.UNHEALTHY else []
-    own = {rank: one for rank, one in result.failures.items() if one.exitcode != -signal.SIGTERM} or result.failures
-    return [describe_failure(rank, one.exitcode, one.error_file) for rank, one in own.items()]
+
+    # The agent also lists the workers that it has stopped itself. Those count only if there are no others.
+    failures = {rank: failure for rank, failure in result.failures.items() if failure.exitcode != -signal.SIGTERM}
+    if not failures:
+        failures = result.failures
+    return [describe_failure(rank, failure.exitcode, failure.error_file) for rank, failure in failures.items()]
 
 
-def _report_recorded_error(worker: _Worker, now: float) -> None:
+def _join(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, numbers))
+
+
+# --- one worker ----------------------------------------------------------------------------------------------
+
+
+def _runs_well(worker: _Worker) -> bool:
+    return worker.status is None and not worker.heir and not may_hang_at_exit(worker.sampler.signs)
+
+
+def _warn_of_recorded_error(worker: _Worker, now: float) -> None:
+    """Warn once of a worker that runs on after it has written its error file. That file alone proves no failure."""
     signs = worker.sampler.signs
-    if worker.is_reported or not NEVER < signs.recorded <= now - RECORDED_SECONDS:
+    has_old_error = NEVER < signs.recorded <= now - RECORDED_SECONDS
+    if worker.has_warned or not has_old_error:
         return
-    worker.is_reported = True
+
+    worker.has_warned = True
     why = "It may be saving" if may_hang_at_exit(signs) else "It may have caught the exception"
     text = "The worker of local rank %d has recorded an exception in %s, and still runs. %s, so it is not stopped."
     logger.warning(text, worker.local_rank, worker.error_file, why)
@@ -406,12 +534,38 @@ def _report_recorded_error(worker: _Worker, now: float) -> None:
 
 def _find_heir(worker: _Worker, status: int, *, has_notice: bool) -> int | None:
     """A process of the worker has ended with this status. Return the one that stands for its program from now on."""
-    family, signs, program = worker.family, worker.sampler.signs, worker.sampler.program
-    if not program:  # at a notice, a Python that has outlived the signal may be saving
-        program = min(family.pythons(), default=0) if has_notice and status in _BY_SIGTERM else 0
-    elif not (status or has_notice or signs.got_sigterm or signs.has_joined or signs.stepped > NEVER):
-        return None  # a script that has succeeded may leave a helper running
-    return family.heir(program) if program != family.first else None
+    family = worker.family
+    signs = worker.sampler.signs
+    program = worker.sampler.program
+
+    if program:
+        # A script that has succeeded may leave a helper running, which has imported our module too.
+        has_trained = signs.has_joined or signs.stepped > NEVER
+        has_succeeded = status == 0 and not has_notice and not signs.got_sigterm
+        if has_succeeded and not has_trained:
+            return None
+    elif has_notice and status in _BY_SIGTERM:
+        # No program has named itself. But at a notice, a Python that has outlived the signal may be saving.
+        program = min(family.pythons(), default=0)
+
+    if program == family.first:
+        return None  # it has no wrapper
+    return family.heir(program)
+
+
+def _find_programs(worker: _Worker) -> list[int]:
+    """Return the program of a worker. If none has named itself, any of its topmost Pythons may be it."""
+    program = worker.sampler.program
+    return [program] if program else worker.family.pythons()
+
+
+def _signal_what_torch_misses(family: Family, number: signal.Signals) -> None:
+    """torch signals only the process group of the first process, and only while that lives."""
+    if not family.has_session:
+        return  # a function, which has no session of its own
+    torchs_group = family.first if family.first in family.living else None
+    missed = [pid for pid in family.attached if family.members[pid].group != torchs_group]
+    family.send(missed, number)
 
 
 def _is_child(worker: _Worker) -> bool:
@@ -419,22 +573,46 @@ def _is_child(worker: _Worker) -> bool:
     return first is not None and first.parent == os.getpid()
 
 
-def _reap(pid: int) -> int | None:
+def _reap_child(pid: int) -> int | None:
     """Return the exit status of a child; None while it runs."""
     try:
-        ended, status = os.waitpid(pid, os.WNOHANG)
+        ended_pid, status = os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:  # the program that runs the agent has taken the status
         return 1
-    return os.waitstatus_to_exitcode(status) if ended else None
+    return os.waitstatus_to_exitcode(status) if ended_pid else None
 
 
-def _polls(context: Any) -> dict[int, Callable[[], int | None]]:
+# --- torch's objects -----------------------------------------------------------------------------------------
+
+
+def _find_workers(agent: Any, context: Any, samplers: Mapping[int, WorkerSampler]) -> list[_Worker]:
+    """Return the workers of an agent; none if we do not know how it has started them."""
+    polls = _find_polls(context)
+    error_files = getattr(context, "error_files", {})
+    stderr_files = getattr(context, "stderrs", {})
+    return [
+        _Worker(
+            sampler=samplers[worker.global_rank],
+            local_rank=worker.local_rank,
+            poll=polls[worker.local_rank],
+            error_file=error_files.get(worker.local_rank, ""),
+            stderr=Stderr(worker.global_rank, stderr_files.get(worker.local_rank, "")),
+            daemons=Daemons(samplers[worker.global_rank].family),
+        )
+        for worker in agent.get_worker_group().workers
+        if worker.local_rank in polls
+    ]
+
+
+def _find_polls(context: Any) -> dict[int, Callable[[], int | None]]:
     """Return, by local rank, what asks for the exit status of a worker; nothing if we do not know this context."""
+    # If torch has changed, or the system has no /proc, only torch can stop the workers.
     if not assumptions.PROCESSES.holds or not os.path.exists("/proc/self/stat"):
         return {}
-    with suppress(AttributeError):
+
+    with suppress(AttributeError):  # the context for commands
         return {rank: handler.proc.poll for rank, handler in context.subprocess_handlers.items()}
-    with suppress(AttributeError):
+    with suppress(AttributeError):  # the context for functions
         return {rank: _exit_code_of(process) for rank, process in enumerate(context._pc.processes)}
     return {}
 
@@ -444,13 +622,17 @@ def _exit_code_of(process: Any) -> Callable[[], int | None]:
 
 
 def _has_returned(context: Any, local_rank: int) -> bool:
-    """A worker whose function has returned stays until those of all others have."""
+    """Whether the function of a worker has returned: torch has its value, or that is still in its queue."""
     with suppress(AttributeError, LookupError, OSError):
         return local_rank in context._return_values or not context._ret_vals[local_rank].empty()
     return False
 
 
-def _for_torch(worker: _Worker) -> Any:
-    about = {"local_rank": worker.local_rank, "pid": worker.family.first, "exitcode": worker.status or 1}
-    is_readable = any(recorded(worker.error_file))  # torch fails on half a file
-    return ProcessFailure(**about, error_file=worker.error_file if is_readable else "")
+def _make_process_failure(worker: _Worker) -> Any:
+    is_readable = any(read_error_file(worker.error_file))  # torch fails on half a file
+    return ProcessFailure(
+        local_rank=worker.local_rank,
+        pid=worker.family.first,
+        exitcode=worker.status or 1,  # it has also failed if it hangs, or has exited with 0 after SIGTERM
+        error_file=worker.error_file if is_readable else "",
+    )
