@@ -22,7 +22,7 @@ SYSTEMS = {
     "no counters": (processes, "read", lambda path: b"" if path.endswith("/io") else read(path), Source.IO),
     "a misspelt counter": (processes, "read", lambda path: read(path).replace(b"rchar", b"char"), None),
     "no such socket": (socket, "AF_NETLINK", 999, Source.SOCK_DIAG),
-    "no such request": (traffic, "_BY_FAMILY", 999, Source.SOCK_DIAG),
+    "no such request": (traffic, "_SOCK_DIAG_BY_FAMILY", 999, Source.SOCK_DIAG),
 }
 
 

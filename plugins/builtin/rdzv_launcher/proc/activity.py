@@ -2,26 +2,42 @@
 
 It may be in one long call, or wait for its threads or children. Monitors, heartbeats and logs go on during a hang.
 So a small use of the machine counts only for the main thread, and for the helpers of a task that it waits for.
+
+The *program* is the process that trains; its main thread has the same id. A *helper* is one of its other Python
+threads, or any thread of another process of the worker. A *task* is a thread, a pool or a child that the main thread
+waits for. A *move* is a step or a collective. Work is only looked for while the worker makes no move.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Literal, NamedTuple
 
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.traffic import Bytes
 
-BYTES, FAULTS, CPU = 8 * 1024, 128, 0.1
-"""Work is at least so much in each second: bytes read, written or sent, page faults, or seconds of CPU time."""
+BYTES = 8 * 1024
+"""Work reads, writes or sends at least so many bytes in each second."""
+
+FAULTS = 128
+"""Or it has so many page faults in each second."""
+
+CPU = 0.1
+"""Or it uses this share of a core."""
 
 BYTES_WHILE_WAITING = 1024 * 1024
 """A worker that waits for its peers must show more."""
 
-MANY_READS, SMALL_READ, BUSY = 10, 1024, 0.5
-"""A monitor reads ``/proc``: many times in a second, fewer than so many bytes each time, with less than half a core."""
+MANY_READS = 10
+"""A monitor that reads ``/proc`` makes more reads than this in a second."""
+
+SMALL_READ = 1024
+"""It gets fewer than so many bytes each time."""
+
+BUSY = 0.5
+"""It uses less than this share of a core."""
 
 WAKES = 2
 """A helper works if it wakes up at least so many times as often as it did before the job stood still."""
@@ -31,6 +47,11 @@ LATE_SECONDS = 3.0
 
 Work = Literal["read", "wrote", "sent", "computed"]
 _Use = Literal["read", "wrote", "sent", "cpu", "faults"]
+_DIRECTIONS: tuple[Literal["read", "wrote", "sent"], ...] = ("read", "wrote", "sent")
+
+_RUNNING = "R"
+_WAITING_FOR_DISK = "D"
+"""The kernel's letters for these states of a thread."""
 
 
 class Thread(NamedTuple):
@@ -41,11 +62,14 @@ class Thread(NamedTuple):
     state: str = "S"
     age: float = 0.0
     wakes: int = 0
+    """How often it has slept or waited, and woken up again."""
     cpu: float = 0.0
     faults: int = 0
     """Reading a file that is mapped to memory shows only here."""
     read: int = 0
+    """Bytes, as in ``wrote``."""
     reads: int = 0
+    """The number of calls."""
     wrote: int = 0
 
 
@@ -75,6 +99,7 @@ class Activity:
         self._threads: Mapping[int, Thread] = {}
         self._looked_at: float | None = None
         self._excess: dict[object, float] = {}
+        """By kind of use, or by thread: the use above its rate that has added up so far."""
         self._usual_wakes: dict[int, float] = {}
         """By thread: in each second while the job moved."""
 
@@ -83,107 +108,179 @@ class Activity:
     ) -> dict[Work, int]:
         """Return each kind of work since the last call, with the process that has done most of it."""
         seconds = 0.0 if self._looked_at is None else now - self._looked_at
-        changes = dict(self._changes(threads))
-        for number, thread in threads.items():
-            self._usual_wakes.setdefault(number, thread.wakes / thread.age if situation.is_old(thread) else 0.0)
-        self._threads, self._looked_at = threads, now
-        work = self._of_large_use(_uses(changes, traffic, situation, seconds), situation, seconds)
-        for number, change in changes.items():
-            if change.state == "D" and change.wakes:  # a disk completes its requests
-                work.setdefault("read", change.process)
-            elif situation.waits_for_peers:
-                continue
-            elif number == situation.program and (change.read or change.wrote):
-                work.setdefault("wrote" if change.wrote else "read", number)
-            elif _may_be_of_task(number, change, situation) and self._wakes_more(number, change, seconds):
-                work.setdefault("computed", change.process)
+        changes = self._find_changes(threads)
+        self._note_usual_wakes(threads, situation)
+        self._threads = threads
+        self._looked_at = now
+
+        uses = _add_up_uses(changes, traffic, situation, seconds)
+        work = self._find_large_use(uses, situation, seconds)
+        for thread_id, change in changes.items():
+            if kind := self._find_small_use(thread_id, change, situation, seconds):
+                work.setdefault(kind, change.process)
         return work
 
-    def _changes(self, threads: Mapping[int, Thread]) -> Iterator[tuple[int, Thread]]:
-        """What each thread has used since the last look. Its state is empty unless it was the same then.
+    def _find_changes(self, threads: Mapping[int, Thread]) -> dict[int, Thread]:
+        """Return what each thread has used since the last look."""
+        known_processes = {thread.process for thread in self._threads.values()}
+        changes = {}
+        for thread_id, new in threads.items():
+            # A process counts from its second look on. A monitor may start a short program again and again.
+            if new.process in known_processes:
+                old = self._threads.get(thread_id, Thread(new.process, state=""))
+                changes[thread_id] = _subtract(new, old)
+        return changes
 
-        A process counts from its second look on. A monitor may start a short program again and again.
-        """
-        known = {thread.process for thread in self._threads.values()}
-        for number, new in threads.items():
-            if new.process in known:
-                old = self._threads.get(number, Thread(new.process, state=""))
-                counters = {name: max(0, getattr(new, name) - getattr(old, name)) for name in Thread._fields[4:]}
-                yield number, new._replace(state=new.state if new.state == old.state else "", **counters)
+    def _note_usual_wakes(self, threads: Mapping[int, Thread], situation: Situation) -> None:
+        """Keep the rate that each thread has at its first look. A new one may belong to the task, and has none."""
+        for thread_id, thread in threads.items():
+            rate = thread.wakes / thread.age if situation.is_old(thread) else 0.0
+            self._usual_wakes.setdefault(thread_id, rate)
 
-    def _of_large_use(self, uses: Mapping[_Use, Counter[int]], situation: Situation, seconds: float) -> dict[Work, int]:
+    def _find_large_use(
+        self, uses: Mapping[_Use, Counter[int]], situation: Situation, seconds: float
+    ) -> dict[Work, int]:
+        """Return the work that is too much for a monitor, a heartbeat or a log."""
         work: dict[Work, int] = {}
-        directions: tuple[Literal["read", "wrote", "sent"], ...] = "read", "wrote", "sent"
-        rate = BYTES_WHILE_WAITING if situation.waits_for_peers else BYTES
-        if self._adds_up("bytes", sum(uses[direction].total() for direction in directions), rate, seconds):
-            direction = max(directions, key=lambda direction: uses[direction].total())
-            work[direction] = _largest(uses[direction], situation)
-        rates: dict[_Use, float] = {"cpu": CPU} if situation.waits_for_peers else {"cpu": CPU, "faults": FAULTS}
-        for use, least in rates.items():
-            if self._adds_up(use, uses[use].total(), least, seconds):
-                work["computed"] = _largest(uses[use], situation)
+
+        # Bytes in all directions add up together. The largest share names the work.
+        totals = {direction: uses[direction].total() for direction in _DIRECTIONS}
+        byte_rate = BYTES_WHILE_WAITING if situation.waits_for_peers else BYTES
+        if self._adds_up("bytes", sum(totals.values()), byte_rate, seconds):
+            largest = max(_DIRECTIONS, key=lambda direction: totals[direction])
+            work[largest] = _busiest_process(uses[largest], situation)
+
+        if self._adds_up("cpu", uses["cpu"].total(), CPU, seconds):
+            work["computed"] = _busiest_process(uses["cpu"], situation)
+
+        # A worker that waits for its peers must show more than page faults.
+        if not situation.waits_for_peers and self._adds_up("faults", uses["faults"].total(), FAULTS, seconds):
+            work["computed"] = _busiest_process(uses["faults"], situation)
         return work
 
-    def _wakes_more(self, number: int, change: Thread, seconds: float) -> bool:
-        """A thread counts from its second look on. A heartbeat may start a new timer for each beat."""
-        wakes = change.wakes if change.age > seconds else 0
-        return self._adds_up(number, wakes, WAKES * self._usual_wakes[number], seconds, least=WAKES)
+    def _find_small_use(self, thread_id: int, change: Thread, situation: Situation, seconds: float) -> Work | None:
+        """Return the work of one thread that counts although it is little."""
+        # A disk completes its requests. With a dead disk, the thread would never wake up.
+        if change.state == _WAITING_FOR_DISK and change.wakes:
+            return "read"
+        if situation.waits_for_peers:
+            return None  # such a worker must show more
 
-    def _adds_up(self, account: object, used: float, rate: float, seconds: float, *, least: float = 0.0) -> bool:
-        excess = max(0.0, self._excess.get(account, 0.0) + used - rate * seconds)
+        # The main thread is no monitor, so each of its bytes counts.
+        if thread_id == situation.program:
+            if change.wrote:
+                return "wrote"
+            return "read" if change.read else None
+
+        may_be_of_task = situation.waits_for_task and _is_helper(thread_id, change, situation)
+        if may_be_of_task and self._wakes_more(thread_id, change, seconds):
+            return "computed"
+        return None
+
+    def _wakes_more(self, thread_id: int, change: Thread, seconds: float) -> bool:
+        """Whether a thread wakes up more often than before. A heartbeat or a log keeps its rate."""
+        # A thread counts from its second look on. A heartbeat may start a new timer for each beat.
+        wakes = change.wakes if change.age > seconds else 0
+        rate = WAKES * self._usual_wakes[thread_id]
+        return self._adds_up(thread_id, wakes, rate, seconds, least=WAKES)
+
+    def _adds_up(self, key: object, used: float, rate: float, seconds: float, *, least: float = 0.0) -> bool:
+        """Add the use above ``rate`` to the sum for ``key``. Return whether that is work; the sum then begins anew."""
+        excess = max(0.0, self._excess.get(key, 0.0) + used - rate * seconds)
         is_work = excess >= least + rate * self._window
-        self._excess[account] = 0.0 if is_work else excess
+        self._excess[key] = 0.0 if is_work else excess
         return is_work
 
 
-def _uses(
+def _subtract(new: Thread, old: Thread) -> Thread:
+    """Return what a thread has used between two looks. Its state is empty unless it was the same at both."""
+    return new._replace(
+        state=new.state if new.state == old.state else "",
+        wakes=max(0, new.wakes - old.wakes),
+        cpu=max(0.0, new.cpu - old.cpu),
+        faults=max(0, new.faults - old.faults),
+        read=max(0, new.read - old.read),
+        reads=max(0, new.reads - old.reads),
+        wrote=max(0, new.wrote - old.wrote),
+    )
+
+
+def _add_up_uses(
     changes: Mapping[int, Thread], traffic: Mapping[int, Bytes], situation: Situation, seconds: float
 ) -> dict[_Use, Counter[int]]:
     """Add up by process what may be work."""
     uses: dict[_Use, Counter[int]] = {use: Counter() for use in ("read", "wrote", "sent", "cpu", "faults")}
     for process, carried in traffic.items():
-        uses["read"][process], uses["sent"][process] = carried.received, carried.sent
-    for number, change in changes.items():
-        is_starved = change.state == "R" and not change.wakes  # on a busy host, work may get little CPU time
-        cpu = seconds if is_starved else change.cpu
+        uses["read"][process] = carried.received
+        uses["sent"][process] = carried.sent
+
+    for thread_id, change in changes.items():
+        # On a busy host, work may get little CPU time. So a thread that has never slept counts as busy all the time.
+        has_never_slept = change.state == _RUNNING and not change.wakes
+        cpu = seconds if has_never_slept else change.cpu
         uses["wrote"][change.process] += change.wrote
-        if not (change.reads > MANY_READS * seconds and change.read < SMALL_READ * change.reads):
-            uses["read"][change.process] += change.read
-        elif cpu < BUSY * seconds:
+
+        # A monitor makes many small reads of /proc. These never count, and the rest only if the thread is busy.
+        has_small_reads = change.reads > MANY_READS * seconds and change.read < SMALL_READ * change.reads
+        if has_small_reads and cpu < BUSY * seconds:
             continue
+        if not has_small_reads:
+            uses["read"][change.process] += change.read
+
         uses["faults"][change.process] += change.faults
-        if not _may_spin(number, change, situation):
+        if not _may_spin(thread_id, change, situation):
             uses["cpu"][change.process] += cpu  # type: ignore[assignment] # a Counter adds up fractions too
     return uses
 
 
-def _may_spin(number: int, thread: Thread, situation: Situation) -> bool:
+def _may_spin(thread_id: int, thread: Thread, situation: Situation) -> bool:
     """CUDA and NCCL spin while a rank waits for its peers. In any other rank, a busy thread may compute."""
-    is_own = _is_helper(number, thread, situation) and not thread.name.startswith("pt_autograd")
-    return situation.waits_for_peers and not is_own
+    if not situation.waits_for_peers:
+        return False
+
+    # A thread of autograd looks like one of Python after it has run a hook, but it is still torch's.
+    return thread.name.startswith("pt_autograd") or not _is_helper(thread_id, thread, situation)
 
 
-def _may_be_of_task(number: int, thread: Thread, situation: Situation) -> bool:
-    return situation.waits_for_task and _is_helper(number, thread, situation)
-
-
-def _is_helper(number: int, thread: Thread, situation: Situation) -> bool:
+def _is_helper(thread_id: int, thread: Thread, situation: Situation) -> bool:
     """The native threads of the program may be those of torch, gloo and NCCL, which wake up all the time."""
-    return number != situation.program and (thread.process != situation.program or number in situation.python_threads)
+    if thread_id == situation.program:
+        return False
+    return thread.process != situation.program or thread_id in situation.python_threads
 
 
-def _largest(by_process: Counter[int], situation: Situation) -> int:
-    return max(by_process, key=by_process.__getitem__, default=situation.program)
+def _busiest_process(by_process: Counter[int], situation: Situation) -> int:
+    return max(by_process, key=lambda process: by_process[process], default=situation.program)
 
 
 def read_threads(pids: Iterable[int]) -> dict[int, Thread]:
     """Return the threads of these processes, by their ids."""
-    uptime, threads = time.clock_gettime(time.CLOCK_BOOTTIME), {}
+    uptime = time.clock_gettime(time.CLOCK_BOOTTIME)
+    threads = {}
     for pid in pids:
-        for number in processes.list_numbers(f"{pid}/task"):
-            if stat := processes.stat(path := f"{pid}/task/{number}"):
-                age, cpu = uptime - stat.started / processes.TICKS, stat.ticks / processes.TICKS
-                io = processes.read_io(path, b"rchar", b"syscr", b"wchar")
-                wakes = processes.count_waits(path) or 0
-                threads[number] = Thread(pid, stat.name, stat.state, age, wakes, cpu, stat.faults, *io)
+        for thread_id in processes.list_numbers(f"{pid}/task"):
+            if thread := _read_thread(pid, thread_id, uptime):
+                threads[thread_id] = thread
     return threads
+
+
+def _read_thread(pid: int, thread_id: int, uptime: float) -> Thread | None:
+    """Return what a thread has used so far; None if it has ended."""
+    path = f"{pid}/task/{thread_id}"
+    stat = processes.stat(path)
+    if stat is None:
+        return None
+
+    read, reads, wrote = processes.read_io(path, b"rchar", b"syscr", b"wchar")
+    return Thread(
+        process=pid,
+        name=stat.name,
+        state=stat.state,
+        age=uptime - stat.started / processes.TICKS,
+        wakes=processes.count_waits(path) or 0,
+        cpu=stat.ticks / processes.TICKS,
+        faults=stat.faults,
+        read=read,
+        reads=reads,
+        wrote=wrote,
+    )

@@ -1,4 +1,8 @@
-"""Tells the daemons of a worker apart while it is stopped: an upload must go on, and a server must free its port."""
+"""Tells the daemons of a worker apart while it is stopped: an upload must go on, and a server must free its port.
+
+The *family* of a worker is the process that the launcher has started, and all that come from it. Those that are still
+in the worker's session are *attached*, and the others are *daemons*.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +31,15 @@ class Daemons:
     @property
     def saving(self) -> list[int]:
         """The processes of those that were seen to save or upload."""
-        sessions = self._by_session()
-        return [pid for session, pids in sessions.items() if self._saves[session].last > -math.inf for pid in pids]
+        saving = []
+        for session, pids in self._by_session().items():
+            if self._saves[session].last > -math.inf:
+                saving += pids
+        return saving
 
     def _by_session(self) -> dict[int, list[int]]:
+        daemons = set(self._family.living) - set(self._family.attached)
         sessions = defaultdict(list)
-        for pid in sorted({*self._family.living} - {*self._family.attached}):
+        for pid in sorted(daemons):
             sessions[self._family.members[pid].session].append(pid)
         return sessions

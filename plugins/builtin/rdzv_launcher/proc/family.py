@@ -1,11 +1,17 @@
-"""The processes of one worker. They are found from the launcher downwards, so no stranger can be among them."""
+"""The processes of one worker. They are found from the launcher downwards, so no other process can be among them.
+
+The *family* of a worker is the *first* process, which the launcher has started, and all that come from it. These are
+its *members*. Those that are still in the worker's session are *attached*. The *program* is the one that trains, and a
+*wrapper*, such as a shell, may be above it.
+
+Linux uses the id of an ended process again. So a process is known by its id together with the time of its start.
+"""
 
 from __future__ import annotations
 
 import os
 import signal
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.processes import Children, Stat
@@ -22,6 +28,7 @@ class Family:
         self.has_session = found is not None and found.session != os.getsid(0)
         """A function runs in the session of its launcher."""
         self._sessions = {found.session} if found and self.has_session else set()
+        """Those in which a member counts as attached."""
 
     @property
     def living(self) -> list[int]:
@@ -31,33 +38,45 @@ class Family:
     @property
     def attached(self) -> list[int]:
         """Those of them that have not left the worker's session, as a daemon does."""
-        return [pid for pid in self.living if not self.has_session or self.members[pid].session in self._sessions]
+        if not self.has_session:
+            return self.living
+        return [pid for pid in self.living if self.members[pid].session in self._sessions]
 
     def look(self, children: Children | None = None) -> None:
         """Find the members anew. One look at several families can share ``children``."""
-        children = children or processes.find_children()
+        if children is None:
+            children = processes.find_children()
+
         members: dict[int, Stat] = {}
         for pid, before in self.members.items():
-            _add(members, pid, children, started=before.started)
-        seen: set[int] = set()
-        while orphans := set(filter(self._is_orphan, children(os.getpid()))) - seen - members.keys():
-            seen |= orphans  # one of them may end now, and leave the next orphan
-            for pid in orphans:
-                _add(members, pid, children)
+            _add_tree(members, pid, children, started=before.started)
+        self._add_orphans(members, children)
         self.members = members
-        self._sessions &= {stat.session for stat in self.members.values()}  # the id of an empty session is free again
+
+        # The id of an empty session is free again, and another program may get it.
+        self._sessions &= {stat.session for stat in members.values()}
 
     def include(self, program: int) -> None:
         """Count a process of the worker as attached, also if a wrapper has given it a session of its own."""
-        if _child_of_launcher_above(program) is not None and (found := processes.stat(program)):
-            self.members[program] = found
-            if self.has_session and found.session != os.getsid(0):
-                self._sessions.add(found.session)
+        if _child_of_launcher_above(program) is None:
+            return  # only descendants of the launcher may ever get its signals
+        found = processes.stat(program)
+        if found is None:
+            return
+
+        self.members[program] = found
+        if self.has_session and found.session != os.getsid(0):  # the launcher's session has other processes too
+            self._sessions.add(found.session)
 
     def heir(self, program: int) -> int | None:
         """Return the child of the launcher that is ``program``, or has it below; None if that has gone."""
-        found, before = processes.stat(program), self.members.get(program)
-        return _child_of_launcher_above(program) if found and before and found.started == before.started else None
+        found = processes.stat(program)
+        member = self.members.get(program)
+        if found is None or member is None:
+            return None
+        if found.started != member.started:
+            return None  # another process has got its id
+        return _child_of_launcher_above(program)
 
     def pythons(self) -> list[int]:
         """Return the attached Python processes that have no other one above them."""
@@ -65,9 +84,12 @@ class Family:
         return [pid for pid in found if found.isdisjoint(self.ancestors(pid))]
 
     def ancestors(self, pid: int) -> Iterator[int]:
-        """Return the members above a member."""
-        for _ in self.members:  # ids that were used again could form a circle
-            if pid not in self.members or (pid := self.members[pid].parent) not in self.members:
+        """Yield the members above a member, its parent first."""
+        if pid not in self.members:
+            return
+        for _ in range(len(self.members)):  # a limit, because ids that were used again could form a circle
+            pid = self.members[pid].parent
+            if pid not in self.members:
                 return
             yield pid
 
@@ -80,26 +102,52 @@ class Family:
         """Send SIGKILL to all members."""
         self.send(self.living, signal.SIGKILL)
 
+    def _add_orphans(self, members: dict[int, Stat], children: Children) -> None:
+        """Add the processes whose parent has ended. They are children of the launcher now."""
+        seen: set[int] = set()
+        while True:  # one of them may end meanwhile, and leave the next orphan
+            orphans = set(filter(self._is_orphan, children(os.getpid())))
+            new_orphans = orphans - seen - members.keys()
+            if not new_orphans:
+                return
+
+            seen |= new_orphans
+            for pid in new_orphans:
+                _add_tree(members, pid, children)
+
     def _is_orphan(self, child: int) -> bool:
-        """The leader of a session is none: it is a member already, or a new process with the id of an old one."""
-        with suppress(OSError):
-            return (session := os.getsid(child)) in self._sessions and session != child
-        return False
+        """Whether a child of the launcher comes from this worker."""
+        try:
+            session = os.getsid(child)
+        except OSError:  # it has gone
+            return False
+
+        # The leader of a session is no orphan: it is a member already, or a new process with the id of an old one.
+        return session in self._sessions and session != child
 
 
-def _add(members: dict[int, Stat], pid: int, children: Children, *, started: int | None = None) -> None:
-    """Add a process and all below it, unless it has ``started`` at another time."""
-    waiting = [(pid, started)]
-    while waiting:
-        pid, started = waiting.pop()
-        if pid in members or (started is None and processes.is_thread(pid)):
+def _add_tree(members: dict[int, Stat], root: int, children: Children, *, started: int | None = None) -> None:
+    """Add a process and all below it. If ``started`` is given, the process must have started at that time."""
+    to_visit = [(root, started)]
+    while to_visit:
+        pid, known_start = to_visit.pop()
+        if pid in members:
             continue
-        if (found := processes.stat(pid)) and started in (None, found.started):
-            members[pid] = found
-            waiting += [(child, None) for child in children(pid)]
+        if known_start is None and processes.is_thread(pid):
+            continue  # gVisor lists threads as children too
+
+        found = processes.stat(pid)
+        if found is None:
+            continue  # it has gone
+        if known_start is not None and found.started != known_start:
+            continue  # another process has got its id
+
+        members[pid] = found
+        to_visit += [(child, None) for child in children(pid)]
 
 
 def _child_of_launcher_above(pid: int) -> int | None:
+    """Return the child of the launcher that is this process, or has it below; None if there is none."""
     while found := processes.stat(pid):
         if found.parent == os.getpid():
             return pid

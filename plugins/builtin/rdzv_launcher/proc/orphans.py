@@ -1,6 +1,7 @@
 """Makes the launcher the parent of its workers' orphans, and reaps them.
 
 So a process whose parent has died can still be found without a search of the host, and its exit status is not lost.
+The *family* of a worker is the process that the launcher has started, and all that come from it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ INTERVAL = 1.0
 UNCLAIMED_SECONDS = 10.0
 """torchrun and our plugins ask for the status of their own children within seconds. So an older zombie is an orphan."""
 
-_SET_SUBREAPER, _GET_SUBREAPER = 36, 37
+_PR_SET_CHILD_SUBREAPER = 36
+_PR_GET_CHILD_SUBREAPER = 37
 
 
 class Orphans:
@@ -35,10 +37,11 @@ class Orphans:
         self._looked_at = -math.inf
         self._zombies: dict[tuple[int, int], float] = {}
         """By id and start: since when a child that may not be an orphan has been a zombie."""
+
         adopted = ctypes.c_int()
-        _prctl(_GET_SUBREAPER, ctypes.addressof(adopted))
+        _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.addressof(adopted))
         self._adopted_before = adopted.value
-        _prctl(_SET_SUBREAPER, 1)
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
     def is_due(self, now: float) -> bool:
         """Whether it is time to call :meth:`reap` while the workers run."""
@@ -46,36 +49,50 @@ class Orphans:
 
     def reap(self, now: float, families: Iterable[Family], awaited: Container[int]) -> None:
         """Reap the orphans that have ended. The statuses of the ``awaited`` processes are for somebody else."""
-        self._looked_at, before, self._zombies = now, self._zombies, {}
-        if not may_have_zombie():
+        self._looked_at = now
+        earlier_zombies, self._zombies = self._zombies, {}
+        if not may_have_zombie():  # this saves the search
             return
-        of_workers = _descendants(families)
-        for pid in processes.find_children()(os.getpid()):
-            if pid in awaited or (found := processes.stat(pid)) is None or found.is_alive:
+
+        descendants = _descendants(families)
+        children_of = processes.find_children()
+        for pid in children_of(os.getpid()):
+            if pid in awaited:
                 continue
-            since = self._zombies[pid, found.started] = before.get((pid, found.started), now)
+            found = processes.stat(pid)
+            if found is None or found.is_alive:
+                continue
+
+            identity = pid, found.started
+            zombie_since = earlier_zombies.get(identity, now)
+            self._zombies[identity] = zombie_since
+
             # A child that this process has started itself is in its session, or leads a new one.
-            is_orphan = found.session not in (os.getsid(0), pid) or (pid, found.started) in of_workers
-            if is_orphan or (self._owns_process and now >= since + UNCLAIMED_SECONDS):
+            # Its status is left for the code that has started it.
+            may_be_own_child = found.session in (os.getsid(0), pid) and identity not in descendants
+            is_unclaimed = self._owns_process and now >= zombie_since + UNCLAIMED_SECONDS
+            if not may_be_own_child or is_unclaimed:
                 with suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
 
     def close(self) -> None:
         """Adopt no more, unless this process did so before."""
-        _prctl(_SET_SUBREAPER, self._adopted_before)
+        _prctl(_PR_SET_CHILD_SUBREAPER, self._adopted_before)
 
 
 def _descendants(families: Iterable[Family]) -> Collection[tuple[int, int]]:
+    """Return the id and the start of each process that a worker has started."""
     return {(pid, stat.started) for family in families for pid, stat in family.members.items() if pid != family.first}
 
 
 def may_have_zombie() -> bool:
     """Return False if this process has children, and none has ended. It takes no status away."""
-    with suppress(ChildProcessError, AttributeError):
+    with suppress(ChildProcessError, AttributeError):  # it has no children, or this system has no waitid()
         return os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
     return True
 
 
 def _prctl(option: int, argument: int) -> None:
     with suppress(AttributeError):  # only Linux has it
-        ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (argument, 0, 0, 0)))
+        unused = ctypes.c_ulong(0)
+        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(argument), unused, unused, unused)

@@ -10,10 +10,17 @@ from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
-STOPPED, DEBUGGED, IN_KERNEL = "stopped by a signal", "stopped by a debugger", "stuck in the kernel"
+STOPPED = "stopped by a signal"
+DEBUGGED = "stopped by a debugger"
+IN_KERNEL = "stuck in the kernel"
 _ODD_STATES = {"T": STOPPED, "t": DEBUGGED, "D": IN_KERNEL}
+"""By the kernel's letter for the state."""
+
 _FORKED_WITHOUT_EXEC = 0x40
+"""Linux's ``PF_FORKNOEXEC``, among the flags of a process."""
+
 _SCHEDULER_CLOCK = 2
+"""Linux's ``CPUCLOCK_SCHED``, in the id of a clock."""
 
 _TRAINING_THREADS = (b"pt_gloo", b"gloo_", b"pt_nccl", b"pt_autograd")
 """How the names of the threads begin that torch starts for a process group, or for a backward pass on a GPU."""
@@ -48,7 +55,8 @@ class Stat(NamedTuple):
     @property
     def is_alive(self) -> bool:
         """Whether it still holds its memory and files. A zombie does while one of its threads is left."""
-        return self.state not in "ZX" or self.threads > 1
+        is_zombie_or_dead = self.state in "ZX"
+        return not is_zombie_or_dead or self.threads > 1
 
 
 def read(path: str) -> bytes:
@@ -69,14 +77,25 @@ def list_numbers(path: str) -> list[int]:
 
 def stat(pid: int | str) -> Stat | None:
     """Describe a process, or the thread ``PID/task/ID``; None if it has gone."""
+    # The line is "PID (NAME) STATE ...". The name may have spaces and parentheses itself.
     head, _, rest = read(f"{pid}/stat").rpartition(b") ")
-    if not (fields := rest.split()):
+    fields = rest.split()
+    if not fields:
         return None
-    name, state = head.partition(b"(")[2].decode(errors="replace"), fields[0].decode()
-    faults, ticks = int(fields[7]) + int(fields[9]), int(fields[11]) + int(fields[12])
-    parent, group, session = map(int, fields[1:4])
-    is_fork = bool(int(fields[6]) & _FORKED_WITHOUT_EXEC)
-    return Stat(name, state, parent, group, session, faults, ticks, int(fields[17]), int(fields[19]), is_fork)
+
+    # The manual page proc(5) numbers the fields. The state is its third, and has the index 0 here.
+    return Stat(
+        name=head.partition(b"(")[2].decode(errors="replace"),
+        state=fields[0].decode(),
+        parent=int(fields[1]),
+        group=int(fields[2]),
+        session=int(fields[3]),
+        faults=int(fields[7]) + int(fields[9]),  # minor and major ones
+        ticks=int(fields[11]) + int(fields[12]),  # in user mode and in the kernel
+        threads=int(fields[17]),
+        started=int(fields[19]),
+        is_fork=bool(int(fields[6]) & _FORKED_WITHOUT_EXEC),
+    )
 
 
 def is_alive(pid: int) -> bool:
@@ -134,8 +153,8 @@ def read_cpu_clock(pid: int) -> int | None:
 def read_own_busy_time() -> float:
     """Return the seconds in which this thread has run, or has waited for a CPU. A suspension adds nothing to them."""
     fields = read("thread-self/schedstat").split()
-    waited = int(fields[1]) / 1e9 if len(fields) > 1 else 0.0
-    return time.thread_time() + waited
+    waited_ns = int(fields[1]) if len(fields) > 1 else 0  # not every system tells
+    return time.thread_time() + waited_ns / 1e9
 
 
 def open_files(pid: int) -> dict[int, str]:
@@ -155,14 +174,16 @@ def open_files(pid: int) -> dict[int, str]:
 def count_threads(pid: int) -> int:
     """Return how many threads a process has, without listing them: each is a link to their folder."""
     with suppress(OSError):
-        return max(1, os.stat(f"/proc/{pid}/task").st_nlink - 2)
+        return max(1, os.stat(f"/proc/{pid}/task").st_nlink - 2)  # any folder has two links of its own
     return 0
 
 
 def count_descriptors(pid: int) -> int:
     """Return how many descriptors a process has. Since Linux 6.2 that is the size of their folder."""
     with suppress(OSError):
-        return os.stat(f"/proc/{pid}/fd").st_size or len(os.listdir(f"/proc/{pid}/fd"))
+        if size := os.stat(f"/proc/{pid}/fd").st_size:
+            return size
+        return len(os.listdir(f"/proc/{pid}/fd"))
     return 0
 
 
@@ -175,22 +196,28 @@ class _ChildFinder:
     """The kernel lists children for each thread. If the host has fewer processes, reading those costs less."""
 
     def __init__(self) -> None:
-        self._lists_read = 0
+        self._lists_needed = 0
+        """One for each thread of each process that was asked for."""
         self._by_parent = None if kernel_lists_children() else _children_of_all()
+        """The children of all processes of the host, once those were read."""
 
     def find(self, pid: int) -> list[int]:
         if self._by_parent is None:
             threads = count_threads(pid)
-            self._lists_read += threads
-            if threads <= _FEW_THREADS or self._lists_read <= len(list_numbers("")):
+            self._lists_needed += threads
+            if threads <= _FEW_THREADS or self._lists_needed <= len(_list_all_processes()):
                 return _listed_children(pid)
             self._by_parent = _children_of_all()
         return self._by_parent.get(pid, [])
 
 
+def _list_all_processes() -> list[int]:
+    return list_numbers("")
+
+
 def _children_of_all() -> dict[int, list[int]]:
     children: dict[int, list[int]] = {}
-    for pid in list_numbers(""):
+    for pid in _list_all_processes():
         if found := stat(pid):
             children.setdefault(found.parent, []).append(pid)
     return children
@@ -215,7 +242,9 @@ def is_thread(number: int) -> bool:
 
 def send(pid: int, started: int, *numbers: int) -> None:
     """Send signals to a process, unless it has gone, and another has got its id."""
-    if (found := stat(pid)) is not None and found.started == started:
-        with suppress(ProcessLookupError, PermissionError):
-            for number in numbers:
-                os.kill(pid, number)
+    found = stat(pid)
+    if found is None or found.started != started:
+        return
+    with suppress(ProcessLookupError, PermissionError):
+        for number in numbers:
+            os.kill(pid, number)

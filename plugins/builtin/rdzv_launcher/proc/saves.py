@@ -5,6 +5,9 @@ waits. A log says nothing either: a thread may write one while its worker hangs.
 
 A node may have a million descriptors and thousands of threads. So each look reads the counters of each process, and
 more only when that is worth it.
+
+A process or a file is *old* if it was there at the first look. An old file may be a log, so it shows a save only when
+its position moves. A new file shows one as long as it is open.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from rdzv_launcher.proc.traffic import Bytes, Connections, Traffic
 INTERVAL = 0.2
 """Seconds between two looks."""
 
-DESCRIPTORS_PER_SECOND, THREADS_PER_SECOND = 5000, 1000
+DESCRIPTORS_PER_SECOND = 5000
+THREADS_PER_SECOND = 1000
 """Of each process, at most so many are read. A larger process is left out of some looks."""
 
 FEW_DESCRIPTORS = 512
@@ -32,25 +36,38 @@ FEW_DESCRIPTORS = 512
 WINDOW = 2.0
 """Seconds in which the next three amounts must be written."""
 
-SOME, MUCH = 16 * 1024, 256 * 1024
+SOME = 16 * 1024
+MUCH = 256 * 1024
 """Bytes that show a save although no file was seen open: some in both counts of the kernel, or much in one.
 
 Not every file system counts what goes to its disk. One that does may count a whole page for each line of a log.
 """
 
-UPLOAD, UPLOAD_RATIO = 64 * 1024, 4
-"""An upload sends so many bytes, and so many times what it receives. In a collective, a worker does both alike."""
+UPLOAD = 64 * 1024
+"""An upload sends at least so many bytes."""
+
+UPLOAD_RATIO = 4
+"""It also sends so many times what it receives. In a collective, a worker does both alike."""
 
 _FLUSHES = {
+    # close, msync, fsync, fdatasync, rename, sync, renameat, sync_file_range, syncfs, renameat2
     "x86_64": {3, 26, 74, 75, 82, 162, 264, 277, 306, 316},
+    # renameat, close, sync, fsync, fdatasync, sync_file_range, msync, syncfs, renameat2
     "aarch64": {38, 57, 81, 82, 83, 84, 227, 267, 276},
 }.get(os.uname().machine, set())
-"""The system calls in which NFS and mounted buckets send a file: ``close``, and all like ``fsync`` or ``rename``."""
+"""The numbers of the system calls in which NFS and mounted buckets send a file."""
 
-_WRITES = {"x86_64": {1, 18, 20, 296, 328}, "aarch64": {64, 66, 68, 70, 287}}.get(os.uname().machine, set())
-"""The kinds of ``write``."""
+_WRITES = {
+    "x86_64": {1, 18, 20, 296, 328},  # write, pwrite64, writev, pwritev, pwritev2
+    "aarch64": {64, 66, 68, 70, 287},  # write, writev, pwrite64, pwritev, pwritev2
+}.get(os.uname().machine, set())
+
+_STDOUT = 1
+_STDERR = 2
 
 _NO_FILE = re.compile(r"[^/]|/(proc/|sys/|memfd:|dev/(?!shm/))|.* \(deleted\)$")
+"""What cannot keep a save: a pipe or a socket, a file of the kernel, memory, a device, or a deleted file."""
+
 _POSITION_AND_FLAGS = re.compile(rb"pos:\s*(\d+)\s+flags:\s*([0-7]+)")
 
 
@@ -89,12 +106,16 @@ class _Process:
 
     def may_have_other_files(self, written: _Written, *, is_first_look: bool) -> bool:
         """Whether its files are worth reading."""
-        if is_first_look:  # most workers end within the first interval after SIGTERM
+        # Most workers end within the first interval after SIGTERM, so the first look must cost little.
+        if is_first_look:
             return not self._is_fork and self._descriptors <= FEW_DESCRIPTORS
 
-        has_only_inherited = self._is_fork and self._is_old
-        if self.files is None and not has_only_inherited:
+        # Each process is read once, except an old fork: that of a DataLoader may have inherited thousands of files.
+        is_old_fork = self._is_fork and self._is_old
+        if self.files is None and not is_old_fork:
             return True
+
+        # Otherwise only a change is worth it.
         return written != self._written or processes.count_descriptors(self._pid) != self._descriptors
 
     def read_files(self, written: _Written, now: float) -> dict[int, _File]:
@@ -104,7 +125,7 @@ class _Process:
 
         links = processes.open_files(self._pid)
         files = _written_files(self._pid, links)
-        if self.files is None and self._is_old:
+        if self.files is None and self._is_old:  # all files of a new process are new
             self.old_paths = self._find_old_paths(files, written, len(links))
 
         self.files = files
@@ -115,7 +136,7 @@ class _Process:
 
     def _find_old_paths(self, files: Mapping[int, _File], written: _Written, descriptors: int) -> set[str]:
         """Return those of these files that were open at the first look."""
-        if descriptors <= self._descriptors:
+        if descriptors <= self._descriptors:  # nothing shows that it has opened one since
             return _paths(files)
 
         # A file that was opened since cannot have more bytes than the process has written since.
@@ -124,25 +145,32 @@ class _Process:
 
     def waits_for_file_system(self, now: float) -> bool:
         """Whether one of its threads waits for that. No counter moves meanwhile, and in ``close()`` no file is open."""
-        if self._is_sending_file(self._pid):
+        if self._is_sending_file(self._pid):  # the main thread, which has the id of the process
             return True
         if self.files and processes.odd_state(self._pid) == processes.IN_KERNEL:  # not every system tells the calls
             return True
 
-        if now < self._threads_read_at + processes.count_threads(self._pid) / THREADS_PER_SECOND:
+        # The more threads it has, the less often they are read.
+        interval = processes.count_threads(self._pid) / THREADS_PER_SECOND
+        if now < self._threads_read_at + interval:
             return False
+
         others = (thread for thread in processes.list_numbers(f"{self._pid}/task") if thread != self._pid)
         if any(self._is_sending_file(thread) for thread in others):
-            return True
+            return True  # and the next look reads them again, to see whether that goes on
         self._threads_read_at = now
         return False
 
     def _is_sending_file(self, thread: int) -> bool:
+        """Whether a thread is blocked in a system call that writes or sends a file."""
+        # The file has the number of the call, and then its arguments in hexadecimal.
         words = processes.read(f"{self._pid}/task/{thread}/syscall").split()
         if len(words) < 2 or not words[0].isdigit():  # it runs, or is in no call
             return False
-        call, first_argument = int(words[0]), int(words[1], 16)
-        if call in _WRITES:
+        call = int(words[0])
+        first_argument = int(words[1], 16)
+
+        if call in _WRITES:  # it may also be blocked on a full pipe, which is no save
             return _find_written_file(self._pid, first_argument) is not None
         return call in _FLUSHES
 
@@ -153,13 +181,17 @@ class Saves:
     def __init__(self) -> None:
         self.last = -math.inf
         """When they were last seen to save."""
-        self._looked_at = self._window_began = -math.inf
+        self._looked_at = -math.inf
         self._processes: dict[int, _Process] = {}
         self._old_paths: set[str] = set()
         """Those that were open from the start. A log that is not appended to is among them."""
+        self._traffic = Traffic()
+
+        self._window_began = -math.inf
         self._written: dict[int, _Written] = {}
         """By process, at the start of the window."""
-        self._traffic, self._carried = Traffic(), Bytes()
+        self._carried = Bytes()
+        """The traffic of all processes since then."""
 
     def is_due(self, now: float) -> bool:
         """Whether a look would find anything new."""
@@ -170,52 +202,72 @@ class Saves:
         is_first = self._looked_at == -math.inf
         self._looked_at = now
         written = {pid: _Written(*processes.read_io(pid, b"write_bytes", b"wchar")) for pid in pids}
-        self._processes = {pid: process for pid, process in self._processes.items() if pid in written}
-        for pid in written.keys() - self._processes.keys():
-            self._processes[pid] = _Process(pid, written[pid] if is_first else _Written(), now, is_old=is_first)
+        self._update_processes(written, now, is_first=is_first)
+        uses_files = self._look_at_files(written, now, is_first=is_first)
 
-        uses_files = self._use_files(written, now, is_first=is_first)
+        # The first look only notes the state with which the later ones compare.
         if is_first:
             self._begin_window(written, now)
             return
-        writes_much = self._write_much(written, now, connections)
-        if uses_files or writes_much or any(one.waits_for_file_system(now) for one in self._processes.values()):
+
+        writes_much = self._look_at_amounts(written, now, connections)
+        if uses_files or writes_much or self._is_any_waiting_for_file_system(now):  # the last one costs most
             self.last = now
 
-    def _use_files(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> bool:
-        """Whether a process has got further in a file, or has a new one open."""
+    def _update_processes(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> None:
+        """Forget the processes that have ended, and add the new ones."""
+        self._processes = {pid: process for pid, process in self._processes.items() if pid in written}
+        for pid in written.keys() - self._processes.keys():
+            # What was written before the first look does not count. Of a later process, all bytes do.
+            baseline = written[pid] if is_first else _Written()
+            self._processes[pid] = _Process(pid, baseline, now, is_old=is_first)
+
+    def _look_at_files(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> bool:
+        """Return whether a process has got further in a file, or has a new one open."""
         has_advanced = False
         for pid, process in self._processes.items():
+            # A process with a new file is read in any case, because no counter may show that it has closed it.
             before = process.files
-            had_new_file = bool(_paths(before) - self._old_paths)  # no counter may show that it is closed again
-            if not (had_new_file or process.may_have_other_files(written[pid], is_first_look=is_first)):
+            had_new_file = bool(_paths(before) - self._old_paths)
+            if not had_new_file and not process.may_have_other_files(written[pid], is_first_look=is_first):
                 continue
+
             files = process.read_files(written[pid], now)
-            if before is not None:
-                positions = dict(before.values())
-                has_advanced |= any(positions.get(path, at) != at for path, at in files.values())
-            else:
+            if before is None:  # they were read for the first time, so there are no positions to compare
                 self._old_paths |= process.old_paths
+            elif _has_moved(before, files):
+                has_advanced = True
 
-        open_paths = set().union(*(_paths(process.files) for process in self._processes.values()))
+        open_paths: set[str] = set()
+        for process in self._processes.values():
+            open_paths |= _paths(process.files)
+
+        # An old file that is closed and opened again counts as new.
         self._old_paths &= open_paths
-        return has_advanced or open_paths != self._old_paths
+        has_new_file = bool(open_paths - self._old_paths)
+        return has_advanced or has_new_file
 
-    def _write_much(self, written: Mapping[int, _Written], now: float, connections: Connections) -> bool:
-        """Whether the processes have written or uploaded much in this window."""
+    def _look_at_amounts(self, written: Mapping[int, _Written], now: float, connections: Connections) -> bool:
+        """Return whether the processes have written or uploaded much in this window."""
         to_disk = anywhere = 0
         for pid, total in written.items():
             before = self._written.get(pid, _Written())
             to_disk += total.to_disk - before.to_disk
             anywhere += total.anywhere - before.anywhere
-        for new in self._traffic.look(written.keys(), connections).values():
-            self._carried = Bytes(self._carried.sent + new.sent, self._carried.received + new.received)
+        has_written = min(to_disk, anywhere) >= SOME or max(to_disk, anywhere) >= MUCH
 
-        uploads = self._carried.sent >= max(UPLOAD, UPLOAD_RATIO * self._carried.received)
-        is_much = uploads or min(to_disk, anywhere) >= SOME or max(to_disk, anywhere) >= MUCH
+        for carried in self._traffic.look(written.keys(), connections).values():
+            self._carried = self._carried.plus(carried)
+        has_uploaded = self._carried.sent >= max(UPLOAD, UPLOAD_RATIO * self._carried.received)
+
+        # The same bytes must not count twice, and the lines of a log must not add up over a long time.
+        is_much = has_written or has_uploaded
         if is_much or now >= self._window_began + WINDOW:
             self._begin_window(written, now)
         return is_much
+
+    def _is_any_waiting_for_file_system(self, now: float) -> bool:
+        return any(process.waits_for_file_system(now) for process in self._processes.values())
 
     def _begin_window(self, written: Mapping[int, _Written], now: float) -> None:
         self._written = dict(written)
@@ -227,32 +279,45 @@ def _paths(files: Mapping[int, _File] | None) -> set[str]:
     return {file.path for file in files.values()} if files else set()
 
 
+def _has_moved(before: Mapping[int, _File], files: Mapping[int, _File]) -> bool:
+    """Whether the position has changed in a file that was open at both times."""
+    old_positions = {file.path: file.position for file in before.values()}
+    return any(file.path in old_positions and file.position != old_positions[file.path] for file in files.values())
+
+
 def _written_files(pid: int, links: Mapping[int, str]) -> dict[int, _File]:
     """Of these descriptors, return the files that are open for writing, without the output and the logs."""
-    outputs = links.get(1), links.get(2)
-    found = {}
-    for number, path in links.items():
-        if path in outputs or _NO_FILE.match(path) or _is_read_only(pid, number):
+    outputs = links.get(_STDOUT), links.get(_STDERR)
+    files = {}
+    for descriptor, path in links.items():
+        if path in outputs or _NO_FILE.match(path):
             continue
-        if info := _POSITION_AND_FLAGS.match(processes.read(f"{pid}/fdinfo/{number}")):
-            flags = int(info[2], 8)
-            if flags & (os.O_WRONLY | os.O_RDWR) and not flags & os.O_APPEND:
-                found[number] = _File(path, int(info[1]))
-    return found
+        if _is_read_only(pid, descriptor):
+            continue
+        info = _POSITION_AND_FLAGS.match(processes.read(f"{pid}/fdinfo/{descriptor}"))
+        if info is None:  # closed meanwhile
+            continue
+
+        flags = int(info[2], 8)
+        is_writable = flags & (os.O_WRONLY | os.O_RDWR)
+        is_log = flags & os.O_APPEND
+        if is_writable and not is_log:
+            files[descriptor] = _File(path, position=int(info[1]))
+    return files
 
 
-def _find_written_file(pid: int, number: int) -> _File | None:
+def _find_written_file(pid: int, descriptor: int) -> _File | None:
     """Return the file of one descriptor, if it counts. A fork may block in a write before any counter has moved."""
     links = {}
-    for each in (1, 2, number):
+    for number in (_STDOUT, _STDERR, descriptor):  # the file does not count if it is the same as an output
         with suppress(OSError):
-            links[each] = os.readlink(f"/proc/{pid}/fd/{each}")
-    return _written_files(pid, links).get(number)
+            links[number] = os.readlink(f"/proc/{pid}/fd/{number}")
+    return _written_files(pid, links).get(descriptor)
 
 
-def _is_read_only(pid: int, number: int) -> bool:
+def _is_read_only(pid: int, descriptor: int) -> bool:
     """The permissions of a descriptor's link show that, for a third of the cost of its ``fdinfo``."""
     try:
-        return not os.lstat(f"/proc/{pid}/fd/{number}").st_mode & stat.S_IWUSR
+        return not os.lstat(f"/proc/{pid}/fd/{descriptor}").st_mode & stat.S_IWUSR
     except OSError:  # closed meanwhile
         return True

@@ -27,12 +27,22 @@ class Source(Enum):
 @cache
 def missing() -> tuple[Source, ...]:
     """Return the sources that this system lacks."""
-    if processes.stat(pid := os.getpid()) is None:
-        return (Source.PROC,)
-    threads = processes.list_numbers(f"{pid}/task")  # this one has just read a file
-    found = {
+    pid = os.getpid()
+    if processes.stat(pid) is None:
+        return (Source.PROC,)  # without it, the others do not matter
+
+    is_present = {
         Source.CHILDREN: processes.kernel_lists_children(),
-        Source.IO: any(processes.read_io(f"{pid}/task/{one}", b"rchar", b"syscr", b"wchar")[0] for one in threads),
+        Source.IO: _counts_reads(pid),
         Source.SOCK_DIAG: traffic.kernel_lists_connections(),
     }
-    return tuple(source for source, is_there in found.items() if not is_there)
+    return tuple(source for source in is_present if not is_present[source])
+
+
+def _counts_reads(pid: int) -> bool:
+    """This process has just read a file. So if the counters work, one of its threads has some bytes."""
+    for thread in processes.list_numbers(f"{pid}/task"):
+        bytes_read, _, _ = processes.read_io(f"{pid}/task/{thread}", b"rchar", b"syscr", b"wchar")
+        if bytes_read:
+            return True
+    return False

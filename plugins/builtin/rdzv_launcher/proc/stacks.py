@@ -1,4 +1,8 @@
-"""Gets the Python stacks of stalled workers, and of the processes of their DataLoaders."""
+"""Gets the Python stacks of stalled workers, and of the processes of their DataLoaders.
+
+A program that has imported ``rdzv_core.worker`` makes an *offer*: at a signal, ``faulthandler`` appends its stacks to a
+file that it keeps open. The name of that file has the number of the signal.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ class _Offer(NamedTuple):
 
     @property
     def file(self) -> str:
+        """Its path below ``/proc``."""
         return f"{self.pid}/fd/{self.descriptor}"
 
 
@@ -38,6 +43,7 @@ def collect(pids: Mapping[int, int]) -> dict[int, str]:
     """Return the stacks of these programs by rank, as ``faulthandler`` writes them; empty for one that gives none."""
     stacks = _ask({rank: _find_offer(pid, STACKS_FILE) for rank, pid in pids.items()})
 
+    # Python leaves the main thread out if there are more than 100 threads. A second offer writes only that one.
     incomplete = [rank for rank, text in stacks.items() if text.endswith(_MORE_THREADS)]
     main_stacks = _ask({rank: _find_offer(pids[rank], MAIN_STACK_FILE) for rank in incomplete})
     for rank, main_stack in main_stacks.items():
@@ -50,9 +56,13 @@ def collect_of_forks(program: int, forks: Iterable[int]) -> Iterable[str]:
     """Return the stacks of processes that a program has forked, one after the other: they share one file."""
     offer = _find_offer(program, STACKS_FILE)
     deadline = time.monotonic() + PATIENCE
+    if offer is None:
+        return
+
     for pid in forks:
-        if offer is not None and time.monotonic() < deadline:
-            yield _ask({pid: _inherited_offer(offer, pid)}, pause=0.02)[pid]
+        if time.monotonic() < deadline:  # all forks share the time
+            stacks = _ask({pid: _inherited_offer(offer, pid)}, pause=0.02)
+            yield stacks[pid]
 
 
 def read_lines(places: Collection[tuple[str, int]]) -> dict[tuple[str, int], str]:
@@ -68,14 +78,17 @@ def read_lines(places: Collection[tuple[str, int]]) -> dict[tuple[str, int], str
         thread.start()
     for thread in threads:
         thread.join(deadline - time.monotonic())
-    return found.copy()
+    return found.copy()  # a thread that is late may still add its line
 
 
 def _find_offer(pid: int, file_name: str) -> _Offer | None:
-    name = re.compile("/" + file_name.format(pid=pid, signal=r"(\d+)"))
+    """Return the offer of a process whose file has this pattern for its name; None if it makes none."""
+    pattern = re.compile("/" + file_name.format(pid=pid, signal=r"(\d+)"))
     for descriptor, path in processes.open_files(pid).items():
-        if (found := name.search(path)) and _has_handler(pid, int(found[1])):
-            return _Offer(pid, int(found[1]), descriptor)
+        if found := pattern.search(path):
+            number = int(found[1])
+            if _has_handler(pid, number):
+                return _Offer(pid, number, descriptor)
     return None
 
 
@@ -92,20 +105,35 @@ def _inherited_offer(offer: _Offer, child: int) -> _Offer | None:
 def _has_handler(pid: int, number: int) -> bool:
     """Without its handler, the signal would end the process."""
     caught = re.search(rb"SigCgt:\s*(\w+)", processes.read(f"{pid}/status"))
-    return caught is None or bool(int(caught[1], 16) >> (number - 1) & 1)
+    if caught is None:
+        return True  # the system does not tell, so the open file must do as proof
+
+    mask = int(caught[1], 16)  # its lowest bit is for signal 1
+    return bool(mask & (1 << (number - 1)))
 
 
 def _ask(offers: Mapping[int, _Offer | None], pause: float = 0.1) -> dict[int, str]:
-    asked = {key: (offer, len(processes.read(offer.file))) for key, offer in offers.items() if offer}
-    for offer, _ in asked.values():
+    """Send the signal of each offer, and return what each process writes then; empty for one that gives nothing."""
+    asked = {key: offer for key, offer in offers.items() if offer}
+
+    # A file may have stacks from an earlier signal, or from another process that shares it.
+    old_sizes = {key: len(processes.read(offer.file)) for key, offer in asked.items()}
+    for offer in asked.values():
         if stat := processes.stat(offer.pid):
             processes.send(offer.pid, stat.started, offer.signal)
-    stacks, deadline = dict.fromkeys(offers, ""), time.monotonic() + PATIENCE
+
+    stacks = dict.fromkeys(offers, "")
+    deadline = time.monotonic() + PATIENCE
     while asked and time.monotonic() < deadline:
         time.sleep(pause)
         before = stacks.copy()
-        for key, (offer, start) in asked.items():
-            stacks[key] = processes.read(offer.file)[start:].decode(errors="replace") or before[key]
-        if stacks == before and all(stacks[key] for key in asked):
+        for key, offer in asked.items():
+            written = processes.read(offer.file)[old_sizes[key] :]
+            if written:  # if the process has gone meanwhile, keep what it had written
+                stacks[key] = written.decode(errors="replace")
+
+        # Nothing marks the end of the stacks. They count as complete when they have stopped growing.
+        have_all_answered = all(stacks[key] for key in asked)
+        if have_all_answered and stacks == before:
             break
     return stacks

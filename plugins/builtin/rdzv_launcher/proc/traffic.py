@@ -1,4 +1,8 @@
-"""Counts the bytes on the TCP connections of some processes. The kernel's counts of reads and writes leave most out."""
+"""Counts the bytes on the TCP connections of some processes. The kernel's counts of reads and writes leave most out.
+
+The kernel lists all connections of the host through sock_diag, as for the command ``ss``. The *name* of a connection
+is what ``/proc`` shows for its descriptor: ``socket:[INODE]``.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,33 @@ from typing import NamedTuple
 
 from rdzv_launcher.proc import processes
 
-_SOCK_DIAG, _BY_FAMILY, _DUMP, _INFO = 4, 20, 0x301, 2
-_CONNECTED = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8
-"""Linux's numbers: for the netlink protocol, and for the states in which a connection carries data."""
+# Linux's numbers and structures. See the manual pages sock_diag(7) and netlink(7).
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_REQUEST_DUMP = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
+_INET_DIAG_INFO = 2
+
+_ESTABLISHED = 1 << 1
+_FIN_WAIT1 = 1 << 4
+_FIN_WAIT2 = 1 << 5
+_CLOSE_WAIT = 1 << 8
+_CONNECTED = _ESTABLISHED | _FIN_WAIT1 | _FIN_WAIT2 | _CLOSE_WAIT
+"""The states in which a connection carries data."""
 
 _REQUEST = struct.Struct("=IHHII BBBxI48x")
-_HEADER, _ATTRIBUTE = struct.Struct("=IH10x"), struct.Struct("=HH")
+"""``nlmsghdr``, and then ``inet_diag_req_v2``."""
+_HEADER = struct.Struct("=IH10x")
+"""The size and the kind of a message, in ``nlmsghdr``."""
+_ATTRIBUTE = struct.Struct("=HH")
+"""The size and the kind of an attribute, in ``rtattr``."""
 _INODE = struct.Struct("=68xI")
+"""``inet_diag_msg``, which ends with the inode. The attributes follow it."""
 _BYTES = struct.Struct("=120xQQ")
-"""In ``tcp_info``: those that the other end has acknowledged, and those that were received."""
+"""In ``tcp_info``: the bytes that the other end has acknowledged, and those that were received."""
+
+_RECEIVED_COLUMN = 0
+_SENT_COLUMN = 8
+"""Where a row of ``/proc/net/dev`` has the bytes of its interface."""
 
 WORTH_A_SEARCH = 4 * 1024
 """Bytes that connections must have carried together before their owners are looked for."""
@@ -29,6 +51,10 @@ class Bytes(NamedTuple):
 
     sent: int = 0
     received: int = 0
+
+    def plus(self, other: Bytes) -> Bytes:
+        """Return the sum in each direction."""
+        return Bytes(self.sent + other.sent, self.received + other.received)
 
 
 class Connections:
@@ -43,7 +69,7 @@ class Connections:
             self._by_name = {}
             for family in (socket.AF_INET, socket.AF_INET6):
                 with suppress(OSError, AttributeError, struct.error):  # a sandbox may not tell
-                    self._by_name.update(_dump(family))
+                    self._by_name.update(_list_connections(family))
         return self._by_name
 
 
@@ -58,7 +84,7 @@ class Traffic:
         self._counted: dict[str, Bytes] | None = None
         """By connection: its bytes at the first look, or when they were last added to its owner's."""
         self._owners: dict[str, int | None] = {}
-        """By connection: a process of the worker that has it; None if it belongs to a stranger."""
+        """By connection: a process of the worker that has it; None if none of them has it."""
         self._pids: set[int] = set()
         """Those of the last look."""
         self._sockets: dict[int, tuple[int | None, set[str]]] = {}
@@ -66,97 +92,132 @@ class Traffic:
 
     def look(self, pids: Collection[int], connections: Connections) -> dict[int, Bytes]:
         """Return what each process has carried since the last look. A connection that several share counts once."""
-        now = connections.by_name()
-        if self._counted is None:
-            self._counted = dict(now)
+        totals = connections.by_name()
+        if self._counted is None:  # what was carried before the first look does not count
+            self._counted = dict(totals)
 
-        news = {name: _subtract(total, self._counted.get(name)) for name, total in now.items()}
-        news = {name: new for name, new in news.items() if any(new)}
-        self._forget_ended(now, pids)
-        unknown = [name for name in news if name not in self._owners]
-        if sum(sum(news[name]) for name in unknown) >= WORTH_A_SEARCH:
-            self._find_owners(unknown, pids)
+        uncounted: dict[str, Bytes] = {}
+        for name, total in totals.items():
+            new = _subtract(total, self._counted.get(name))
+            if new.sent or new.received:
+                uncounted[name] = new
+        self._forget_ended(totals, pids)
+
+        # The search for owners costs much, so a heartbeat does not start one at each look.
+        ownerless = [name for name in uncounted if name not in self._owners]
+        ownerless_bytes = sum(uncounted[name].sent + uncounted[name].received for name in ownerless)
+        if ownerless_bytes >= WORTH_A_SEARCH:
+            self._find_owners(ownerless, pids)
 
         # The bytes of a connection whose owner is unknown stay uncounted, and add up.
         carried: dict[int, Bytes] = {}
-        for name in news.keys() & self._owners.keys():
-            self._counted[name] = now[name]
-            if (owner := self._owners[name]) is not None:
-                total, new = carried.get(owner, Bytes()), news[name]
-                carried[owner] = Bytes(total.sent + new.sent, total.received + new.received)
+        for name in uncounted.keys() & self._owners.keys():
+            self._counted[name] = totals[name]
+            owner = self._owners[name]
+            if owner is not None:  # otherwise it is not this worker's
+                carried[owner] = carried.get(owner, Bytes()).plus(uncounted[name])
         return carried
 
     def _forget_ended(self, connections: Collection[str], pids: Collection[int]) -> None:
+        """Forget the connections and the processes that have ended, and the owners that may have changed."""
         assert self._counted is not None
-        possible_owners: set[int | None] = {*pids}  # a connection may outlive its owner: a fork has inherited it
-        if self._pids.issuperset(pids):  # else a stranger's connection may be that of a process that was just found
-            possible_owners.add(None)
-        self._pids = {*pids}
+
+        # A connection may outlive its owner, because a fork has inherited it. Its owner is then looked for again.
+        valid_owners: set[int | None] = set(pids)
+
+        # A connection that seemed to be of no process of the worker may be that of one which was just found.
+        has_new_process = not self._pids.issuperset(pids)
+        if not has_new_process:
+            valid_owners.add(None)
+        self._pids = set(pids)
 
         self._counted = {name: total for name, total in self._counted.items() if name in connections}
         self._owners = {
-            name: owner for name, owner in self._owners.items() if name in connections and owner in possible_owners
+            name: owner for name, owner in self._owners.items() if name in connections and owner in valid_owners
         }
-        self._sockets = {pid: found for pid, found in self._sockets.items() if pid in possible_owners}
+        self._sockets = {pid: found for pid, found in self._sockets.items() if pid in valid_owners}
 
     def _find_owners(self, names: Collection[str], pids: Collection[int]) -> None:
+        """Note which process has each of these connections. Read no more processes than needed."""
         wanted = set(names)
         for pid in sorted(pids):  # a parent comes before its forks
             if not wanted:
                 break
-            own = wanted & self._sockets_of(pid)
-            self._owners |= dict.fromkeys(own, pid)
-            wanted -= own
-        self._owners |= dict.fromkeys(wanted)
+            owned = wanted & self._sockets_of(pid)
+            self._owners |= dict.fromkeys(owned, pid)
+            wanted -= owned
+        self._owners |= dict.fromkeys(wanted, None)
 
     def _sockets_of(self, pid: int) -> set[str]:
         """A process that has not run since its descriptors were read still has the same ones."""
         clock = processes.read_cpu_clock(pid)
         clock_before, sockets = self._sockets.get(pid, (None, set()))
-        if clock is None or clock != clock_before:
+        may_have_run = clock is None or clock != clock_before
+        if may_have_run:
             sockets = {name for name in processes.open_files(pid).values() if name.startswith("socket:")}
             self._sockets[pid] = clock, sockets
         return sockets
 
 
 def _subtract(total: Bytes, before: Bytes | None) -> Bytes:
-    return total if before is None else Bytes(total.sent - before.sent, total.received - before.received)
+    if before is None:
+        return total  # a new connection counts from its start
+    return Bytes(total.sent - before.sent, total.received - before.received)
 
 
 def kernel_lists_connections() -> bool:
     """Return whether the kernel answers for sock_diag."""
     with suppress(OSError, AttributeError, struct.error):
-        list(_dump(socket.AF_INET))
+        list(_list_connections(socket.AF_INET))
         return True
     return False
 
 
 def carried_by_host() -> int:
     """Return the bytes that all network interfaces have carried; 0 if the system does not tell."""
-    rows = (line.rpartition(b":")[2].split() for line in processes.read("net/dev").splitlines()[2:])
-    return sum(int(row[0]) + int(row[8]) for row in rows if len(row) > 8)
+    total = 0
+    for row in processes.read("net/dev").splitlines()[2:]:  # after two lines of headings
+        columns = row.rpartition(b":")[2].split()  # after the name of the interface
+        if len(columns) > _SENT_COLUMN:
+            total += int(columns[_RECEIVED_COLUMN]) + int(columns[_SENT_COLUMN])
+    return total
 
 
-def _dump(family: int) -> Iterator[tuple[str, Bytes]]:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _SOCK_DIAG) as kernel:
+def _list_connections(family: int) -> Iterator[tuple[str, Bytes]]:
+    """Yield the name and the bytes of each TCP connection of this host in one address family."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(1.0)
-        wanted = family, socket.IPPROTO_TCP, 1 << (_INFO - 1), _CONNECTED
-        kernel.send(_REQUEST.pack(_REQUEST.size, _BY_FAMILY, _DUMP, 0, 0, *wanted))
+        kernel.send(_pack_request(family))
+
         while True:
-            for kind, message in _parts(kernel.recv(1 << 16), _HEADER):
-                if kind != _BY_FAMILY:  # the end, or an error. Both begin with a status
+            for kind, message in _split(kernel.recv(64 * 1024), _HEADER):
+                # Any other kind is the end, or an error. Both begin with a status, which is 0 for success.
+                if kind != _SOCK_DIAG_BY_FAMILY:
                     if any(message[:4]):
                         raise OSError("the kernel does not list its connections")
                     return
-                info = dict(_parts(message[_INODE.size :], _ATTRIBUTE)).get(_INFO, b"")
-                if len(info) >= _BYTES.size:
-                    yield f"socket:[{_INODE.unpack_from(message)[0]}]", Bytes(*_BYTES.unpack_from(info))
+
+                attributes = dict(_split(message[_INODE.size :], _ATTRIBUTE))
+                tcp_info = attributes.get(_INET_DIAG_INFO, b"")
+                if len(tcp_info) >= _BYTES.size:  # a shorter one has no counts of bytes
+                    (inode,) = _INODE.unpack_from(message)
+                    yield f"socket:[{inode}]", Bytes(*_BYTES.unpack_from(tcp_info))
 
 
-def _parts(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
-    """Split netlink's messages or attributes. Each has its size and its kind first, and is padded to four bytes."""
+def _pack_request(family: int) -> bytes:
+    """Ask for all connected TCP sockets, each with its ``tcp_info``."""
+    sequence_number = port_id = 0
+    header = _REQUEST.size, _SOCK_DIAG_BY_FAMILY, _REQUEST_DUMP, sequence_number, port_id
+    wanted_attributes = 1 << (_INET_DIAG_INFO - 1)
+    return _REQUEST.pack(*header, family, socket.IPPROTO_TCP, wanted_attributes, _CONNECTED)
+
+
+def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
+    """Yield the kind and the content of netlink's messages or attributes. Each has its size and its kind first."""
     start = 0
     while start + header.size <= len(data):
         size, kind = header.unpack_from(data, start)
         yield kind, data[start + header.size : start + size]
-        start += max(header.size, size + 3 & ~3)
+
+        padded_size = (size + 3) // 4 * 4  # each part is padded to four bytes
+        start += max(header.size, padded_size)  # so a size of 0 cannot keep the loop in place
