@@ -1,1 +1,1 @@
-"""The shell: everything that waits, and everything that talks to a clock, a thread, a socket or a store."""
+"""The engine's I/O: everything that waits, or that uses a clock, a thread, a socket or a store."""

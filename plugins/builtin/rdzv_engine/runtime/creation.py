@@ -8,9 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from rdzv_core.api import (
-    RendezvousParameters,
-)
+from rdzv_core.api import RendezvousParameters
 from rdzv_core.backend import RendezvousBackend
 from rdzv_core.discovery.extras import name_release
 from rdzv_core.endpoint import Endpoint
@@ -64,23 +62,16 @@ def open_handler(
         OptionError: An option is unknown, or its value is wrong; names all of them.
         ValueError: A number is out of range, or ``node_id`` is not valid.
     """
-    known = dict(defaults or {})
-    if slurm.numbers_all_nodes(os.environ, params.run_id, params.max_nodes):
-        known.setdefault("placement", "hint")
-    common = [
-        replace(option, default=known[option.name]) if option.name in known else option for option in HANDLER_OPTIONS
-    ]
-    values = read_options(common, options, config=params.config, environ=os.environ)
+    handler_options = _handler_options(params, defaults)
+    values = read_options(handler_options, options, config=params.config, environ=os.environ)
     backend, endpoint = connect(values.only(options))
-    place = endpoint or location
-    about = f"run '{params.run_id}', backend '{backend.name}'{f' at {place}' if place else ''}"
-    if params.joins and logger.isEnabledFor(logging.INFO):  # the version is read from a file
-        logger.info("%s: %s, %s.", name_release(), about, describe(values))
-    of_joining = (*doubts(values), *_doubts_on_reach(params, endpoint)) if params.joins else ()
-    for doubt in (*values.warnings, *of_joining):
-        logger.warning("run '%s': %s", params.run_id, doubt)
+
+    _log_options(params, backend.name, endpoint or location, values)
+    _warn_of_likely_mistakes(params, endpoint, values)
+
+    not_of_backend = [option for option in values.options if option not in options]
     return kind.with_options(
-        values.only([option for option in values.options if option not in options]),
+        values.only(not_of_backend),
         backend,
         params.run_id,
         params.min_nodes,
@@ -112,9 +103,44 @@ def create_handler(
     return open_handler(params, lambda _: (backend, endpoint), options=options, store=store, kind=kind)
 
 
-def _doubts_on_reach(params: RendezvousParameters, endpoint: Endpoint | None) -> list[str]:
-    """Warn if the endpoint is a loopback address, which nodes on other machines cannot reach."""
-    if params.max_nodes == 1 or params.local_addr or endpoint is None or not endpoint.is_loopback:
+def _handler_options(params: RendezvousParameters, defaults: Mapping[str, Any] | None) -> list[Option]:
+    """Return the options of every handler, with the defaults that the backend or Slurm gives them."""
+    defaults = dict(defaults or {})
+    if slurm.numbers_all_nodes(os.environ, params.run_id, params.max_nodes):
+        defaults.setdefault("placement", "hint")  # the ranks then follow Slurm's order of the nodes
+
+    return [
+        replace(option, default=defaults[option.name]) if option.name in defaults else option
+        for option in HANDLER_OPTIONS
+    ]
+
+
+def _log_options(params: RendezvousParameters, backend: str, place: Endpoint | str, values: OptionValues) -> None:
+    """Log the release, the run and the options of a node. A tool that only looks at a run logs nothing."""
+    about = f"run '{params.run_id}', backend '{backend}'"
+    if place:
+        about += f" at {place}"
+    if params.joins and logger.isEnabledFor(logging.INFO):  # ask first: name_release() reads a file
+        logger.info("%s: %s, %s.", name_release(), about, describe(values))
+
+
+def _warn_of_likely_mistakes(params: RendezvousParameters, endpoint: Endpoint | None, values: OptionValues) -> None:
+    warnings = list(values.warnings)
+    if params.joins:  # these do not concern a tool that only looks at a run
+        warnings += doubts(values)
+        warnings += _loopback_warnings(params, endpoint)
+
+    for warning in warnings:
+        logger.warning("run '%s': %s", params.run_id, warning)
+
+
+def _loopback_warnings(params: RendezvousParameters, endpoint: Endpoint | None) -> list[str]:
+    """Return a warning if this node would take a loopback address, which nodes on other machines cannot reach."""
+    if params.max_nodes == 1:
+        return []
+
+    # Without --local-addr, a node takes the address that leads to the endpoint.
+    if params.local_addr or endpoint is None or not endpoint.is_loopback:
         return []
     return [
         f"the endpoint '{endpoint}' is on this machine, so nodes on other machines cannot find this node. For a job "

@@ -2,6 +2,12 @@
 
 No method here does I/O. The runner's threads do; the caller waits for a promise, so that an exception raised by a
 signal handler can come out of any line without leaving a half-read answer or a held lock behind.
+
+The *session* is the node's state machine, and the *runner* drives it. The *register* is the one value of a run that all
+nodes share, and holds the leader's latest decision. *News* is what this node has last learned about its round.
+
+A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard*
+notice ends on time, because a node must leave. A *soft* one lasts longer while workers are saving.
 """
 
 from __future__ import annotations
@@ -98,7 +104,8 @@ class _Default(int):
     """The value of an argument that the caller has not given."""
 
 
-_INTERVAL, _ATTEMPTS = _Default(5), _Default(3)
+_INTERVAL = _Default(5)
+_ATTEMPTS = _Default(3)
 
 
 class DynamicRendezvousHandler(RendezvousHandler, Extensible):
@@ -122,15 +129,18 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._settings = settings
         self.endpoint = endpoint
         self.options = options
+
         self._checks = JoinChecks(runner, ttl_of(options))
-        self._placements: tuple[PlacementHook, ...] = ()
+        self._placement_hooks: tuple[PlacementHook, ...] = ()
+
         self.round = 0
         self.follows_loss = False
         self._own_notice: Deadline | None = None
-        self._joined_well = False
-        self._unfollowed = set_for_launcher(options)
-        self._finalizer = weakref.finalize(self, _withdraw_at_exit, runner)
-        self._finalizer.atexit = False
+        self._last_join_succeeded = False
+        self._options_without_launcher = set_for_launcher(options)
+
+        self._finalizer = weakref.finalize(self, _withdraw_dropped, runner)
+        self._finalizer.atexit = False  # _withdraw_all_at_exit() does that, and also waits for the store
         _runners.add(runner)
 
     @classmethod
@@ -169,17 +179,30 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         Raises:
             ValueError: A number is out of range, or an option is wrong.
         """
-        numbers = {"keep_alive_interval": keep_alive_interval, "keep_alive_max_attempt": keep_alive_max_attempt}
-        given: dict[str, Any] = {name: value for name, value in numbers.items() if not isinstance(value, _Default)}
+        # Pass on only what the caller has given: a default would hide the value in the environment.
+        config: dict[str, Any] = {}
+        if not isinstance(keep_alive_interval, _Default):
+            config["keep_alive_interval"] = keep_alive_interval
+        if not isinstance(keep_alive_max_attempt, _Default):
+            config["keep_alive_max_attempt"] = keep_alive_max_attempt
         if timeout is not None:
-            given |= {f"{step}_timeout": getattr(timeout, step) for step in ("join", "last_call", "close", "heartbeat")}
-        values = read_options(HANDLER_OPTIONS, config={**given, **(options or {})}, environ=os.environ)
-        for doubt in values.warnings:
-            logger.warning("run '%s': %s", run_id, doubt)
+            config["join_timeout"] = timeout.join
+            config["last_call_timeout"] = timeout.last_call
+            config["close_timeout"] = timeout.close
+            config["heartbeat_timeout"] = timeout.heartbeat
+        if options:
+            config = {**config, **options}
+
+        values = read_options(HANDLER_OPTIONS, config=config, environ=os.environ)
+        for warning in values.warnings:
+            logger.warning("run '%s': %s", run_id, warning)
+
         handler = cls.with_options(
             values, backend, run_id, min_nodes, max_nodes, local_addr, store=store, endpoint=endpoint, stores=stores
         )
-        if timeout is not None and timeout == handler._settings.timeout:  # torch keeps the caller's object
+
+        # torch's handler keeps the caller's own object. So does this one, unless an option has changed a timeout.
+        if timeout is not None and timeout == handler._settings.timeout:
             handler._settings = replace(handler._settings, timeout=timeout)
         return handler
 
@@ -200,9 +223,11 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         node_id: str | None = None,
     ) -> Self:
         """Make a handler from options that were read before; see :meth:`from_backend`."""
-        run_id, local_addr = read_run_id(run_id), read_local_addr(local_addr)
+        run_id = read_run_id(run_id)
+        local_addr = read_local_addr(local_addr)
         if not run_id:
             raise ValueError("The run id must be a non-empty string.")
+
         values = for_handler(values)
         runner = build_runner(
             values,
@@ -216,19 +241,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             stores=stores,
             node_id=node_id,
         )
-        settings = RendezvousSettings(
-            run_id,
-            min_nodes,
-            max_nodes,
-            RendezvousTimeout(
-                join=timedelta(seconds=join_timeout_of(values)),
-                last_call=timedelta(seconds=values["last_call_timeout"]),
-                close=timedelta(seconds=values["close_timeout"]),
-                heartbeat=timedelta(seconds=values["heartbeat_timeout"]),
-            ),
-            keep_alive_interval=timedelta(seconds=values["keep_alive_interval"]),
-            keep_alive_max_attempt=values["keep_alive_max_attempt"],
-        )
+        settings = _torch_settings(values, run_id, min_nodes, max_nodes)
         return cls(runner, settings=settings, endpoint=endpoint, options=values)
 
     # --- torch's interface -------------------------------------------------------------------------------
@@ -266,31 +279,33 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             RendezvousStateError: What is stored cannot be read, or the run uses other settings.
             RendezvousVetoError: A hook keeps this node out.
         """
-        self._joined_well = False
-        while self._unfollowed:
-            said = "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone."
-            logger.warning(said, self.get_run_id(), self._unfollowed.pop(0))
+        self._last_join_succeeded = False
+        self._warn_of_options_without_launcher()
         limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
         self._checks.before_join(limit, self.is_closed)
+
         try:
             joined: Joined = self._ask(partial(Join, limit))
             self._checks.after_join(joined, lambda: self.round_is_current)
         except RendezvousTimeoutError as error:
+            # The missing nodes may be there, but with another run key. Only the backend knows that.
             if isinstance(self.backend, SignedBackend) and self.backend.doubt:
                 raise self._session.reporter.sign(RendezvousTimeoutError(f"{error} {self.backend.doubt}")) from None
             raise
         except RendezvousError:
-            raise
-        except BaseException:  # out of a signal handler, such as Ctrl-C
+            raise  # the session or a check has ended the join, so there is nothing to abandon
+        except BaseException:
+            # Raised by a signal handler, as at Ctrl-C. The session would go on joining, for a rank that nobody takes.
             self.abandon()
             raise
-        self._joined_well = True
-        assignment, address = joined.assignment, joined.address
+        self._last_join_succeeded = True
+
+        assignment = joined.assignment
         self._runner.export_key(assignment)
-        self.round, self.follows_loss = assignment.round, joined.follows_loss
-        return RendezvousInfo(
-            joined.store, assignment.rank, assignment.world, RendezvousStoreInfo(address.addr, address.port)
-        )
+        self.round = assignment.round
+        self.follows_loss = joined.follows_loss
+        store_info = RendezvousStoreInfo(joined.address.addr, joined.address.port)
+        return RendezvousInfo(joined.store, assignment.rank, assignment.world, store_info)
 
     def is_closed(self) -> bool:
         """Read the register, and say whether the run is closed."""
@@ -301,7 +316,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     def set_closed(self, reason: str = "set_closed() was called") -> None:
         """Close the run for all nodes, in any round. The other nodes receive the ``reason``."""
         timeout = self.options["close_timeout"]
-        self._ask(partial(Close, "closed", mask_secrets(reason), False, timeout), timeout)
+        self._ask_to_close("closed", reason, timeout, only_own_round=False)
 
     def num_nodes_waiting(self) -> int:
         """The number of waiting and lost nodes. If it is not 0, the round must restart.
@@ -330,15 +345,16 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             self._session.reporter.also_tell(observers.events)
         self._session.presence.describe(observers.attributes)
         self._checks.add(observers)
+
         if observers.place is not None:
-            self._placements = (observers.place, *self._placements)
-            self._runner.ask_for_ranks(partial(_first_opinion, self._placements))
+            self._placement_hooks = (observers.place, *self._placement_hooks)  # the newest is asked first
+            self._runner.ask_for_ranks(partial(_first_placement, self._placement_hooks))
 
     # --- what a launcher can tell more ---------------------------------------------------------------------
 
     def note_launcher(self) -> None:
         """Declare that a launcher implements the launcher-only options. Otherwise the first join warns about them."""
-        self._unfollowed.clear()
+        self._options_without_launcher.clear()
 
     @gained("close", "kind")
     def end(
@@ -350,29 +366,40 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         ``next_rendezvous()`` raised. With ``success`` it only reports that it has finished itself, unless all members
         have. Never raises.
         """
-        timeout = self.options["close_timeout"] if timeout is None else timeout
-        well = True
-        close = close and self._runner.is_running and self._joined_well
-        if close and outcome == "success":
-            well = self._report_finish(timeout)
-            close = self.outcome is not None
-        if close:
+        if timeout is None:
+            timeout = self.options["close_timeout"]
+        is_confirmed = True
+
+        # A node whose last join has failed must not end the job of the others (rule 9).
+        may_close = close and self._runner.is_running and self._last_join_succeeded
+
+        # The job is a success only when all members have finished (rule 15). Until then it has no outcome.
+        if may_close and outcome == "success":
+            is_confirmed = self._report_finish(timeout)
+            may_close = self.outcome is not None
+
+        if may_close:
             try:
-                self._ask(partial(Close, outcome, mask_secrets(reason), True, timeout), timeout)
+                self._ask_to_close(outcome, reason, timeout, only_own_round=True)
             except RendezvousError:
-                well = False
-        return self.leave(reason, timeout, kind=kind) and well
+                is_confirmed = False
+
+        has_left = self.leave(reason, timeout, kind=kind)
+        return has_left and is_confirmed
 
     @gained("kind")
     def leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> bool:
         """Withdraw this node, and end the session; the run continues. Returns whether the backend got it in time."""
-        if not self._runner.started or not self._runner.is_in_this_process:
-            return True
+        if not self._runner.started:
+            return True  # the store has never heard of this node
+        if not self._runner.is_in_this_process:
+            return True  # a child of fork() must not withdraw its parent
+
         self.post_leave(reason, timeout, kind=kind)
-        ended = self._runner.join(timeout + SLACK_SECONDS)
+        has_ended = self._runner.join(timeout + SLACK_SECONDS)
         self._finalizer.detach()
         self._runner.stores.close()
-        return ended and self._session.has_withdrawn
+        return has_ended and self._session.has_withdrawn
 
     @gained("kind")
     def post_leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> None:
@@ -381,7 +408,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     def abandon(self) -> None:
         """Give up this node's current or pending place in a round, because the caller was interrupted."""
-        self._joined_well = False
+        self._last_join_succeeded = False
         self._runner.post(Abandon())
 
     @gained("count", "rejoins")
@@ -398,7 +425,9 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     @property
     def may_finish(self) -> bool:
         """Whether workers that exit with 0 now count as finished. After a notice or a node loss, they must restart."""
-        return self.notice is None and (not self.news.waiting or self.news.is_planned)
+        if self.notice is not None:
+            return False
+        return not self.news.waiting or self.news.is_planned  # in a planned restart, all members are still at work
 
     @property
     def outcome(self) -> str | None:
@@ -422,7 +451,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
         With ``advanced``, the round counts as progress even if ``step`` is not the highest so far.
         """
-        self._runner.post(WorkersEnded(step, read_failure(storable(failure)) if failure else None, advanced))
+        worker_failure = read_failure(storable(failure)) if failure else None
+        self._runner.post(WorkersEnded(step, worker_failure, advanced))
 
     def report_workers(self, ended: WorkerNews) -> None:
         """For rdzv-core's own launcher: tell the leader any news of the workers, such as how they have ended."""
@@ -466,8 +496,10 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         raises ``RendezvousGracefulExitError``; with ``fail_when_drained``, ``RendezvousVetoError``.
         """
         seconds = min(max(0.0, seconds), LONGEST)
-        own = Deadline(f"this node leaves: {reason}", time.monotonic() + seconds)
-        self._own_notice = _earlier(self._own_notice, own)  # the session may be waiting for a store that is away
+
+        # Keep it here too, so that the workers learn of it at once: the session may be waiting for the store.
+        notice = Deadline(f"this node leaves: {reason}", time.monotonic() + seconds)
+        self._own_notice = _merge_notices(self._own_notice, notice)
         self._runner.post(Notice(seconds=seconds, reason=mask_secrets(reason)))
 
     @property
@@ -476,7 +508,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         workers = self._session.follower.workers
         if self._own_notice is not None and workers.is_notice_soft:
             return self._own_notice  # it is hard, and replaces the soft one before the leader has done so
-        return _earlier(workers.notice, self._own_notice)
+        return _merge_notices(workers.notice, self._own_notice)
 
     @property
     def round_is_current(self) -> bool:
@@ -498,14 +530,16 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     @property
     def restart_is_planned(self) -> bool:
         """Whether the round will restart although all members are healthy, according to cached state."""
-        stored = self._session.replica.stored
-        return stored is not None and stored.planned and stored.closed is None
+        register = self._session.replica.stored
+        return register is not None and register.planned and register.closed is None
 
     @property
     def released(self) -> str | None:
         """After :meth:`finish`: why this node's round is over; None while it continues."""
         news = self.news
-        return news.reason if news.is_over and self._session.follower.stage.done else None
+        if news.is_over and self._session.follower.stage.done:
+            return news.reason
+        return None
 
     @property
     def backend(self) -> CoordinationBackend:
@@ -527,38 +561,87 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """The last decisions of this node, oldest first."""
         return self._session.reporter.story
 
-    # --- pieces ------------------------------------------------------------------------------------------
+    # --- helpers -----------------------------------------------------------------------------------------
 
-    def _ask(self, message: Callable[[Promise[T]], Message], timeout: float = math.inf) -> T:
+    def _warn_of_options_without_launcher(self) -> None:
+        """Warn once of each option that the user has set, and that only a launcher implements."""
+        while self._options_without_launcher:
+            logger.warning(
+                "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone.",
+                self.get_run_id(),
+                self._options_without_launcher.pop(0),
+            )
+
+    def _ask(self, make_message: Callable[[Promise[T]], Message], timeout: float = math.inf) -> T:
+        """Send a message with a promise to the session. Return its answer, or raise its error."""
         reporter = self._session.reporter
         self._runner.start()
-        if not self._runner.is_in_this_process:
-            child = RendezvousError(
+        if not self._runner.is_in_this_process:  # no thread here would answer
+            fork_error = RendezvousError(
                 f"This handler of run '{reporter.run_id}' belongs to the process that created it, not to this child "
                 "of fork(). Create a new handler here, or pass the parent's rank and TCPStore address to the child."
             )
-            raise reporter.sign(child)
+            raise reporter.sign(fork_error)  # sign() adds the run and the node
+
         reply: Reply[T] = Reply()
-        self._runner.post(message(reply))
+        self._runner.post(make_message(reply))
+
+        # The session answers by its own timeout, unless it is stuck in a call.
         answer = reply.wait(timeout + SLACK_SECONDS)
         if answer is None:
-            late = RendezvousTimeoutError(
+            timeout_error = RendezvousTimeoutError(
                 f"The {reporter.backend} backend of run '{reporter.run_id}' did not answer within {timeout:g} s."
             )
-            raise reporter.sign(late)
+            raise reporter.sign(timeout_error)
         return answer
 
+    def _ask_to_close(self, outcome: str, reason: str, timeout: float, *, only_own_round: bool) -> None:
+        """Close the run. With ``only_own_round``, leave it open if the others have formed a newer round."""
+        self._ask(partial(Close, outcome, mask_secrets(reason), only_own_round, timeout), timeout)
+
     def _report_finish(self, timeout: float) -> bool:
-        """Return whether the leader has noted in time that this node has finished."""
+        """Report that this node has finished. Return whether the leader has noted that in time."""
         self.finish()
+
+        # If this node left before that, the others would take it for lost.
         deadline = time.monotonic() + timeout
         while not self._session.follower.may_depart and self._runner.is_running and time.monotonic() < deadline:
             time.sleep(FINISH_PAUSE)
         return self._session.follower.may_depart
 
 
-def _first_opinion(hooks: Sequence[PlacementHook], members: Sequence[Candidate], ranks: Mapping[str, int]) -> Placed:
-    return next((placed for hook in hooks if (placed := hook(members, ranks)) != Placed()), Placed())
+def _torch_settings(values: OptionValues, run_id: str, min_nodes: int, max_nodes: int) -> RendezvousSettings:
+    """Return the options in the form that torch's handler has as ``settings``."""
+    timeout = RendezvousTimeout(
+        join=timedelta(seconds=join_timeout_of(values)),
+        last_call=timedelta(seconds=values["last_call_timeout"]),
+        close=timedelta(seconds=values["close_timeout"]),
+        heartbeat=timedelta(seconds=values["heartbeat_timeout"]),
+    )
+    return RendezvousSettings(
+        run_id,
+        min_nodes,
+        max_nodes,
+        timeout,
+        keep_alive_interval=timedelta(seconds=values["keep_alive_interval"]),
+        keep_alive_max_attempt=values["keep_alive_max_attempt"],
+    )
+
+
+def _first_placement(hooks: Sequence[PlacementHook], members: Sequence[Candidate], ranks: Mapping[str, int]) -> Placed:
+    """Return the answer of the first hook that has an opinion. The hooks after it are not asked."""
+    no_opinion = Placed()
+    answers = (hook(members, ranks) for hook in hooks)
+    return next((answer for answer in answers if answer != no_opinion), no_opinion)
+
+
+def _merge_notices(first: Deadline | None, second: Deadline | None) -> Deadline | None:
+    """Return the reason of the first notice, with the earlier of the two deadlines."""
+    if first is None:
+        return second
+    if second is None:
+        return first
+    return Deadline(first.reason, min(first.deadline, second.deadline))
 
 
 # --- the end of the process -----------------------------------------------------------------------------------
@@ -566,21 +649,17 @@ def _first_opinion(hooks: Sequence[PlacementHook], members: Sequence[Candidate],
 _runners: weakref.WeakSet[Runner] = weakref.WeakSet()
 
 
-def _earlier(first: Deadline | None, second: Deadline | None) -> Deadline | None:
-    """The first of two notices, with the earlier of their deadlines."""
-    return Deadline(first.reason, min(first.deadline, second.deadline)) if first and second else first or second
-
-
-def _withdraw_at_exit(runner: Runner) -> None:
+def _withdraw_dropped(runner: Runner) -> None:
     """Withdraw a node whose handler is gone. Does nothing in a forked child."""
     if runner.is_running:
         runner.post(Leave("its handler was dropped", LEAVE_SECONDS))
 
 
 @atexit.register
-def _withdraw_all() -> None:
-    waiting = [runner for runner in _runners if runner.is_running]
-    for runner in waiting:
+def _withdraw_all_at_exit() -> None:
+    """Withdraw all nodes of this process. They leave at the same time, and then this waits for each."""
+    running = [runner for runner in _runners if runner.is_running]
+    for runner in running:
         runner.post(Leave("its process ended", LEAVE_SECONDS))
-    for runner in waiting:
+    for runner in running:
         runner.join(LEAVE_SECONDS)

@@ -1,4 +1,13 @@
-"""Asks the hooks that may keep a node out, before and after a join. Waits while most hosts fail them (rule 21)."""
+"""Asks the hooks that may keep a node out, before and after a join.
+
+A *veto* is the reason that such a hook gives, and a member with one is *unfit*. It usually leaves. But if most members
+are unfit, the fault is not that of a host: a shared folder may be away, and a replacement would fail too. Then all wait
+for the checks to pass (rule 21).
+
+The leader counts the unfit members, and writes the result into the *register*: the one value of a run that all nodes
+share. *News* is what a node has last learned about its round. A *notice* is the warning that workers get before a
+planned restart or a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +16,16 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NoReturn
 
-from rdzv_core.api import (
-    JoinedRound,
-    Observers,
-)
+from rdzv_core.api import JoinedRound, Observers
 from rdzv_core.errors import RendezvousError, RendezvousTimeoutError, RendezvousVetoError
 from rdzv_core.events import JoinVetoed
 from rdzv_core.text import mask_secrets
 from rdzv_engine.machine.news import must_leave_unfit
 from rdzv_engine.machine.register import Unfit
 from rdzv_engine.node.contact import REMINDER
-from rdzv_engine.node.orders import (
-    Abandon,
-    CheckFailed,
-    Joined,
-)
+from rdzv_engine.node.orders import Abandon, CheckFailed, Joined
 from rdzv_engine.runtime.runner import Runner
 
 logger = logging.getLogger("rdzv_core.dynamic")
@@ -37,11 +40,14 @@ SHARED_FAULT = "Most hosts fail their checks, so this one stays, and waits up to
 
 
 class JoinChecks:
-    """Runs in the thread of the user who joins."""
+    """The checks of one node. They run in the thread of the user who joins."""
 
     def __init__(self, runner: Runner, ttl: float) -> None:
-        self._runner, self._session, self._ttl = runner, runner.session, ttl
-        self._run_id, self._node_id = runner.session.reporter.run_id, runner.session.reporter.node_id
+        self._runner = runner
+        self._session = runner.session
+        self._ttl = ttl
+        self._run_id = runner.session.reporter.run_id
+        self._node_id = runner.session.reporter.node_id
         self._before_join: list[Callable[[str, str], str | None]] = []
         self._after_join: list[Callable[[str, str, JoinedRound], str | None]] = []
 
@@ -55,65 +61,102 @@ class JoinChecks:
     def before_join(self, limit: float, is_closed: Callable[[], bool]) -> None:
         """Raise if this node must stay out. It waits for at most ``limit`` seconds; ``is_closed`` reads the store."""
         veto = self._find_veto()
-        if veto is not None:
-            is_member = self._session.follower.stage.member_of is not None and self._runner.is_running
-            veto = self._outwait(veto, limit) if is_member else self._wait_with_members(veto, limit, is_closed)
-        self._obey_veto(veto)
+        if veto is None:
+            return
+
+        is_member = self._session.follower.stage.member_of is not None and self._runner.is_running
+        veto = self._wait_as_member(veto, limit) if is_member else self._wait_as_new_node(veto, limit, is_closed)
+        self._raise_if_vetoed(veto)
 
     def _find_veto(self) -> str | None:
-        vetoes = (check(self._run_id, self._node_id) for check in self._before_join)
-        return next((mask_secrets(str(veto)) for veto in vetoes if veto is not None), None)
+        """Return the first veto. The hooks after it are not asked."""
+        answers = (check(self._run_id, self._node_id) for check in self._before_join)
+        for answer in answers:
+            if answer is not None:
+                return mask_secrets(str(answer))
+        return None
 
-    def _wait_with_members(self, veto: str | None, limit: float, is_closed: Callable[[], bool]) -> str | None:
-        """For a new node: wait while most members fail their checks too. Return the veto if it must leave."""
-        deadline, remind_at = time.monotonic() + limit, 0.0
-        while veto is not None and (now := time.monotonic()) < deadline:
-            is_shared = False
-            with suppress(RendezvousError):
-                stored = None if is_closed() else self._session.replica.stored
-                is_shared = stored is not None and stored.unfit is Unfit.MOST
-            if not is_shared:
-                return self._find_veto() if remind_at else veto  # the fault may have passed just now
+    def _wait_as_new_node(self, veto: str | None, limit: float, is_closed: Callable[[], bool]) -> str | None:
+        """Wait while most members fail their checks too. Return the veto if this node must leave."""
+        deadline = time.monotonic() + limit
+        remind_at = 0.0
+        has_waited = False
+
+        while veto is not None:
+            now = time.monotonic()
+            has_time = now < deadline
+            if not has_time:
+                return veto
+            if not self._are_most_members_unfit(is_closed):
+                # If they were until now, the fault may just have passed for this node too.
+                return self._find_veto() if has_waited else veto
+
             if now >= remind_at:
                 remind_at = now + REMINDER
                 logger.warning(SHARED_FAULT, deadline - now, veto)
             time.sleep(RECHECK_SECONDS)
+            has_waited = True
             veto = self._find_veto()
-        return veto
+        return None
 
-    def _outwait(self, veto: str | None, limit: float) -> str | None:
-        """Wait while other members may have the same fault (rule 21). Return the veto if this node must leave."""
+    def _are_most_members_unfit(self, is_closed: Callable[[], bool]) -> bool:
+        """Read that from the register. False if the run is closed, or cannot be read."""
+        try:
+            if is_closed():  # this also fetches the register
+                return False
+        except RendezvousError:
+            return False
+        register = self._session.replica.stored
+        return register is not None and register.unfit is Unfit.MOST
+
+    def _wait_as_member(self, veto: str | None, limit: float) -> str | None:
+        """Report the veto, and wait while others may have the same fault. Return the veto if this node must leave."""
         session = self._session
-        began = asked_at = checked_at = remind_at = time.monotonic()
+        began = time.monotonic()
+        unanswered_since = checked_at = remind_at = began
         self._runner.post(CheckFailed(str(veto)))
+
         while veto is not None:
-            now, news = time.monotonic(), session.follower.news
+            now = time.monotonic()
+            news = session.follower.news
             if news.closed is not None or session.follower.workers.own_notice is not None:
-                return None  # the join fails at once, and says why
+                return None  # the run is over, or this node leaves: the join fails at once, and says why
             if session.failure is not None:
                 raise session.failure
+
+            # A leader of an older release never answers. The time of an outage of the store does not show that.
             if news.unfit is not None or session.contact.outage_since is not None:
-                asked_at = now
-            is_shared, left = news.unfit is Unfit.MOST, began + limit - now
-            if is_shared and left <= 0:
-                self._runner.post(Abandon())
-                text = f"Most hosts of run '{self._run_id}' have failed their checks for {limit:.0f} s"
-                raise session.reporter.sign(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
-            if left <= 0 or not self._runner.is_running or must_leave_unfit(news, now - asked_at, self._ttl):
+                unanswered_since = now
+
+            are_most_unfit = news.unfit is Unfit.MOST
+            seconds_left = began + limit - now
+            if seconds_left <= 0:
+                if are_most_unfit:  # no fault of this host, so the error is a timeout and no veto
+                    self._give_up_on_shared_fault(veto, limit)
                 return veto
-            if is_shared and now >= remind_at:
+            if not self._runner.is_running or must_leave_unfit(news, now - unanswered_since, self._ttl):
+                return veto
+
+            if are_most_unfit and now >= remind_at:
                 remind_at = now + REMINDER
-                logger.warning(SHARED_FAULT, left, veto)
+                logger.warning(SHARED_FAULT, seconds_left, veto)
+
             if now >= checked_at + RECHECK_SECONDS:
-                veto, checked_at = self._find_veto(), time.monotonic()
+                veto = self._find_veto()
+                checked_at = time.monotonic()
             else:
                 time.sleep(NEWS_PAUSE)
         return None
 
+    def _give_up_on_shared_fault(self, veto: str, limit: float) -> NoReturn:
+        self._runner.post(Abandon())
+        text = f"Most hosts of run '{self._run_id}' have failed their checks for {limit:.0f} s"
+        raise self._session.reporter.sign(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
+
     def after_join(self, joined: Joined, is_current: Callable[[], bool]) -> None:
         """Raise if this node must give its rank back."""
         report = self._session.follower.stage.report
-        shown = JoinedRound(
+        joined_round = JoinedRound(
             store=joined.store,
             rank=joined.assignment.rank,
             world=joined.assignment.world,
@@ -122,17 +165,23 @@ class JoinChecks:
             is_current=is_current,
             was_spare=joined.was_spare,
         )
-        for check in self._after_join:
-            self._obey_veto(check(self._run_id, self._node_id, shown))
 
-    def _obey_veto(self, veto: str | None) -> None:
+        for check in self._after_join:
+            self._raise_if_vetoed(check(self._run_id, self._node_id, joined_round))
+
+    def _raise_if_vetoed(self, veto: str | None) -> None:
         if veto is None:
             return
-        veto, reporter = mask_secrets(str(veto)), self._session.reporter
+        veto = mask_secrets(str(veto))
+
         self._runner.start()  # so that leaving completes the history, which lists this node
         self._runner.post(Abandon())  # so that the others do not wait for it
+
+        # A node that has never joined may not know its address yet. If it finds none, the host's name has to do.
         addr = socket.gethostname()
         with suppress(RendezvousError):
             addr = self._session.presence.identity.addr or self._runner.stores.locate()
+
+        reporter = self._session.reporter
         reporter.tell(JoinVetoed, reason=veto, addr=addr)
         raise reporter.sign(RendezvousVetoError(f"This node may not join run '{self._run_id}': {veto}"))

@@ -1,4 +1,4 @@
-"""Lets a user's thread wait for the answer of the session."""
+"""Lets a user's thread wait for an answer of the session, the node's state machine, which runs in other threads."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ T = TypeVar("T")
 WAKE_SECONDS = 0.5
 """Seconds that the main thread blocks at a time."""
 
+LONGEST_BLOCK = 3600.0
+"""The same for other threads. A lock does not accept a timeout of any length."""
+
 
 class Reply(Generic[T]):
     """A promise for one waiting thread. Unlike with a ``Future``, that thread holds no lock that the session needs."""
 
     def __init__(self) -> None:
         self._outcome: T | Exception | None = None
-        self._pending = threading.Lock()
+        self._pending = threading.Lock()  # locked until the answer comes
         self._pending.acquire()
 
     def done(self) -> bool:
@@ -40,10 +43,17 @@ class Reply(Generic[T]):
         """
         is_main = threading.current_thread() is threading.main_thread()
         if timeout == math.inf and not is_main:
-            self._pending.acquire()
-        deadline, longest = time.monotonic() + timeout, WAKE_SECONDS if is_main else 3600.0
-        while self._outcome is None and (left := deadline - time.monotonic()) > 0:
-            self._pending.acquire(timeout=min(left, longest))
+            self._pending.acquire()  # this thread need not wake for a deadline, nor for signals
+
+        deadline = time.monotonic() + timeout
+        longest_block = WAKE_SECONDS if is_main else LONGEST_BLOCK
+        while self._outcome is None:
+            seconds_left = deadline - time.monotonic()
+            has_time = seconds_left > 0
+            if not has_time:
+                break
+            self._pending.acquire(timeout=min(seconds_left, longest_block))
+
         if isinstance(self._outcome, Exception):
             raise self._outcome
         return self._outcome
