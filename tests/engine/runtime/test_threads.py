@@ -20,7 +20,7 @@ def resting_member(party: Party):
     party.meet(*guests)
     guest = next(guest for guest in guests if guest.handler._session.lease.tenure is None)
     guest.handler.is_closed()
-    party.until("it sleeps", lambda: not guest.handler._runner._running.locked())
+    party.until("it sleeps", lambda: not guest.handler._runner._session_lock.locked())
     return guest, guest.handler._runner
 
 

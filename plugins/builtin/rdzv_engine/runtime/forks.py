@@ -9,28 +9,30 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-_kept: set[int] = set()
+_not_for_children: set[int] = set()
 
 
 def keep_from_children(descriptor: int) -> None:
     """From now on, a child of fork() has ``/dev/null`` in place of this descriptor."""
-    _kept.add(descriptor)
+    _not_for_children.add(descriptor)
 
 
 def may_be_inherited(descriptor: int) -> None:
     """Call this before the descriptor is closed: its number may be used again."""
-    _kept.discard(descriptor)
+    _not_for_children.discard(descriptor)
 
 
-def _replace() -> None:
-    if not _kept:
+def _replace_with_null() -> None:
+    """Run in a new child. Its objects still have the numbers, so these must not become free for other files."""
+    if not _not_for_children:
         return
+
     null = os.open(os.devnull, os.O_RDWR)
-    for descriptor in _kept:
+    for descriptor in _not_for_children:
         with suppress(OSError):
             os.dup2(null, descriptor, inheritable=False)
     os.close(null)
-    _kept.clear()
+    _not_for_children.clear()
 
 
-os.register_at_fork(after_in_child=_replace)
+os.register_at_fork(after_in_child=_replace_with_null)

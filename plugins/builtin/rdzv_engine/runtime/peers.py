@@ -4,12 +4,18 @@ Each member of a round holds a connection to the launcher of rank 0. When a proc
 connections that it held. So a connection that ends without a goodbye, and is not made again, shows a death.
 
 The kernels also probe each connection every second. Silence is only a suspicion, since the network may have stalled:
-the session asks through the store whether the node lives.
+this node then asks through the store whether the other one lives.
 
-Each end first sends a line with its id. After that, a launcher that cannot reach the store sends its pleas, one on each
-line. The other end answers with its news: the register, if it has not sent that one yet. It also does so before a
-goodbye. Older releases take any other line for a goodbye. So pleas go only to a node that has put a blank after its id,
-and news only to one that has put two.
+Both ends send lines:
+
+- The *greeting* comes first, and has the node's id.
+- A *plea* says that some members live, but cannot reach the store. It keeps them from counting as lost.
+- *News* is the sender's *register*: the one value of a run that all nodes share, with the leader's latest decision. It
+  answers a plea, and comes before a goodbye, unless this connection has had it already.
+- The *goodbye* says that the sender closes the connection, and has not died.
+
+Older releases take any line after the greeting for a goodbye. So pleas go only to a node that has put a blank after its
+id, and news only to one that has put two.
 """
 
 from __future__ import annotations
@@ -46,15 +52,21 @@ ALONE_SECONDS = 0.15
 CONNECT_SECONDS = 10.0
 """Seconds after which an attempt to connect is given up."""
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.05, 60.0
+FIRST_PAUSE = 0.05
+LONGEST_PAUSE = 60.0
 """Seconds between two attempts to connect: each pause is twice the last."""
 
-PROBE_SECONDS, PROBES = 1, 3
-"""Seconds between two TCP keep-alives, and how many may be lost. A connection ends 4 s after its last answer."""
+PROBE_SECONDS = 1
+"""Seconds between two TCP keep-alives."""
 
-HURRY_SECONDS, HURRIED_ATTEMPT = 3.0, 0.15
-"""For so many seconds after silence, a member begins a new connection at this interval. TCP itself retries only after
-a second, which would make a stall look longer."""
+PROBES = 3
+"""How many of them may be lost. So a connection ends 4 s after its last answer."""
+
+HURRY_SECONDS = 3.0
+"""How long a member hurries after silence. TCP itself retries only after a second, so a stall would look longer."""
+
+HURRIED_INTERVAL = 0.15
+"""Seconds between two attempts to connect while a member hurries."""
 
 ACCEPT_PAUSE = 1.0
 """Seconds without new connections after one could not be accepted."""
@@ -63,6 +75,10 @@ REPORTERS = 3
 """Of all members that miss rank 0, only ranks 1 to 3 report its death, to spare the store."""
 
 GOODBYE = b"bye\n"
+
+_TAKES_PLEAS = b" \n"
+_TAKES_NEWS = b"  \n"
+"""How the greeting of such a node ends. One that takes news takes pleas too."""
 
 _PLEA = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
 """The id of a round, and ranks."""
@@ -96,28 +112,33 @@ class Peers:
     def __init__(self, node_id: str, ports: range | None = None) -> None:
         self._node_id = node_id
         self._ports = ports
+
+        # Until the owner sets the callbacks, nothing is reported, and neither pleas nor news are sent.
         self.report_to(_ignore)
         self.plead_with(lambda: None, math.inf)
-        self.share_news(bytes, _ignore)
+        self.share_news(lambda: b"", _ignore)
+
         self._has_warned = False
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
         self._says_goodbye = True
+
         # The rest belongs to the thread.
         self._stopping = asyncio.Event()
         self._listeners: dict[str, socket.socket] = {}  # by address
         self._serving: set[asyncio.Task[None]] = set()  # asyncio keeps no task alive
-        self._suspects: set[str] = set()
-        self._connected: dict[str, asyncio.StreamWriter] = {}
+        self._suspects: set[str] = set()  # nodes that were reported as silent
+        self._connected: dict[str, asyncio.StreamWriter] = {}  # by node id
         self._takes_pleas: set[asyncio.StreamWriter] = set()
-        self._takes_news: dict[asyncio.StreamWriter, bytes] = {}  # with the last news that each has got
-        self._missed: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
+        self._last_news: dict[asyncio.StreamWriter, bytes] = {}  # has only the connections that take news
+        self._awaited: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
         self._last_ends = deque([-math.inf], maxlen=2)  # when the last two of those have ended
         self._to_rank_0: asyncio.Task[None] | None = None
-        self._holds: tuple[str, int] | None = None  # rank 0's address and port, while that task is connected
-        self._round = self._rank = 0
+        self._connected_rank_0: tuple[str, int] | None = None  # its address, while that task is connected
+        self._round = 0
+        self._rank = 0
 
     def report_to(
         self,
@@ -134,23 +155,31 @@ class Peers:
             heard: It was silent, and is connected again.
             cut_off: It has sent a plea. Called on rank 0, and for rank 0's own on the ranks that report on it.
         """
-        self._died, self._silent, self._heard, self._cut_off = died, silent, heard, cut_off
+        self._on_died = died
+        self._on_silent = silent
+        self._on_heard = heard
+        self._on_plea = cut_off
 
     def plead_with(self, own_plea: Callable[[], Plea | None], pause: float) -> None:
         """Ask ``own_plea`` every ``pause`` seconds, and send what it returns. Call this before the first round."""
-        self._own_plea, self._plea_pause = own_plea, pause
+        self._own_plea = own_plea
+        self._plea_pause = pause
 
-    def share_news(self, own_news: Callable[[], bytes], told: Callable[[bytes], None]) -> None:
-        """Send what ``own_news`` returns, one word or nothing, to nodes that need it. ``told`` gets that of others."""
-        self._own_news, self._told = own_news, told
+    def share_news(self, own_news: Callable[[], bytes], on_news: Callable[[bytes], None]) -> None:
+        """Send what ``own_news`` returns, one word or nothing, to nodes that need it. ``on_news`` gets their news."""
+        self._own_news = own_news
+        self._on_news = on_news
 
     def listen(self, address: str, world: int = 0) -> int:
         """Accept the launchers of a round with ``world`` members; returns the port, or 0 if that is not possible."""
-        limit, needed = raise_file_limit(), files_of_rank_0(world)
+        limit = raise_file_limit()
+        needed = files_of_rank_0(world)
         if limit < needed:  # leave the files to the store
             self._warn_once(f"it is limited to {limit} open files, and {world} nodes need {needed}")
             return 0
-        return self._do(self._listen, address) or 0
+
+        port = self._call_in_thread(self._listen, address)
+        return 0 if port is None else port
 
     def _warn_once(self, cause: str) -> None:
         if not self._has_warned:
@@ -163,19 +192,22 @@ class Peers:
 
     def connect(self, assignment: Assignment, address: Bootstrap) -> None:
         """This node is in a round: connect to its rank 0, and say goodbye if another had that rank before."""
-        self._do(self._connect, assignment, address)
+        self._call_in_thread(self._connect, assignment, address)
 
     def close(self, *, left: bool = True) -> None:
-        """End all connections. Without ``left``, no goodbye is sent, and the others remove this node's record."""
+        """End all connections. Without ``left``, no goodbye is sent, and the others take this node for dead."""
         with self._lock:
-            was_closed, self._is_closed = self._is_closed, True
-            if was_closed or self._thread is None or self._loop is None:
+            if self._is_closed:
                 return
+            self._is_closed = True
+            if self._thread is None or self._loop is None:
+                return  # it has never started
+
             self._says_goodbye = left
             self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(1.0)
 
-    def _do(self, work: Callable[..., Coroutine[Any, Any, int | None]], *args: Any) -> int | None:
+    def _call_in_thread(self, work: Callable[..., Coroutine[Any, Any, int | None]], *args: Any) -> int | None:
         """Let the thread do ``work``, and wait for the result; None if it fails."""
         with self._lock:
             if self._is_closed:
@@ -184,8 +216,10 @@ class Peers:
                 if self._loop is None:
                     self._start()
                 assert self._loop is not None
-                return asyncio.run_coroutine_threadsafe(work(*args), self._loop).result(CONNECT_SECONDS)
-            except (OSError, RuntimeError, futures.TimeoutError) as error:  # such as: too many open files
+                future = asyncio.run_coroutine_threadsafe(work(*args), self._loop)
+                return future.result(CONNECT_SECONDS)
+            except (OSError, RuntimeError, futures.TimeoutError) as error:
+                # For example, too many files are open. The round goes on, and the TTL shows who is lost.
                 logger.debug("no connections between launchers: %s", error)
                 return None
 
@@ -204,42 +238,54 @@ class Peers:
             loop.close()
 
     async def _run(self) -> None:
-        pleading = asyncio.create_task(self._plead())
+        """Serve until :meth:`close`, and then end all listeners and connections."""
+        pleading = asyncio.create_task(self._send_pleas())
         await self._stopping.wait()
         pleading.cancel()
+
         for listener in self._listeners.values():
             asyncio.get_running_loop().remove_reader(listener)
             may_be_inherited(listener.fileno())
             listener.close()
+
         await asyncio.sleep(0)  # a task that is cancelled before it starts would not close its connection
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()  # each says goodbye
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _plead(self) -> None:
-        while self._plea_pause < math.inf:
+    async def _send_pleas(self) -> None:
+        while self._plea_pause < math.inf:  # infinite unless plead_with() has set it
             await asyncio.sleep(self._plea_pause)
-            if (plea := self._own_plea()) is None:
+            plea = self._own_plea()
+            if plea is None:
                 continue
-            line = f"plea {plea.round_id} {' '.join(map(str, plea.ranks))}\n".encode()
+
+            ranks = " ".join(map(str, plea.ranks))
+            line = f"plea {plea.round_id} {ranks}\n".encode()
             for writer in self._takes_pleas:
+                # Pleas are repeated, so none needs to queue behind data that is still unsent.
                 if not writer.is_closing() and not writer.transport.get_write_buffer_size():
                     writer.write(line)
 
-    def _tell(self, writer: asyncio.StreamWriter) -> None:
-        if writer in self._takes_news and not writer.is_closing():
-            news = self._own_news()
-            if news != self._takes_news[writer]:
-                self._takes_news[writer] = news
-                writer.write(b"news %b\n" % news)
+    def _send_news(self, writer: asyncio.StreamWriter) -> None:
+        """Send this node's news, if the other end takes news and has not had this yet."""
+        if writer not in self._last_news or writer.is_closing():
+            return
+
+        news = self._own_news()
+        if news != self._last_news[writer]:
+            self._last_news[writer] = news
+            writer.write(b"news %b\n" % news)
 
     async def _listen(self, address: str) -> int:
         if address not in self._listeners:
-            listener = self._listeners[address] = listen_at(address, self._ports)
+            listener = listen_at(address, self._ports)
+            self._listeners[address] = listener
             listener.setblocking(False)
             keep_from_children(listener.fileno())
             self._accept_when_ready(listener)
+
         port: int = self._listeners[address].getsockname()[1]
         return port
 
@@ -252,12 +298,14 @@ class Peers:
         loop = asyncio.get_running_loop()
         try:
             for _ in range(BACKLOG):
-                task = loop.create_task(self._serve(listener.accept()[0]))
+                connection, _address = listener.accept()
+                task = loop.create_task(self._serve(connection))
                 self._serving.add(task)
                 task.add_done_callback(self._serving.discard)
         except (BlockingIOError, ConnectionError):
-            pass
+            pass  # nobody else waits, or one has given up
         except OSError as error:
+            # Probably out of files. The listener stays readable, so the loop would spin without a pause.
             self._warn_once(str(error.strerror))
             loop.remove_reader(listener)
             loop.call_later(ACCEPT_PAUSE, self._accept_when_ready, listener)
@@ -265,140 +313,199 @@ class Peers:
     async def _connect(self, assignment: Assignment, address: Bootstrap) -> None:
         if assignment.round < self._round:
             return  # this took so long that the next round has begun
-        self._round, self._rank = assignment.round, assignment.rank
-        for writer in [writer for writer, last in self._takes_news.items() if last]:
-            self._tell(writer)  # it has pleaded, and must stop its workers before those of this round start
-        if assignment.rank > 0 and self._holds == (address.addr, address.peer_port):
+        self._round = assignment.round
+        self._rank = assignment.rank
+
+        # A node that has had news has pleaded. It must stop its workers before those of this round start.
+        have_pleaded = [writer for writer, news in self._last_news.items() if news]
+        for writer in have_pleaded:
+            self._send_news(writer)
+
+        if assignment.rank > 0 and self._connected_rank_0 == (address.addr, address.peer_port):
             return  # the same launcher again; new connections of thousands of members would cost it seconds
+
         if self._to_rank_0 is not None:
-            self._to_rank_0.cancel()
-        self._to_rank_0 = self._holds = None
-        if assignment.rank > 0 and address.peer_port:
+            self._to_rank_0.cancel()  # it says goodbye
+        self._to_rank_0 = None
+        self._connected_rank_0 = None
+        if assignment.rank > 0 and address.peer_port:  # a rank 0 that does not listen has no port
             self._to_rank_0 = asyncio.create_task(self._stay_connected(address))
 
     async def _serve(self, connection: socket.socket) -> None:
-        """Hold a connection that a member has made to this node."""
+        """Hold a connection that a member has made to this node, and report the member if it is lost."""
         reader, writer = await asyncio.open_connection(sock=connection)
         peer, end = await self._hold(reader, writer)
-        if not peer or end is _End.GOODBYE or peer in self._connected:
+        if not peer or end is _End.GOODBYE:
             return
+        if peer in self._connected:
+            return  # it has a newer connection
+
+        # A member that lives connects again at once. A silent one has had its time already.
         if end is not _End.SILENT and await self._comes_back(peer, writer):
             return
+
+        # Only a close by the other kernel shows a death. Silence or a reset may come from the network.
         if end is _End.BROKEN:
-            self._died(peer)
+            self._on_died(peer)
         else:
             self._suspect(peer, reports=True)
 
     async def _comes_back(self, peer: str, ended: asyncio.StreamWriter) -> bool:
-        self._missed[peer] = ended
-        self._last_ends.append(began := monotonic())
-        for _ in range(2):  # if this thread was late, a new connection may still wait to be accepted
-            await asyncio.sleep(ALONE_SECONDS / 2)
-        if self._last_ends[0] > began - RECONNECT_SECONDS:  # a proxy may have closed them all
+        """Wait a moment after a member's connection has ended. Return whether it has made a new one."""
+        self._awaited[peer] = ended
+        began = monotonic()
+        self._last_ends.append(began)
+
+        # Sleep twice: if this thread was late, a new connection may still wait to be accepted after the first.
+        await asyncio.sleep(ALONE_SECONDS / 2)
+        await asyncio.sleep(ALONE_SECONDS / 2)
+
+        # If a proxy has closed all connections, many members connect at once, and need longer.
+        have_several_ended = self._last_ends[0] > began - RECONNECT_SECONDS
+        if have_several_ended:
             await asyncio.sleep(RECONNECT_SECONDS - ALONE_SECONDS)
-        if self._missed.get(peer) is not ended:
+
+        # A greeting removes the entry. If that connection has ended too, its own task reports the member.
+        if self._awaited.get(peer) is not ended:
             return True
-        del self._missed[peer]
+        del self._awaited[peer]
         return False
 
     def _suspect(self, peer: str, *, reports: bool) -> None:
+        """Report a node as silent. With ``reports``, this node is the one that asks through the store if it lives."""
         self._suspects.add(peer)
-        self._silent(peer, reports)
+        self._on_silent(peer, reports)
 
     async def _stay_connected(self, address: Bootstrap) -> None:
         """Hold a connection to rank 0, and make it again when it ends."""
-        rank_0, pause, where = "", 0.0, (address.addr, address.peer_port)
-        hurry_until = 0.0
+        rank_0 = ""  # its id, once it has greeted
+        target = (address.addr, address.peer_port)
         backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
+        pause = 0.0
+        hurry_until = 0.0
+
         while True:
             began = monotonic()
-            hurries = began < hurry_until
-            timeout = HURRIED_ATTEMPT if hurries else CONNECT_SECONDS
+            is_hurried = began < hurry_until
+            timeout = HURRIED_INTERVAL if is_hurried else CONNECT_SECONDS
             try:
-                reader, writer = await asyncio.wait_for(asyncio.open_connection(*where), timeout)
+                reader, writer = await asyncio.wait_for(asyncio.open_connection(*target), timeout)
             except ConnectionRefusedError:
+                # This shows a death only if the port has answered before. Otherwise a firewall may refuse it.
                 if rank_0:
-                    if self._rank <= REPORTERS:
-                        self._died(rank_0)
+                    self._report_dead_rank_0(rank_0)
                     return
             except (OSError, asyncio.TimeoutError):
-                pass
+                pass  # proves nothing: try again
             else:
                 if self._stopping.is_set() or asyncio.current_task() is not self._to_rank_0:
                     writer.close()  # before Python 3.12, wait_for() may swallow that it was cancelled
                     return
-                if peername := writer.get_extra_info("peername"):  # unless it has ended already
-                    where = peername[:2]  # of the addresses of a name, the one that answers
-                self._holds = address.addr, address.peer_port
+
+                # Of the addresses of a name, stay with the one that answers.
+                peername = writer.get_extra_info("peername")
+                if peername:  # None if the connection has ended already
+                    target = peername[:2]
+
+                self._connected_rank_0 = (address.addr, address.peer_port)
                 peer, end = await self._hold(reader, writer)
-                self._holds = None
+                self._connected_rank_0 = None
                 if end is _End.GOODBYE:
                     return
-                if peer:
-                    rank_0, pause = peer, 0.0
+
+                if peer:  # the connection has worked, so make the next one at once
+                    rank_0 = peer
+                    pause = 0.0
                     backoff.reset()
-                if peer and end is not _End.BROKEN:  # rank 0 may ask about this node, too
+
+                # After silence or a reset, rank 0 may suspect this node too, so hurry. After a close, the next attempt
+                # shows whether rank 0 has died.
+                if peer and end is not _End.BROKEN:
                     self._suspect(peer, reports=self._rank <= REPORTERS and end is _End.SILENT)
                     hurry_until = monotonic() + HURRY_SECONDS
-            if hurries:
-                await asyncio.sleep(began + HURRIED_ATTEMPT - monotonic())
+
+            if is_hurried:
+                await asyncio.sleep(began + HURRIED_INTERVAL - monotonic())
             else:
                 await asyncio.sleep(pause)
                 pause = backoff.next()
 
+    def _report_dead_rank_0(self, node_id: str) -> None:
+        if self._rank <= REPORTERS:
+            self._on_died(node_id)
+
     async def _hold(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, _End]:
-        """Exchange ids, and wait for the end. Returns the id of the other node, if it gave one, and the end."""
-        peer, connection = "", writer.get_extra_info("socket")
+        """Serve a connection until it ends. Return the other node's id, or "" without a greeting, and how it ended."""
+        peer = ""
+        connection = writer.get_extra_info("socket")
         descriptor = connection.fileno()
-        keep_from_children(descriptor)
+        keep_from_children(descriptor)  # a child that kept it open would hide the death of this process
+
         try:
-            _send_probes(connection)
-            writer.write(f"{self._node_id}  \n".encode())
+            _turn_on_keep_alives(connection)
+            writer.write(self._node_id.encode() + _TAKES_NEWS)
             greeting = await reader.readline()
             peer = greeting.decode("ascii", "replace").strip()
-            if greeting.endswith(b" \n"):
-                self._takes_pleas.add(writer)
-            if greeting.endswith(b"  \n"):
-                self._takes_news[writer] = b""
-            self._connected[peer] = writer
-            self._missed.pop(peer, None)
-            if peer in self._suspects:
-                self._suspects.remove(peer)
-                self._heard(peer)
-            while self._take(peer, writer, line := await reader.readline()):
-                pass
-            return peer, _End.GOODBYE if line.endswith(b"\n") else _End.BROKEN
+            self._add_connection(peer, writer, greeting)
+
+            line = await reader.readline()
+            while self._handle_line(peer, writer, line):
+                line = await reader.readline()
+
+            # Any other whole line counts as a goodbye. At the end of the stream, readline() returns no whole line.
+            end = _End.GOODBYE if line.endswith(b"\n") else _End.BROKEN
+            return peer, end
         except ConnectionError:
             return peer, _End.RESET
         except (OSError, ValueError):  # no answer to the keep-alives; or a line without an end
             return peer, _End.SILENT
-        except asyncio.CancelledError:
-            self._tell(writer)
+        except asyncio.CancelledError:  # this node leaves, or goes to another rank 0
+            self._send_news(writer)  # the other end may be without its store, and must learn why
             if self._says_goodbye:
                 writer.write(GOODBYE)
             raise
         finally:
-            if self._connected.get(peer) is writer:
-                del self._connected[peer]
-            self._takes_pleas.discard(writer)
-            self._takes_news.pop(writer, None)
+            self._remove_connection(peer, writer)
             may_be_inherited(descriptor)
             writer.close()
 
-    def _take(self, peer: str, writer: asyncio.StreamWriter, line: bytes) -> bool:
+    def _add_connection(self, peer: str, writer: asyncio.StreamWriter, greeting: bytes) -> None:
+        if greeting.endswith(_TAKES_PLEAS):
+            self._takes_pleas.add(writer)
+        if greeting.endswith(_TAKES_NEWS):
+            self._last_news[writer] = b""
+        self._connected[peer] = writer
+
+        # If its last connection was lost, the node is back.
+        self._awaited.pop(peer, None)
+        if peer in self._suspects:
+            self._suspects.remove(peer)
+            self._on_heard(peer)
+
+    def _remove_connection(self, peer: str, writer: asyncio.StreamWriter) -> None:
+        if self._connected.get(peer) is writer:  # the node may have a newer connection already
+            del self._connected[peer]
+        self._takes_pleas.discard(writer)
+        self._last_news.pop(writer, None)
+
+    def _handle_line(self, peer: str, writer: asyncio.StreamWriter, line: bytes) -> bool:
         """Act on a line of the other node. Returns False if it ends the connection."""
         if news := _NEWS.fullmatch(line):
-            self._told(news[1])
-        elif plea := _PLEA.fullmatch(line):
-            self._tell(writer)
-            if self._rank <= REPORTERS:
-                self._cut_off(peer, Plea(plea[1].decode(), tuple(map(int, plea[2].split()))))
-        else:
-            return False
-        return True
+            self._on_news(news[1])
+            return True
+
+        if plea := _PLEA.fullmatch(line):
+            self._send_news(writer)
+            if self._rank <= REPORTERS:  # rank 0 vouches for the members in the store, and ranks 1 to 3 for rank 0
+                round_id = plea[1].decode()
+                ranks = tuple(int(rank) for rank in plea[2].split())
+                self._on_plea(peer, Plea(round_id, ranks))
+            return True
+
+        return False
 
 
-def _send_probes(connection: socket.socket) -> None:
+def _turn_on_keep_alives(connection: socket.socket) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_SECONDS)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_SECONDS)

@@ -1,4 +1,8 @@
-"""The register on its way from one launcher to another, for those that cannot reach the store (rule 8)."""
+"""Carries the register from one launcher to another, for those that cannot reach the store (rule 8).
+
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. A member that did
+not learn of it would keep its workers running beside those of the next round.
+"""
 
 from __future__ import annotations
 
@@ -27,24 +31,32 @@ class RegisterSharing:
         self._replica = replica
         self._signer = signer
         self._post = post
-        self._packed: tuple[Register | None, bytes] = None, b""
+        self._last_register: Register | None = None
+        self._last_packed = b""  # that register as it is sent
         self._last_taken = b""
 
     def pack(self) -> bytes:
         """Return the newest register that this node knows, in Base64; empty if there is none."""
-        known = self._replica.known
-        if known is not None and known is not self._packed[0]:
-            with suppress(RendezvousStateError):
-                data = encode_register(known)
-                self._packed = known, b64encode(self._signer.sign_for_peer(data) if self._signer else data)
-        return self._packed[1]
+        register = self._replica.known
+        if register is None or register is self._last_register:
+            return self._last_packed
+
+        with suppress(RendezvousStateError):  # if it cannot be encoded, the one before is sent
+            data = encode_register(register)
+            if self._signer is not None:
+                data = self._signer.sign_for_peer(data)
+            self._last_packed = b64encode(data)
+            self._last_register = register
+        return self._last_packed
 
     def take(self, packed: bytes) -> None:
         """Pass a register on to the session, unless it is wrongly signed or cannot be read."""
-        if packed in (self._last_taken, self._packed[1]):
-            return  # rank 0 gets the same from all members
+        if packed in (self._last_taken, self._last_packed):
+            return  # nothing new: rank 0 gets the same from all members
         self._last_taken = packed
+
         with suppress(ValueError, RendezvousStateError):
-            sent = b64decode(packed)
-            if data := self._signer.read_from_peer(sent) if self._signer else sent:
+            received = b64decode(packed)
+            data = received if self._signer is None else self._signer.read_from_peer(received)
+            if data:
                 self._post(PeerTold(decode_register(data)))

@@ -1,10 +1,15 @@
 """Drives a session with real threads, a real clock and a real backend.
 
-One thread at a time runs the session. A watcher or a side task that has news runs it itself, so that no other thread
-must be woken first. The session's own thread runs it when a time has come, for users, and for news that found it busy.
-A user's thread never does: a signal handler may raise an exception in any of its lines.
+The *session* is the node's state machine. It is a generator that does no I/O: it reads *messages*, and yields *orders*,
+such as a call of the backend. Two orders may hang, and run beside it as *side tasks*: opening the store of a round, and
+connecting to it. *Watchers* are threads that wait for changes in the backend. One waits for the *register*, the one
+value of a run that all nodes share, which holds the leader's latest decision.
 
-The watcher of the register also does the side task that its news leads to. If that takes long, another takes over.
+One thread at a time runs the session. A watcher or a side task that has a message runs it itself, so that no other
+thread must be woken first. The session's own thread runs it when a time has come, for users, and for messages that
+found it busy. A user's thread never does: a signal handler may raise an exception in any of its lines.
+
+The watcher of the register also does the side task that its message leads to. If that takes long, another takes over.
 """
 
 from __future__ import annotations
@@ -24,6 +29,7 @@ from rdzv_core.api import Placed, PlacementHook
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
 from rdzv_engine.machine.follow import Assignment
+from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.node.orders import (
     Call,
     Connect,
@@ -56,6 +62,7 @@ from rdzv_engine.runtime.watchers import Task, Watchers
 logger = logging.getLogger("rdzv_core.dynamic")
 
 LONGEST_SLEEP = 3600.0
+"""Seconds that the session's thread blocks at a time. A lock does not accept an infinite timeout."""
 
 TAKEOVER_SECONDS = 0.5
 """How long a side task may keep a node from watching the register."""
@@ -65,13 +72,13 @@ FAULT_PAUSE = 1.0
 
 
 class Runner:
-    """One session, its threads, and its mail.
+    """One session, its threads, and the messages that wait for it.
 
     When the session ends, the runner completes the history and closes the backend.
 
     Attributes:
         started: The threads have been started.
-        ended: The session is over; nothing that is posted is heard any more.
+        ended: The session is over; it reads no more messages.
     """
 
     def __init__(
@@ -85,49 +92,60 @@ class Runner:
         history: History | None = None,
     ) -> None:
         self.session = session
+        self.backend = backend
+        self.stores = stores
+        self._clock = clock
         self._lock_files = lock_files
         self._history = history
         self._peers = peers
         if peers is not None:
-            peers.report_to(
-                lambda node_id: self.post(PeerDied(node_id)),
-                lambda node_id, reports: self.post(PeerSilent(node_id, reports)),
-                lambda node_id: self.post(PeerHeard(node_id)),
-                lambda node_id, plea: self.post(PeerCutOff(node_id, plea)),
-            )
-            vouching = session.cut_off_members
-            peers.plead_with(lambda: vouching.own_plea(session.follower.stage, clock.monotonic()), vouching.pause)
-            sharing = RegisterSharing(
-                session.replica, backend if isinstance(backend, SignedBackend) else None, self.post
-            )
-            peers.share_news(sharing.pack, sharing.take)
-        self._pid = os.getpid()
-        self.backend = backend
-        self.stores = stores
-        self._clock = clock
-        self._place: PlacementHook | None = None
+            self._attach_peers(peers)
         self._watchers = Watchers(backend, self._deliver)
-        self._mail: deque[Message] = deque()
-        self._bell = threading.Lock()
-        """Released to wake the session's thread. Unlike an event, a signal handler may use it."""
-        self._start_lock = threading.Lock()
+        self._placement_hook: PlacementHook | None = None
         self._shares_store = shares_agent_store()
+
+        self._pid = os.getpid()
+        self._start_lock = threading.Lock()
         self.started = False
         self.ended = False
-        self._gone = threading.Event()
-        self._running = threading.Lock()  # guards the session, and what follows
+        self._closed = threading.Event()
+
+        self._messages: deque[Message] = deque()
+        self._wake_up = threading.Lock()
+        """Released to wake the session's thread. Unlike an event, a signal handler may use it."""
+
+        self._session_lock = threading.Lock()  # guards the session, and what follows
         self._steps = session.run()
-        self._task: Task | None = None
+        self._pending_task: Task | None = None
         """A side task that the session has ordered, and no thread has taken yet."""
         self._due_at = math.inf
         """When the session wants to run next, without a message."""
-        self._alarm_at = math.inf
-        """When the session's thread wakes next, without the bell."""
+        self._wakes_at = math.inf
+        """When the session's thread wakes next, unless it is woken."""
         self._logged_faults: set[str] = set()
+
+    def _attach_peers(self, peers: Peers) -> None:
+        """Link the session with the connections to other launchers."""
+        peers.report_to(
+            died=lambda node_id: self.post(PeerDied(node_id)),
+            silent=lambda node_id, reports: self.post(PeerSilent(node_id, reports)),
+            heard=lambda node_id: self.post(PeerHeard(node_id)),
+            cut_off=lambda node_id, plea: self.post(PeerCutOff(node_id, plea)),
+        )
+
+        # A member that cannot reach the store tells its peers that it lives: that is a plea (rule 8).
+        session = self.session
+        cut_off = session.cut_off_members
+        peers.plead_with(lambda: cut_off.own_plea(session.follower.stage, self._clock.monotonic()), cut_off.pause)
+
+        # They answer with the register, so that it learns of a restart.
+        signer = self.backend if isinstance(self.backend, SignedBackend) else None
+        sharing = RegisterSharing(session.replica, signer, self.post)
+        peers.share_news(sharing.pack, sharing.take)
 
     def ask_for_ranks(self, place: PlacementHook) -> None:
         """Let a hook order the members of a new round. Call it before :meth:`start`."""
-        self._place = place
+        self._placement_hook = place
 
     @property
     def is_in_this_process(self) -> bool:
@@ -144,10 +162,10 @@ class Runner:
 
         A promise in it is always kept: by the session, or, if that is over, by an error that says so.
         """
-        self._mail.append(message)
-        self._ring()
+        self._messages.append(message)
+        self._wake_session_thread()
         if self.ended:
-            self._return_mail()
+            self._reject_messages()
 
     def export_key(self, assignment: Assignment) -> None:
         """Give workers that start from now on the key of this round's store, if it has one."""
@@ -157,59 +175,73 @@ class Runner:
     def start(self) -> None:
         """Call this before each request of a user. The first call starts the threads."""
         self._shares_store = shares_agent_store()  # the environment is slow: do not ask it while a round waits
+
         with self._start_lock:
             if self.started:
                 return
-            self._pid = os.getpid()
+            self._pid = os.getpid()  # the handler may have been made before a fork()
             start_thread("session", self._run)
             self.started = True
         self._watchers.watch_register()
 
     def join(self, timeout: float) -> bool:
         """Wait until the session is over, and its backend has let go of its threads; returns whether that is so."""
-        return not self.started or self._gone.wait(timeout)
+        return not self.started or self._closed.wait(timeout)
 
     # --- the session -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Run the session's own thread."""
         try:
             while True:
-                with self._running:
+                with self._session_lock:
                     self._advance()
-                    self._start_task()
-                    longest = LONGEST_SLEEP if self.session.follower.stage.join is None else TAKEOVER_SECONDS
-                    self._alarm_at = min(self._due_at, self._clock.monotonic() + longest)
+                    self._start_pending_task()
+
+                    # During a join, the register's watcher may hang in a side task. Wake in time to replace it.
+                    is_joining = self.session.follower.stage.join is not None
+                    longest_sleep = TAKEOVER_SECONDS if is_joining else LONGEST_SLEEP
+                    self._wakes_at = min(self._due_at, self._clock.monotonic() + longest_sleep)
                 if self.ended:
                     return
-                self._watchers.watch_register()
-                self._bell.acquire(timeout=max(0.0, self._alarm_at - self._clock.monotonic()))
+
+                self._watchers.watch_register()  # does nothing while a thread watches
+                self._wake_up.acquire(timeout=max(0.0, self._wakes_at - self._clock.monotonic()))
         finally:
             self._close()
 
-    def _ring(self) -> None:
-        with suppress(RuntimeError):  # it has rung already
-            self._bell.release()
+    def _wake_session_thread(self) -> None:
+        with suppress(RuntimeError):  # it is released already
+            self._wake_up.release()
 
     def _deliver(self, message: Message) -> Task | None:
         """Like :meth:`post`, but the calling thread runs the session, unless another does. Returns a task to do."""
-        if self.ended or not self._running.acquire(blocking=False):
+        if self.ended or not self._session_lock.acquire(blocking=False):
             self.post(message)
             return None
+
         try:
-            self._mail.append(message)
+            self._messages.append(message)
             self._advance()
-            if self.ended or self._due_at < self._alarm_at:
-                self._ring()
-            task, self._task = self._task, None
+
+            # The session's thread has to clean up, or would sleep past the session's new timer.
+            if self.ended or self._due_at < self._wakes_at:
+                self._wake_session_thread()
+
+            task, self._pending_task = self._pending_task, None
             return task
         finally:
-            self._running.release()
+            self._session_lock.release()
 
     def _advance(self) -> None:
         """Run the session, if it has something to do, until it sleeps or is over."""
-        if self.ended or not (self._mail or self._clock.monotonic() >= self._due_at):
+        if self.ended:
             return
-        self._hand_mail_over()
+        has_work = bool(self._messages) or self._clock.monotonic() >= self._due_at
+        if not has_work:
+            return
+
+        self._fill_inbox()
         try:
             order = next(self._steps)
             while not isinstance(order, Sleep):
@@ -221,106 +253,129 @@ class Runner:
             self._handle_fault(error)
 
     def _step(self, order: Order) -> Order:
-        """Obey an order, and return the next."""
+        """Execute an order, give its answer or its error to the session, and return the next order."""
         try:
-            answer = self._obey(order)
+            answer = self._execute(order)
         except RendezvousError as failure:
             error = failure
-        except StopIteration as fault:  # of a backend: the session is not over
+        except StopIteration as fault:  # of a backend: the caller would take it for the end of the session
             raise RuntimeError("a call raised StopIteration") from fault
         else:
             return self._steps.send(answer)
         return self._steps.throw(error)
 
-    def _obey(self, order: Order) -> object:
+    def _execute(self, order: Order) -> object:
+        """Do what the session has ordered, and return the answer; None for an order without one."""
         match order:
             case Call():
                 return getattr(self.backend, order.name)(*order.args, **order.kwargs)
             case Connect() | Host():
-                self._start_task()
-                self._task = partial(self._do, order)
+                # The calling thread can take only one task. An earlier one gets a thread of its own.
+                self._start_pending_task()
+                self._pending_task = partial(self._run_side_task, order)
             case WatchRoster():
                 self._watchers.watch_roster(order)
             case Locate():
                 return self.stores.locate()
             case FindDead():
-                return self._lock_files.find_dead() if self._lock_files is not None else frozenset()
+                if self._lock_files is None:
+                    return frozenset()
+                return self._lock_files.find_dead()
             case Place():
-                return self._place(order.members, order.previous) if self._place is not None else Placed()
+                if self._placement_hook is None:
+                    return Placed()  # no opinion: the placement option decides
+                return self._placement_hook(order.members, order.previous)
         return None
 
-    def _hand_mail_over(self) -> None:
-        while self._mail:
-            self.session.inbox.append(self._mail.popleft())
+    def _fill_inbox(self) -> None:
+        while self._messages:
+            self.session.inbox.append(self._messages.popleft())
 
     def _handle_fault(self, error: BaseException) -> None:
+        """Start the session's generator again after an unexpected exception. Each error is logged once."""
         package = _package_at_fault(error)
         if repr(error) not in self._logged_faults:
             self._logged_faults.add(repr(error))
             logger.exception("An internal error in %s interrupted the rendezvous, which continues", package)
             logger.warning("The last messages of this node, oldest first:\n%s", self.session.trace)
         self.session.handle_fault(error, package)
-        time.sleep(FAULT_PAUSE)
-        self._steps, self._due_at = self.session.run(), -math.inf
 
-    def _return_mail(self) -> None:
+        time.sleep(FAULT_PAUSE)
+        self._steps = self.session.run()
+        self._due_at = -math.inf  # at once
+
+    def _reject_messages(self) -> None:
         """Let the session refuse what it can no longer do."""
         with suppress(IndexError):  # several threads may do this at once
-            self._hand_mail_over()
+            self._fill_inbox()
         self.session.reject_pending()
 
     def _close(self) -> None:
+        """Release all that the session has used."""
         self.ended = True
-        self._return_mail()
+        self._reject_messages()
         self._watchers.close()
+
+        # A node that could not withdraw from the store must look dead, so that others withdraw it.
         if self._peers is not None:
             self._peers.close(left=self.session.has_withdrawn)
         if self._lock_files is not None:
             self._lock_files.close(left=self.session.has_withdrawn)
+
         if self._history is not None:
-            self._history.close()
+            self._history.close()  # it still needs the backend
         try:
             with closing(self.backend), suppress(RendezvousError):
                 if self.session.has_withdrawn:
                     self.backend.after_leaving()
         finally:
-            self._gone.set()
+            self._closed.set()
 
     # --- side tasks --------------------------------------------------------------------------------------
 
-    def _start_task(self) -> None:
-        task, self._task = self._task, None
+    def _start_pending_task(self) -> None:
+        task, self._pending_task = self._pending_task, None
         if task is not None:
             start_task(task)
 
-    def _do(self, order: Connect | Host) -> None:
+    def _run_side_task(self, order: Connect | Host) -> None:
+        # The result gets no variable: that would keep a store, and its port, for as long as the next task takes.
         next_task = self._deliver(self._connect(order) if isinstance(order, Connect) else self._host(order))
-        if next_task is not None:
+        if next_task is not None:  # as when rank 0 connects to the store that it has just opened
             next_task()
 
     def _host(self, order: Host) -> Hosted:
+        """Open the store of a round, and a port for the other launchers. The session judges any error."""
+        assignment = order.assignment
         try:
-            # A program may bring its own stores, whose host() takes the rank only.
-            address = (
-                self.stores.host(order.assignment, order.versions)
-                if order.versions
-                else self.stores.host(order.assignment)
-            )
+            address = self._open_store(order)
             if self._peers is not None:
-                address = replace(address, peer_port=self._peers.listen(address.addr, order.assignment.world))
+                peer_port = self._peers.listen(address.addr, assignment.world)
+                address = replace(address, peer_port=peer_port)
         except Exception as error:
-            return Hosted(order.assignment.round_id, None, error)
-        return Hosted(order.assignment.round_id, address)
+            return Hosted(assignment.round_id, None, error)
+        return Hosted(assignment.round_id, address)
+
+    def _open_store(self, order: Host) -> Bootstrap:
+        if order.versions:
+            return self.stores.host(order.assignment, order.versions)
+        # A program may bring its own stores, whose host() takes only one argument.
+        return self.stores.host(order.assignment)
 
     def _connect(self, order: Connect) -> Connected:
+        """Connect to the store of a round, and to the launcher of its rank 0. The session judges any error."""
+        assignment = order.assignment
         try:
-            store = self.stores.connect(order.assignment, order.address)
+            store = self.stores.connect(assignment, order.address)
             if self._peers is not None:
-                self._peers.connect(order.assignment, order.address)
-            address = None if self._shares_store else self.stores.address_for_workers(order.assignment, store)
+                self._peers.connect(assignment, order.address)
+
+            workers_address = None
+            if not self._shares_store:  # the workers open a store of their own
+                workers_address = self.stores.address_for_workers(assignment, store)
         except Exception as error:
-            return Connected(order.assignment.round_id, None, error)
-        return Connected(order.assignment.round_id, store, address=address)
+            return Connected(assignment.round_id, None, error)
+        return Connected(assignment.round_id, store, address=workers_address)
 
 
 def _package_at_fault(error: BaseException) -> str:

@@ -1,4 +1,11 @@
-"""The two threads that block at the store: one for the register, and one for the roster while the node leads."""
+"""The two threads that block at the store: one for the register, and one for the roster while the node leads.
+
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and its *token*
+changes with each write. The *roster* has the live records of a run: the values that the nodes write about themselves.
+
+The watchers pass what they see to the *session*, the node's state machine. A *nudge* tells it that a wait has ended
+early without a new register: the register is lost, or a leader has given up its lease.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +44,9 @@ class Watchers:
         self._backend = backend
         self._deliver = deliver
         self._closed = threading.Event()
-        self._leads = threading.Event()
-        self._has_led = False
+        self._is_leader = threading.Event()
+        self._has_roster_thread = False
+
         self._watching = threading.Lock()  # held by the thread that watches the register; guards what follows
         self._token: object = None
         self._nudged_at = 0.0
@@ -48,77 +56,104 @@ class Watchers:
         """Start a thread that watches the register, unless one does. A thread that is busy with a task does not."""
         if self._watching.acquire(blocking=False):
             try:
-                _start("register", self._follow_register)
+                _start_watcher("register", self._follow_register)
             except RuntimeError:  # the system allows no more threads; until the next try, keep-alives show changes
                 self._watching.release()
 
     def watch_roster(self, order: WatchRoster) -> None:
         """Start or stop watching the roster."""
         if not order.on:
-            self._leads.clear()
+            self._is_leader.clear()
             return
-        self._leads.set()
-        if not self._has_led:
-            self._has_led = True
-            _start("roster", partial(self._follow_roster, order.roster))
+
+        self._is_leader.set()
+        if not self._has_roster_thread:  # one thread serves all times that this node leads
+            self._has_roster_thread = True
+            _start_watcher("roster", partial(self._follow_roster, order.roster))
 
     def close(self) -> None:
         """Let the threads end when their calls return."""
         self._closed.set()
-        self._leads.set()
+        self._is_leader.set()  # wakes the roster's thread
 
     def _follow_register(self) -> None:
         while not self._closed.is_set():
-            if (news := self._wait_for_news()) and (task := self._deliver(news)):
-                self._watching.release()
-                task()
-                if not self._watching.acquire(blocking=False):
-                    return  # another thread has taken over
+            message = self._wait_for_register()
+            if message is None:
+                continue
+            task = self._deliver(message)
+            if task is None:
+                continue
 
-    def _wait_for_news(self) -> StateSeen | Nudge | None:
+            # Doing the task here saves a thread. It may hang, so let another thread take over the watch meanwhile.
+            self._watching.release()
+            task()
+            if not self._watching.acquire(blocking=False):
+                return  # another thread has taken over
+
+    def _wait_for_register(self) -> StateSeen | Nudge | None:
+        """Block once at the store. Return a message for the session; None if there is nothing to say yet."""
         asked_at = time.monotonic()
-        timeout = self._nudged_at + RETRY_SECONDS - asked_at if self._owes_nudge else WATCH_SECONDS
+        timeout = WATCH_SECONDS
+
+        # A nudge costs a keep-alive, so nudges are RETRY_SECONDS apart. Until the next is due, the watch goes on.
+        if self._owes_nudge:
+            timeout = self._nudged_at + RETRY_SECONDS - asked_at
         if timeout <= 0:
-            self._owes_nudge, self._nudged_at = False, asked_at
+            self._owes_nudge = False
+            self._nudged_at = asked_at
             return Nudge()
+
         try:
             seen = self._backend.wait_state(self._token, timeout)
         except RendezvousError:
             self._pause_after_error()
             return None
         if seen is not None:
-            self._token = seen[1]
-            return StateSeen(*seen)
+            data, token = seen
+            self._token = token
+            return StateSeen(data, token)
+
         waited = time.monotonic() - asked_at
         if self._owes_nudge and waited < QUICK_SECONDS:
-            self._closed.wait(QUICK_SECONDS)  # some backends say at each call that the register is lost
-        self._owes_nudge |= waited < timeout
+            self._closed.wait(QUICK_SECONDS)  # do not spin: some backends say at each call that the register is lost
+        if waited < timeout:  # the register is lost, or the lease is free
+            self._owes_nudge = True
         return None
 
     def _follow_roster(self, roster: Roster | None) -> None:
         while not self._closed.is_set():
-            if not self._leads.wait(WATCH_SECONDS):
+            if not self._is_leader.wait(WATCH_SECONDS):
                 continue
+
+            known_version = None if roster is None else roster.version
             try:
-                change = self._backend.roster(roster.version if roster is not None else None, WATCH_SECONDS)
+                change = self._backend.roster(known_version, WATCH_SECONDS)
             except RendezvousError:
-                roster = None
+                roster = None  # the next call reads all records, not only the changes
                 self._pause_after_error()
                 continue
             if change is None:
                 continue
-            seen_at, began = time.monotonic(), time.thread_time()
+
+            seen_at = time.monotonic()
+            cpu_time_before = time.thread_time()
             roster = change.onto(roster)
-            if self._leads.is_set() and (task := self._deliver(RosterSeen(roster, seen_at))):
-                start_task(task)
+            if self._is_leader.is_set():  # the node may have stopped leading during the call
+                task = self._deliver(RosterSeen(roster, seen_at))
+                if task is not None:
+                    start_task(task)  # it may hang, and no other thread would watch the roster
+
             # In a storm of joins, pause for as long as this has computed: the next read brings more at once.
-            self._closed.wait(time.thread_time() - began)
+            self._closed.wait(time.thread_time() - cpu_time_before)
 
     def _pause_after_error(self) -> None:
         self._closed.wait(SystemRandom().uniform(0.1, RETRY_SECONDS))
 
 
-def _start(what: str, follow: Callable[[], None]) -> None:
+def _start_watcher(what: str, follow: Callable[[], None]) -> None:
+    """Run ``follow`` in a new thread, and log the error that ends it."""
+
     def watch() -> None:
         try:
             follow()
