@@ -3,6 +3,8 @@
 Rank 0 opens a *new* TCPStore on another port for every round, also when it stays rank 0: restarted workers that met
 the keys of the last round would hang. A store lives until the round after it is complete, since workers of other
 nodes may still be talking to it.
+
+An *assignment* is one node's place in a round: the round's number and id, the node's rank, and the number of members.
 """
 
 from __future__ import annotations
@@ -43,9 +45,10 @@ def ports_of_stores() -> int:
     return 2 if shares_agent_store() else 3
 
 
-def _spread(ports: range) -> list[int]:
-    """Return the ports in the order in which stores try them."""
-    distance = min(PORT_DISTANCE, max(1, (len(ports) - 1) // ports_of_stores()))
+def _spread_ports(ports: range) -> list[int]:
+    """Return the ports in the order in which stores try them: first those that are far apart, then those between."""
+    widest_that_fits = max(1, (len(ports) - 1) // ports_of_stores())
+    distance = min(PORT_DISTANCE, widest_that_fits)
     return sorted(ports, key=lambda port: (port - ports.start) % distance)
 
 
@@ -86,10 +89,12 @@ class TCPBootstrap:
         self._store = store
         self._ports = ports
         self._tls = tls or StoreTLS()
-        self._servers: dict[str, Any] = {}
+
+        self._servers: dict[str, Any] = {}  # by the id of their round
         self._relay: Relay | None = None
-        self._hosted = ""  # the newest round that this node opened a store for
-        self._connected, self._connected_round = "", 0  # the newest that it has reached the store of
+        self._hosted_id = ""  # the newest round that this node opened a store for
+        self._connected_id = ""  # the newest round whose store it has reached
+        self._connected_round = 0  # the number of that round
 
     @property
     def _published_addr(self) -> str:
@@ -117,22 +122,34 @@ class TCPBootstrap:
                 of the ports that it may use, or it may not open a file for each member.
         """
         if len(versions) > 1:
-            self._other_addr = None if self._other_addr else address_of_other_version(self._local_addr)
+            self._switch_ip_version()
         check_own_address(self._published_addr)
-        torch_distributed()  # before a port is taken
-        self._keep_servers(self._connected)
+        torch_distributed()  # if torch is missing, fail before a port is taken
+
+        # Workers may still use the store of the last round that has started. All others can go.
+        self._drop_servers_except(self._connected_id)
         self._close_relay()
         self._check_file_limit(assignment.world)
+
         with self._listen() as listener:
             server = serve_tcp_store(
                 self._published_addr, listener, timeout=self._timeout, tls=self._tls_of(assignment)
             )
-        self._hosted = assignment.round_id  # set first: connect() drops servers that it does not know
+        self._hosted_id = assignment.round_id  # set first: connect() drops servers that it does not know
         self._servers[assignment.round_id] = server
+
+        # A program for one machine may look for its store at localhost.
         if assignment.world == 1:
             with suppress(OSError):  # the store itself may listen there
                 self._relay = Relay(listen(LOOPBACK, server.port), (self._published_addr, server.port))
         return Bootstrap(addr=self._published_addr, port=server.port)
+
+    def _switch_ip_version(self) -> None:
+        """Publish this machine's address of the other IP version. If that has failed too, return to the first."""
+        if self._other_addr:
+            self._other_addr = None
+        else:
+            self._other_addr = address_of_other_version(self._local_addr)
 
     def _close_relay(self) -> None:
         relay, self._relay = self._relay, None
@@ -141,7 +158,10 @@ class TCPBootstrap:
 
     def _check_file_limit(self, world: int) -> None:
         limit = raise_file_limit()
-        needed = STORE_FILES + world + (0 if self._servers else count_open_files())  # the last round's will be closed
+        needed = STORE_FILES + world
+        if not self._servers:  # otherwise the count would include the last round's connections, which will be closed
+            needed += count_open_files()
+
         if needed > limit:
             raise RendezvousConnectionError(
                 f"Rank 0 ({self._local_addr}) is limited to {limit} open files, but needs at least {needed} for "
@@ -150,17 +170,20 @@ class TCPBootstrap:
             )
 
     def _listen(self) -> socket.socket:
+        """Listen at a free one of the allowed ports."""
+        ports = _spread_ports(self._ports) if self._ports else None
         try:
-            return listen_at(self._published_addr, self._ports and _spread(self._ports))
+            return listen_at(self._published_addr, ports)
         except OSError as error:
             if error.errno not in PORT_TAKEN:
                 raise
-            last = str(error)  # the error itself would keep our callers' frames alive, and a server in them
-        said = f"{self._ports[0]}-{self._ports[-1]}" if self._ports else "any"
+            last_error = str(error)  # the error itself would keep our callers' frames alive, and a server in them
+
+        allowed = f"{self._ports[0]}-{self._ports[-1]}" if self._ports else "any"
         raise RendezvousConnectionError(
-            f"This node is rank 0 and must open the TCPStore of the round, but no port of bootstrap_ports ({said}) is "
-            f"free on this machine; the last error: {last}. Each round needs a new port while the previous one may "
-            "still be in use: allow at least two for each agent of a machine, or three with peer_connections.",
+            f"This node is rank 0 and must open the TCPStore of the round, but no port of bootstrap_ports ({allowed}) "
+            f"is free on this machine; the last error: {last_error}. Each round needs a new port while the previous "
+            "one may still be in use: allow at least two for each agent of a machine, or three with peer_connections.",
             permanent=True,
         )
 
@@ -174,38 +197,49 @@ class TCPBootstrap:
             RendezvousConnectionError: Rank 0 cannot be reached.
         """
         distributed = torch_distributed()
-        store = self._store
+        store = self._store  # the caller's own
         if store is None:
-            store = self._servers.get(assignment.round_id)
+            store = self._servers.get(assignment.round_id)  # rank 0 needs no connection
         if store is None:
             store = self._open_client(assignment, Address(host=address.addr, port=address.port))
-        # A connection of a round that was given up may come about when the next one has begun.
-        self._keep_servers(self._connected, assignment.round_id, self._hosted)
+
+        # This round may have been given up while it connected. It must not take the store of a newer round away.
+        self._drop_servers_except(self._connected_id, assignment.round_id, self._hosted_id)
         if assignment.round >= self._connected_round:
-            self._connected, self._connected_round = assignment.round_id, assignment.round
+            self._connected_id = assignment.round_id
+            self._connected_round = assignment.round
+
         prefix = f"rdzv/{self._run_id}/{assignment.round}/{assignment.round_id}"
         return distributed.PrefixStore(prefix, store)
 
     def _open_client(self, assignment: Assignment, address: Address) -> Any:
+        """Connect to the TCPStore of another node."""
         tls = self._tls_of(assignment)
+
+        # Probe first: after a failure, torch's client would retry for its whole timeout, and not say why.
         probe = self._probe.connect(self._local_addr, address, assignment.world)
         try:
             with probe:
-                if not assignment.tls:  # else all members have agreed on it
+                if not assignment.tls:  # only one side may use TLS, unless all members have agreed on it
                     check_store(probe, tls)
             return torch_distributed().TCPStore(
                 address.host, address.port, is_master=False, wait_for_workers=False, timeout=self._timeout, **tls
             )
         except RuntimeError as error:
             failed = f"{self._local_addr} cannot use the TCPStore of rank 0 at {address}"
-            if assignment.tls or (difference := describe_refusal(error)) is None:
+            tls_difference = None if assignment.tls else describe_refusal(error)
+            if tls_difference is None:
                 first_line = str(error).partition("\n")[0]
                 raise RendezvousConnectionError(f"{failed}: {first_line}") from error
+
+            # No other round can help while the nodes' TLS settings differ.
             raise RendezvousConnectionError(
-                f"{failed}: {difference}. Set the same TORCH_TCPSTORE_TLS_* on all nodes, or on none.", permanent=True
+                f"{failed}: {tls_difference}. Set the same TORCH_TCPSTORE_TLS_* on all nodes, or on none.",
+                permanent=True,
             ) from error
 
     def _tls_of(self, assignment: Assignment) -> dict[str, str]:
+        """Return the TLS arguments of this round's TCPStore. A round uses TLS only if all its members can."""
         if assignment.tls:
             return self._tls.secured("round", self._run_id, assignment.life, assignment.round_id)
         self._tls.do_without(
@@ -216,7 +250,10 @@ class TCPBootstrap:
 
     def export_key(self, assignment: Assignment | None) -> None:
         """Let workers that start from now on into the store of this round; None takes the key away."""
-        self._tls.export(self._tls_of(assignment) if assignment is not None and assignment.tls else {})
+        if assignment is not None and assignment.tls:
+            self._tls.export(self._tls_of(assignment))
+        else:
+            self._tls.export({})
 
     def address_for_workers(self, assignment: Assignment, store: Any) -> Bootstrap:
         """Where the workers of this round meet, if not in its store: rank 0 tells the others, through the store.
@@ -228,17 +265,19 @@ class TCPBootstrap:
             RendezvousTimeoutError: Rank 0 has not told it in time.
             RendezvousStateError: What is stored is no address.
         """
-        port = None
+        port = None  # any free one
         if assignment.rank == 0 and self._ports is not None:
             with self._listen() as listener:
                 port = int(listener.getsockname()[1])
-        told = RendezvousStoreInfo.build(
+
+        info = RendezvousStoreInfo.build(
             assignment.rank, store, local_addr=self._published_addr, server_port=port, timeout=self._timeout
         )
-        return Bootstrap(addr=told.master_addr, port=told.master_port)
+        return Bootstrap(addr=info.master_addr, port=info.master_port)
 
-    def _keep_servers(self, *round_ids: str) -> None:
-        for round_id in [*self._servers]:
+    def _drop_servers_except(self, *round_ids: str) -> None:
+        # A thread of another round may add or drop a server meanwhile.
+        for round_id in list(self._servers):
             if round_id not in round_ids:
                 self._servers.pop(round_id, None)
 

@@ -1,4 +1,11 @@
-"""Writes the history of a run: its rounds, its losses, how it ended, or why no round formed."""
+"""Writes the history of a run: its rounds, its losses, how it ended, or why no round formed.
+
+The *history* is a list of events in the backend, which outlasts the job. Two kinds of entries are special:
+
+- A *sign of life* says that the job still ran at some time. The last one shows when a job was killed. The node that
+  writes them is the *witness*: rank 0, or a leader that sees members of its round go.
+- *Totals* sum up all earlier entries, because a backend keeps only the last 200.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +44,7 @@ CLOSE_SECONDS = 2.0
 RETRY_PAUSES = (0.2, 1.0, 2.0, *[5.0] * 120)
 """Seconds between the tries to write an entry while the store is away."""
 
-REVIEW_ROUNDS = 4
+TOTALS_ROUNDS = 4
 """After so many rounds the leader checks whether new totals are due. A round of 10,000 nodes has about 20 entries."""
 
 
@@ -56,95 +63,124 @@ class History:
         self._origin = origin
         self._backend = backend
         self._ttl = ttl
+        self._renewal_interval = ttl / 4
         self._has_led = False
         """This node led the run when it last said what it waits for."""
-        self._witness, self._witness_lock = Witness(), threading.Lock()
-        self._last_sign = b""
-        self._kept_at = 0.0
+
+        self._witness = Witness()
+        self._witness_lock = threading.Lock()
+        self._last_sign_of_life = b""
+        self._renewed_at = 0.0
+
         self._events: Queue[Event | None] = Queue()  # CPython's SimpleQueue.get() can miss its timeout for good
-        self._first_entry = threading.Lock()
+        self._writer_started = threading.Lock()  # taken once, and never released
         self._closing = threading.Event()
-        self._writer = threading.Thread(target=self._write, name="rdzv-history", daemon=True)
+        self._writer = threading.Thread(target=self._write_events, name="rdzv-history", daemon=True)
 
     def __call__(self, event: Event) -> None:
         """Take an event."""
         if isinstance(event, RoundAwaited):
-            self._has_led = bool(event.present)  # only the leader knows them
+            self._has_led = bool(event.present)  # only the leader knows which nodes are present
         with self._witness_lock:
             self._witness.hear(event, time.monotonic())
+
+        # A witness that leaves an open run adds a last sign of life, since it may be the last node.
         if isinstance(event, NodeLeft):
-            event = self._testify(f"all nodes have left (one said: {event.reason})", leaves=event.kind) or event
+            sign = self._make_sign_of_life(f"all nodes have left (one said: {event.reason})", leaves=event.kind)
+            if sign is not None:
+                event = sign
+
         if type(event) in KINDS and _is_author(event, has_led=self._has_led):
             self._events.put(event)
-            if self._first_entry.acquire(blocking=False):  # events come from several threads
+            if self._writer_started.acquire(blocking=False):  # events come from several threads
                 self._writer.start()
 
-    def _write(self) -> None:
+    def _write_events(self) -> None:
+        """Run the writer's thread, until :meth:`close`."""
         while True:
+            until_sign_of_life = self._witness.due - time.monotonic()
+            timeout = max(0.0, min(self._renewal_interval, until_sign_of_life))
             try:
-                event = self._events.get(timeout=max(0.0, min(self._ttl / 4, self._witness.due - time.monotonic())))
+                event = self._events.get(timeout=timeout)
             except Empty:
                 self._renew()
                 continue
-            if event is None:
+            if event is None:  # from close()
                 return
-            self._remember(encode_event(event))
-            if _calls_for_review(event):
-                with suppress(RendezvousError):
-                    if totals := add_up(self._backend.history()).new_totals:
-                        self._remember(totals)
+
+            self._store_entry(encode_event(event))
+            if _may_need_totals(event):
+                self._store_totals_if_due()
+
+    def _store_totals_if_due(self) -> None:
+        with suppress(RendezvousError):
+            totals = add_up(self._backend.history()).new_totals
+            if totals:
+                self._store_entry(totals)
 
     def _renew(self) -> None:
         """Keep the history for longer. A witness also replaces its sign of life."""
-        if sign := self._testify("this was the last sign of life of its nodes"):
+        sign = self._make_sign_of_life("this was the last sign of life of its nodes")
+        if sign is not None:
             sign = replace(sign, origin=self._origin())
-            with suppress(Exception):  # a bug in this optional method must not end the thread
-                self._backend.replace_entry(self._last_sign, entry := encode_event(sign), self._ttl)
-                self._last_sign = entry
-        if time.monotonic() >= self._kept_at + self._ttl / 4:  # not every backend stores signs
-            self._remember(b"")
+            with suppress(Exception):  # a bug in the backend's optional method must not end the thread
+                entry = encode_event(sign)
+                self._backend.replace_entry(self._last_sign_of_life, entry, self._ttl)
+                self._last_sign_of_life = entry
 
-    def _testify(self, reason: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
+        # Not every backend stores signs of life. An empty entry is not added, and only renews the history.
+        if time.monotonic() >= self._renewed_at + self._renewal_interval:
+            self._store_entry(b"")
+
+    def _make_sign_of_life(self, reason: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
+        """Return a sign of life, and plan the next. None if this node is no witness."""
         with self._witness_lock:
             return self._witness.testify(reason, time.monotonic(), Clock().wall(), leaves=leaves)
 
-    def _remember(self, entry: bytes) -> None:
-        """Try again while the store is away. Readers drop an entry that has come twice."""
-        self._kept_at = time.monotonic()
+    def _store_entry(self, entry: bytes) -> None:
+        """Add an entry, and retry while the store is unreachable. Readers drop an entry that has come twice."""
+        self._renewed_at = time.monotonic()
         for pause in RETRY_PAUSES:
             try:
                 self._backend.remember(entry, self._ttl)
             except RendezvousConnectionError:
-                if not self._closing.wait(pause):
-                    continue
+                is_closing = self._closing.wait(pause)
+                if is_closing:
+                    return  # the history must not hold up the end
             except RendezvousError:
-                pass
-            return
+                return  # the entry is lost, and no decision depends on it
+            else:
+                return
 
     def close(self) -> None:
         """Write what is left, unless that takes too long."""
-        if self._writer.ident:
+        if self._writer.ident:  # it starts with the first entry
             self._events.put(None)
             self._closing.set()
             self._writer.join(CLOSE_SECONDS)
 
 
-def _calls_for_review(event: Event) -> bool:
-    """An unfit node, or a job that begins in round 1 after each long pause, may be started again and again."""
+def _may_need_totals(event: Event) -> bool:
+    """Whether to check after this event if new totals are due. That costs a read of the history."""
     if isinstance(event, RoundDecided):
-        return event.round == 1 or event.round % REVIEW_ROUNDS == 0
+        # A job that begins in round 1 after each long pause may never reach a later round.
+        return event.round == 1 or event.round % TOTALS_ROUNDS == 0
+
+    # A node that fails its checks may be started again and again, without any new round.
     return isinstance(event, JoinVetoed)
 
 
 def _is_author(event: Event, *, has_led: bool) -> bool:
     """Whether this node writes the entry. Most events happen on one node only."""
     match event:
-        case RoundCompleted():
+        case RoundCompleted():  # happens on all members
             return event.rank == 0
         case ProgressResumed() | StartedOver() | TrainingChanged() | JobDiffers():
-            return event.rank.bit_count() <= 1  # not every node knows: ranks 0, 1, 2, 4, ... write, readers keep one
-        case RunClosed(by=by):
-            return by == event.node_id
-        case JoinGivenUp(error=error):  # the join of a closed run fails too, but RunClosed says why
+            # Not every member knows of these. So ranks 0, 1, 2, 4, 8, ... write, and readers keep one entry.
+            return event.rank.bit_count() <= 1
+        case RunClosed(by=closed_by):
+            return closed_by == event.node_id
+        case JoinGivenUp(error=error):
+            # The leader says why no round formed. The join of a closed run fails too, but RunClosed explains that.
             return has_led and error in ("RendezvousTimeoutError", "RendezvousStateError")
     return True

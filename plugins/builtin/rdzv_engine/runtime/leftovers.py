@@ -1,4 +1,8 @@
-"""Warns a launcher of an older one on its host that has typed the same node rank. That may be a forgotten attempt."""
+"""Warns a launcher of an older one on its host that has typed the same node rank. That may be a forgotten attempt.
+
+A *record* is the value that a node writes about itself. The *roster* has the live records of a run, in order of
+arrival. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+"""
 
 from __future__ import annotations
 
@@ -18,60 +22,75 @@ MOST_NODES = 64
 
 
 class Leftovers:
-    """Takes the events of one node, and looks once, when the store has its record.
+    """Takes the events of one node, and checks the roster once, when the store has the node's record.
 
     Args:
         backend: That of the run.
         identity: Returns the node's record.
-        tell: Emits an event of the node.
+        emit: Emits an event of the node.
     """
 
-    def __init__(self, backend: CoordinationBackend, identity: Callable[[], Record], tell: Callable[..., None]) -> None:
+    def __init__(self, backend: CoordinationBackend, identity: Callable[[], Record], emit: Callable[..., None]) -> None:
         self._backend = backend
         self._identity = identity
-        self._tell = tell
-        self._has_looked = False
+        self._emit = emit
+        self._has_checked = False
 
     def __call__(self, event: Event) -> None:
         """Take an event."""
-        if self._has_looked or not isinstance(event, RoundAwaited | NodeSpare | RankAssigned):
+        if self._has_checked:
             return
-        self._has_looked = True
+        if not isinstance(event, RoundAwaited | NodeSpare | RankAssigned):
+            return  # only these show that the store has this node's record
+        self._has_checked = True
+
         own = self._identity()
         if NODE_RANK_ATTRIBUTE in own.attrs and own.max_nodes > 1:
-            threading.Thread(target=self._look, args=(own,), name="rdzv-leftovers", daemon=True).start()
+            # In a thread, so that no round waits for the calls.
+            threading.Thread(target=self._warn_of_leftover, args=(own,), name="rdzv-leftovers", daemon=True).start()
 
-    def _look(self, own: Record) -> None:
+    def _warn_of_leftover(self, own: Record) -> None:
         roster = None
-        with suppress(RendezvousError):
-            roster = self._backend.roster() if self._backend.count() <= MOST_NODES else None
-        if roster is None or (older := find_leftover(own, readable_records(roster))) is None:
+        with suppress(RendezvousError):  # only a warning is lost
+            if self._backend.count() <= MOST_NODES:
+                roster = self._backend.roster()
+        if roster is None:
             return
+
+        older = find_leftover(own, readable_records(roster))
+        if older is None:
+            return
+
         reason = (
             f"Two launchers on {own.addr} have the node rank {_typed_rank(own)}: process {own.pid}, and the older "
             f"process {older.pid}. Both may get a place, and keep another node out. If the older one is left from an "
             "earlier attempt, stop it"
         )
-        self._tell(JobDiffers, round=0, rank=0, reason=reason)
+        self._emit(JobDiffers, round=0, rank=0, reason=reason)
 
 
 def find_leftover(own: Record, records: Iterable[Record]) -> Record | None:
     """Return a living launcher with the host and the rank of ``own`` that has come before it in ``records``."""
     for record in records:
         if record.node_id == own.node_id:
-            break
-        is_twin = record.addr == own.addr and _typed_rank(record) == _typed_rank(own) and record.pid != own.pid
+            break  # the rest came later, and only the newer of two launchers warns
+
+        has_same_place = record.addr == own.addr and _typed_rank(record) == _typed_rank(own)
+        if not has_same_place or record.pid == own.pid:
+            continue
+
+        # A launcher that has finished, or has given notice, is about to free its place.
         is_leaving = record.done or record.report.notice is not None
-        if is_twin and not is_leaving and _is_alive(record.pid):
+        if not is_leaving and _is_alive(record.pid):
             return record
     return None
 
 
 def _typed_rank(record: Record) -> str:
-    """An older release has no attribute for it, but asks for that rank."""
+    """Return the launcher's ``--node-rank``. An older release has no attribute for it, but asks for that rank."""
     return record.attrs.get(NODE_RANK_ATTRIBUTE, str(record.rank_hint))
 
 
 def _is_alive(pid: int) -> bool:
-    """The record of a killed launcher stays for a TTL."""
+    """Whether the process exists. Its record proves nothing: that of a killed launcher stays for a TTL."""
     return os.path.exists(f"/proc/{pid}")

@@ -32,37 +32,58 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
             permanent if only loopback leads to a store that other nodes use too.
     """
     if endpoint is None:
-        return outer_address() or (_address_of_own_name() if shared else LOOPBACK)
+        return _address_without_endpoint(shared=shared)
     if endpoint.is_unix_socket:
-        return LOOPBACK
-    last: OSError | None = None
-    for address in endpoint.addresses:
+        return LOOPBACK  # only nodes of this machine reach such a store
+
+    last_error: OSError | None = None
+    for store in endpoint.addresses:
         try:
-            found = source_address(address)
+            source = source_address(store)
         except OSError as error:
-            last = error
+            last_error = error
             continue
-        if address.is_loopback or not (is_loopback(found) or is_service_address(found)):
-            return found
-        outer = outer_address()
-        if outer is None and shared:
-            raise RendezvousConnectionError(
-                f"This node cannot find the address at which others reach it. The backend's host '{address.host}' is "
-                f"this machine ({found}), which has no default route to choose an interface by. Give --local-addr an "
-                f"address of one of its interfaces that the other nodes can reach.",
-                permanent=True,
-            )
-        return outer or found
+        return _address_for_others(source, store, shared=shared)
+
     raise RendezvousConnectionError(
         f"This node cannot find the address at which others reach it: there is no route to the backend at "
-        f"'{endpoint}' ({last}). A name may not be known to DNS yet; else check the endpoint, or give --local-addr."
-    ) from last
+        f"'{endpoint}' ({last_error}). A name may not be known to DNS yet; else check the endpoint, or give "
+        "--local-addr."
+    ) from last_error
 
 
-def _address_of_own_name() -> str:
-    """Compute nodes often have several networks and no default route."""
+def _address_for_others(source: str, store: Address, *, shared: bool) -> str:
+    """Return ``source``, the address that leads to the store, or a better one if other nodes cannot use it."""
+    if store.is_loopback:
+        return source  # the user has typed localhost
+
+    # The store's name may mean this machine itself. On another machine, such a source does not lead to this node.
+    is_only_local = is_loopback(source) or is_service_address(source)
+    if not is_only_local:
+        return source
+
+    outer = outer_address()
+    if outer is None and shared:
+        raise RendezvousConnectionError(
+            f"This node cannot find the address at which others reach it. The backend's host '{store.host}' is "
+            f"this machine ({source}), which has no default route to choose an interface by. Give --local-addr an "
+            f"address of one of its interfaces that the other nodes can reach.",
+            permanent=True,
+        )
+    return outer or source
+
+
+def _address_without_endpoint(*, shared: bool) -> str:
+    """Return this machine's address if the store has none, as a folder."""
+    outer = outer_address()
+    if outer:
+        return outer
+    if not shared:
+        return LOOPBACK
+
+    # Compute nodes often have several networks and no default route. Then only their name shows which to take.
     try:
-        return source_address(Address(host=socket.gethostname(), port=1))
+        return source_address(Address(host=socket.gethostname(), port=1))  # any port: nothing is sent
     except (OSError, ValueError):
         return LOOPBACK
 

@@ -1,4 +1,7 @@
-"""Which nodes of a run have died on this host. Each holds a locked file; the kernel drops the lock with the process."""
+"""Finds the nodes of a run that have died on this host, so that the next launcher need not wait a TTL for them.
+
+Each node holds a locked file, and the kernel drops the lock with the process. So a file without a lock shows a death.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +40,12 @@ class LockFiles:
 
     def __init__(self, run: str, node_id: str, folder: Path | None = None) -> None:
         self._folder = folder or _temporary_folder() / f"rdzv-{os.getuid()}"
-        # Hosts may share the folder, and not its locks.
+
+        # The name has the boot id, because hosts may share the folder but not its locks.
         name = sha256(f"{_boot_id()} {run}".encode("utf-8", "replace")).hexdigest()[:16]
         self._path = self._folder / name / f"node-{node_id}"
-        self._checked = self._folder / f"checked-{name}"
-        self._held: int | None = None
+        self._last_check = self._folder / f"checked-{name}"  # an empty file: only its time counts
+        self._descriptor: int | None = None
 
     def find_dead(self) -> frozenset[str]:
         """Lock the file of this node; return the ids of the nodes on this host that had one and have died.
@@ -50,42 +54,54 @@ class LockFiles:
         """
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            found = self._folder.lstat()
-            if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
-                return frozenset()  # others could write there
-            self._hold()
-            if _age(self._checked) < SHARED_SECONDS:
-                return frozenset()
-            files = [path for path in self._path.parent.glob("node-*") if path != self._path]
-            if len(files) >= CROWD:
-                self._checked.touch()
+            if not _is_private_folder(self._folder):
+                return frozenset()  # another user could make a living node look dead
+            self._lock_own_file()
+            files = self._files_to_check()
         except OSError:
             return frozenset()
-        dead = frozenset(path.name.removeprefix("node-") for path in files if self._delete_if_dead(path))
+
+        dead_files = [path for path in files if self._delete_if_dead(path)]
         with suppress(OSError):
-            self._sweep()
-        return dead
+            self._delete_old_files()
+        return frozenset(path.name.removeprefix("node-") for path in dead_files)
 
-    def _hold(self) -> None:
-        if self._held is not None:
+    def _files_to_check(self) -> list[Path]:
+        """Return the files of the other nodes. N launchers of a crowd would make N * N checks, so they share them."""
+        if _age(self._last_check) < SHARED_SECONDS:
+            return []
+
+        files = [path for path in self._path.parent.glob("node-*") if path != self._path]
+        if len(files) >= CROWD:
+            self._last_check.touch()
+        return files
+
+    def _lock_own_file(self) -> None:
+        if self._descriptor is not None:
             return
-        new = self._folder / f".{self._path.parent.name}-{self._path.name}"  # nobody may see it before it is locked
-        self._held = os.open(new, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
-        fcntl.flock(self._held, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        keep_from_children(self._held)
-        while new.exists():
+
+        # Lock it under another name: a launcher that saw it without a lock would take this node for dead.
+        hidden = self._folder / f".{self._path.parent.name}-{self._path.name}"
+        self._descriptor = os.open(hidden, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
+        fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        keep_from_children(self._descriptor)
+
+        while hidden.exists():
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            with suppress(FileNotFoundError):  # the last node has just left, and removed the folder
-                new.rename(self._path)
+            with suppress(FileNotFoundError):  # the last node has just left, and removed the folder: try again
+                hidden.rename(self._path)
 
-    def _sweep(self) -> None:
-        swept = self._folder / "swept"
-        if _age(swept) < SWEEP_SECONDS:
+    def _delete_old_files(self) -> None:
+        """Clean up after all runs of this user, unless a launcher has done that recently."""
+        last_sweep = self._folder / "swept"
+        if _age(last_sweep) < SWEEP_SECONDS:
             return
-        swept.touch()
+        last_sweep.touch()
+
         for folder, _, names in os.walk(self._folder):
             for name in names:
-                if _age(path := Path(folder, name)) > KEEP_SECONDS:
+                path = Path(folder, name)
+                if _age(path) > KEEP_SECONDS:
                     self._delete_if_dead(path)
             with suppress(OSError):  # it is not empty
                 os.rmdir(folder)
@@ -96,28 +112,40 @@ class LockFiles:
             file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         except OSError:
             return False  # it has left, or another launcher was faster
+
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             path.unlink()
         except OSError:
-            return False
+            return False  # its node lives, or another launcher was faster
         finally:
             os.close(file)
         return True
 
     def close(self, *, left: bool = True) -> None:
         """Unlock the file. If this node has not ``left`` the run, the file stays, for the next launcher to find."""
-        held, self._held = self._held, None
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is None:
+            return
+
+        may_be_inherited(descriptor)
         with suppress(OSError):
-            if held is not None:
-                may_be_inherited(held)
-                if left:
-                    self._path.unlink()
-                os.close(held)
-                self._path.parent.rmdir()  # fails unless this node was the last
+            if left:
+                self._path.unlink()
+            os.close(descriptor)
+            self._path.parent.rmdir()  # fails unless this node was the last
+
+
+def _is_private_folder(path: Path) -> bool:
+    """Whether this is a folder, and no link, in which only this user can write."""
+    status = path.lstat()
+    is_own_folder = stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid()
+    others_may_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return is_own_folder and not others_may_write
 
 
 def _age(path: Path) -> float:
+    """Return the seconds between the file's last change and now, in either direction; infinite if it is missing."""
     try:
         return abs(time.time() - path.stat().st_mtime)
     except FileNotFoundError:
@@ -125,9 +153,11 @@ def _age(path: Path) -> float:
 
 
 def _temporary_folder() -> Path:
-    runtime = os.environ.get("XDG_RUNTIME_DIR", "")  # a scheduler may pass on one of another host
+    runtime = os.environ.get("XDG_RUNTIME_DIR", "")
     try:
-        return Path(runtime if runtime and os.access(runtime, os.W_OK) else tempfile.gettempdir())
+        if runtime and os.access(runtime, os.W_OK):  # a scheduler may pass on the folder of another host
+            return Path(runtime)
+        return Path(tempfile.gettempdir())
     except OSError:  # a container with a read-only root often has this one; if not, there are no lock files
         return Path("/dev/shm")  # noqa: S108 - find_dead() checks who owns our folder in it
 

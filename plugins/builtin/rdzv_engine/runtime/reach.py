@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import socket
-from contextlib import suppress
 
 from rdzv_core.endpoint import Address, is_loopback
 from rdzv_core.errors import RendezvousConnectionError
@@ -29,7 +28,7 @@ class Probe:
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
-        self._seconds = PROBE_SECONDS
+        self._next_timeout = PROBE_SECONDS
 
     def connect(self, own: str, store: Address, world: int) -> socket.socket:
         """Connect the node at ``own`` to the store of a round with ``world`` members.
@@ -38,16 +37,19 @@ class Probe:
             RendezvousConnectionError: It cannot be reached; names both nodes, the cause and the remedy.
         """
         # A full backlog drops connections as a firewall does. Each member makes two: the probe, and torch's.
-        may_be_full = 2 * world > min((BACKLOG, *read_sysctl("net.core.somaxconn")))
-        seconds = self._timeout if may_be_full else min(self._seconds, self._timeout)
+        backlog = min((BACKLOG, *read_sysctl("net.core.somaxconn")))
+        may_be_full = 2 * world > backlog
+        seconds = self._timeout if may_be_full else min(self._next_timeout, self._timeout)
+
         try:
             connection = socket.create_connection((store.host, store.port), seconds)
         except OSError as error:
             if isinstance(error, TimeoutError):
-                self._seconds = 2 * seconds  # a slow network gets its round, too
+                self._next_timeout = 2 * seconds  # the network may only be slow: wait longer in the next round
             cause, remedy = explain(error, own, store.host)
             raise RendezvousConnectionError(f"{own} cannot reach rank 0 at {store}: {cause}. {remedy}") from None
-        self._seconds = PROBE_SECONDS
+
+        self._next_timeout = PROBE_SECONDS
         return connection
 
 
@@ -58,24 +60,36 @@ def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
         return cause, MORE_FILES
     if isinstance(error, socket.gaierror):
         return f"DNS does not know the name ({cause})", f"Repair DNS, or {_OTHER_ADDRESS}."
-    found, here = _resolve(other), _resolve(own)
-    if found == here and not is_loopback(here):
+
+    other_ip = _resolve(other)
+    own_ip = _resolve(own)
+    if other_ip == own_ip and not is_loopback(own_ip):
         cause += "; both nodes have this address, as containers on Docker's default bridge do"
         return cause, "If they are on two machines, start the containers with --network=host."
-    if is_loopback(found) and not is_loopback(here):
-        cause += f"; {found} is the loopback address, which leads to no other machine"
-    elif (":" in found) != (":" in here):
+
+    # Addresses that cannot work come first. The kind of error only allows a guess.
+    if is_loopback(other_ip) and not is_loopback(own_ip):
+        cause += f"; {other_ip} is the loopback address, which leads to no other machine"
+    elif _is_ipv6(other_ip) != _is_ipv6(own_ip):
         cause += "; one node uses IPv4 and the other IPv6"
     elif isinstance(error, TimeoutError):
         cause = "no answer; a firewall drops the packets, or the host is down"
     elif isinstance(error, ConnectionRefusedError):
         cause += "; a firewall rejects it, the launcher has ended, or another machine has this address"
-    if found != other:
-        cause += f" (the name resolves to {found})"
+
+    if other_ip != other:
+        cause += f" (the name resolves to {other_ip})"
     return cause, f"Set bootstrap_ports and open these ports between the nodes, or {_OTHER_ADDRESS}."
 
 
+def _is_ipv6(address: str) -> bool:
+    return ":" in address
+
+
 def _resolve(host: str) -> str:
-    with suppress(OSError, UnicodeError):
-        host = str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
-    return host
+    """Return the first address of a host; ``host`` itself if it has none."""
+    try:
+        _, _, _, _, socket_address = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0]
+    except (OSError, UnicodeError):
+        return host
+    return str(socket_address[0])

@@ -28,11 +28,12 @@ class Relay:
             self._listener.shutdown(socket.SHUT_RDWR)
 
     def _accept(self) -> None:
-        with self._listener, suppress(OSError):
+        with self._listener, suppress(OSError):  # close() ends accept() with an error
             while True:
                 client, (peer, *_) = self._listener.accept()
                 is_local = peer == client.getsockname()[0] or is_loopback(peer)
-                if is_local and (target := self.target):
+                target = self.target  # read once: another thread may change it
+                if is_local and target:
                     threading.Thread(target=self._serve, args=(client, target), name="rdzv-relay", daemon=True).start()
                 else:
                     client.close()
@@ -46,6 +47,7 @@ class Relay:
 
 
 def _copy(source: socket.socket, sink: socket.socket) -> None:
+    """Pass on all that ``source`` sends, and then the end of its data."""
     with suppress(OSError):
         sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         while data := source.recv(65536):

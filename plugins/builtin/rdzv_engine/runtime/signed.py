@@ -1,4 +1,13 @@
-"""Signs what nodes store: without the key, write access to the store is not enough to take part in a run."""
+"""Signs what nodes store: without the key, write access to the store is not enough to take part in a run.
+
+These values are signed:
+
+- The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
+  by compare-and-set. A *token* identifies one write of it.
+- A *record* is the value that a node writes about itself. The *roster* has the live records of a run.
+- A *page* is a part of the list of a round's members. The pages of one round are a *group*.
+- An *entry* is one event in the history of a run.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +32,19 @@ from rdzv_engine.wire import SIGNATURE_LENGTH, mark_wrongly_signed
 
 logger = logging.getLogger("rdzv_core.dynamic")
 
+# A label says what a value is. Warnings show it, and the signature covers it, so a label must never change.
+REGISTER = "the register"
 ENTRY = "an entry of the history"
+PEER_MESSAGE = "a message of another node"
+RECORD_PREFIX = "node "
+
+
+def _record_label(node_id: str) -> str:
+    return f"{RECORD_PREFIX}{node_id}"
+
+
+def _page_label(group: str, index: int) -> str:
+    return f"page {index} of round {group}"
 
 
 class SignedBackend(Unpicklable, CoordinationBackend):
@@ -36,11 +57,11 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         self._backend = backend
         self._run_id = run_id
         self._key = key.encode()
-        self._refused: set[str] = set()
-        """What was passed over, to say so once."""
-        self._is_ours: dict[str, bool] = {}
+        self._ignored_labels: set[str] = set()
+        """The values that were wrongly signed. Each is logged once."""
+        self._has_our_key: dict[str, bool] = {}
         """By node: whether its record, as last read, was signed with our key."""
-        self._owns_register = False
+        self._register_has_our_key = False
         """The same of the register."""
 
     @property
@@ -56,7 +77,8 @@ class SignedBackend(Unpicklable, CoordinationBackend):
     @property
     def doubt(self) -> str:
         """A sentence for the error of a join that timed out, if nodes were ignored for their signature; else empty."""
-        ignored = sum(what.startswith("node ") for what in tuple(self._refused))
+        labels = tuple(self._ignored_labels)  # a copy: other threads add to the set
+        ignored = len([label for label in labels if label.startswith(RECORD_PREFIX)])
         if not ignored:
             return ""
         return f"Ignored {count_nodes(ignored)} with another run_key, or none. Give all nodes the same RDZV_RUN_KEY."
@@ -64,69 +86,83 @@ class SignedBackend(Unpicklable, CoordinationBackend):
     @property
     def has_refused_entries(self) -> bool:
         """The history had entries with a different run key, or with none."""
-        return ENTRY in self._refused
+        return ENTRY in self._ignored_labels
 
-    def _signature(self, of: str, data: bytes) -> bytes:
-        about = "".join(f"{len(part)}:{part}" for part in (self._run_id, of)).encode()
-        return hmac.digest(self._key, about + data, "sha256")[:SIGNATURE_LENGTH]
+    def _signature(self, label: str, data: bytes) -> bytes:
+        # With their lengths, no other run id and label give the same bytes.
+        context = f"{len(self._run_id)}:{self._run_id}{len(label)}:{label}".encode()
+        return hmac.digest(self._key, context + data, "sha256")[:SIGNATURE_LENGTH]
 
-    def _sign(self, of: str, data: bytes) -> bytes:
-        return self._signature(of, data) + data
+    def _sign(self, label: str, data: bytes) -> bytes:
+        return self._signature(label, data) + data
 
-    def _read(self, of: str, signed: bytes) -> bytes | None:
-        """The value without its signature; None, with a warning, if that is missing or wrong."""
-        data = signed[SIGNATURE_LENGTH:]
-        if hmac.compare_digest(signed[:SIGNATURE_LENGTH], self._signature(of, data)):
+    def _verify(self, label: str, signed: bytes) -> bytes | None:
+        """Return the value without its signature; None, with a warning, if that is missing or wrong."""
+        signature, data = signed[:SIGNATURE_LENGTH], signed[SIGNATURE_LENGTH:]
+        if hmac.compare_digest(signature, self._signature(label, data)):
             return data
-        if of not in self._refused:
-            self._refused.add(of)
-            level = logging.DEBUG if of == ENTRY else logging.WARNING  # the history outlasts each job and its key
+
+        if label not in self._ignored_labels:
+            self._ignored_labels.add(label)
+            # The history outlasts each job and its key, so entries with another key are normal.
+            level = logging.DEBUG if label == ENTRY else logging.WARNING
             logger.log(
-                level, "run '%s': ignored %s, which was not signed with this run's key", self._run_id, visible(of)
+                level, "run '%s': ignored %s, which was not signed with this run's key", self._run_id, visible(label)
             )
         return None
 
     def sign_for_peer(self, data: bytes) -> bytes:
         """Sign what this node sends to another."""
-        return self._sign("a message of another node", data)
+        return self._sign(PEER_MESSAGE, data)
 
     def read_from_peer(self, signed: bytes) -> bytes | None:
         """Return what another node has sent; None if it is wrongly signed."""
-        return self._read("a message of another node", signed)
+        return self._verify(PEER_MESSAGE, signed)
 
     # --- the register
 
-    def _read_register(self, held: tuple[bytes, Token]) -> tuple[bytes, Token]:
-        """One that is wrongly signed cannot be decoded. But its token is known, so nobody reads it in a loop."""
-        state = self._read("the register", held[0])
-        self._owns_register = state is not None
-        return state or mark_wrongly_signed(held[0]), held[1]
+    def _read_register(self, stored: tuple[bytes, Token]) -> tuple[bytes, Token]:
+        """Take the signature off a register. One that is wrongly signed is marked, so that it cannot be decoded."""
+        signed, token = stored
+        state = self._verify(REGISTER, signed)
+        self._register_has_our_key = state is not None
+        if not state:
+            return mark_wrongly_signed(signed), token  # with its token, so that nobody reads it in a loop
+        return state, token
+
+    def _read_write_answer(self, answer: tuple[bytes, Token, bool] | None) -> tuple[bytes, Token, bool] | None:
+        """Take the signature off the register that a write has returned."""
+        if answer is None:
+            return None
+        signed, token, was_written = answer
+        state, token = self._read_register((signed, token))
+        return state, token, was_written
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""
-        held = self._backend.get_state()
-        return None if held is None else self._read_register(held)
+        stored = self._backend.get_state()
+        return None if stored is None else self._read_register(stored)
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register."""
-        answer = self._backend.set_state(self._sign("the register", state), token)
-        return None if answer is None else (*self._read_register(answer[:2]), answer[2])
+        answer = self._backend.set_state(self._sign(REGISTER, state), token)
+        return self._read_write_answer(answer)
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register of a new round."""
-        answer = self._backend.set_state_for(self._sign("the register", state), token, audience)
-        return None if answer is None else (*self._read_register(answer[:2]), answer[2])
+        answer = self._backend.set_state_for(self._sign(REGISTER, state), token, audience)
+        return self._read_write_answer(answer)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Wait for a register with another token."""
-        held = self._backend.wait_state(token, timeout)
-        return None if held is None else self._read_register(held)
+        stored = self._backend.wait_state(token, timeout)
+        return None if stored is None else self._read_register(stored)
 
     # --- the nodes
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the record of a node."""
-        return self._backend.announce(node_id, seq, self._sign(f"node {node_id}", record), ttl, lead=lead)
+        return self._backend.announce(node_id, seq, self._sign(_record_label(node_id), record), ttl, lead=lead)
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
@@ -148,18 +184,25 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         roster = self._backend.roster(seen, timeout)
         if roster is None:
             return None
-        known = {} if roster.base is None else {n: ours for n, ours in self._is_ours.items() if n not in roster.gone}
+
+        # A roster with a base has only the changes since that one. The nodes that it does not name are still there.
+        has_our_key: dict[str, bool] = {}
+        if roster.base is not None:
+            has_our_key = {node: is_ours for node, is_ours in self._has_our_key.items() if node not in roster.gone}
+
         entries: list[RosterEntry] = []
         for entry in roster.records:
-            record = self._read(f"node {entry.node_id}", entry.record)
-            known[entry.node_id] = record is not None
+            record = self._verify(_record_label(entry.node_id), entry.record)
+            has_our_key[entry.node_id] = record is not None
             if record is not None:
                 entries.append(replace(entry, record=record))
-        self._is_ours = known
-        strangers = len(known) - sum(known.values())
-        if strangers > len(known) / 2 and not self._owns_register:
+        self._has_our_key = has_our_key
+
+        nodes = len(has_our_key)
+        strangers = list(has_our_key.values()).count(False)
+        if strangers > nodes / 2 and not self._register_has_our_key:
             raise RendezvousStateError(
-                f"{strangers} of {len(known)} nodes of run '{self._run_id}' have another run_key than this node, or "
+                f"{strangers} of {nodes} nodes of run '{self._run_id}' have another run_key than this node, or "
                 f"none. Give all nodes the same RDZV_RUN_KEY."
             )
         return replace(roster, records=tuple(entries))
@@ -168,17 +211,18 @@ class SignedBackend(Unpicklable, CoordinationBackend):
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages of a group."""
-        signed = [self._sign(f"page {index} of round {group}", page) for index, page in enumerate(pages)]
+        signed = [self._sign(_page_label(group, index), page) for index, page in enumerate(pages)]
         self._backend.publish(group, signed, keep)
 
     def page(self, group: str, index: int) -> bytes | None:
         """Read a page. One that is wrongly signed is missing."""
         page = self._backend.page(group, index)
-        return None if page is None else self._read(f"page {index} of round {group}", page)
+        return None if page is None else self._verify(_page_label(group, index), page)
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the history."""
-        self._backend.remember(self._sign(ENTRY, entry) if entry else b"", keep)
+        signed = self._sign(ENTRY, entry) if entry else b""  # an empty entry only renews the history: keep it empty
+        self._backend.remember(signed, keep)
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
         """Add an entry to the history, and delete another."""
@@ -186,7 +230,7 @@ class SignedBackend(Unpicklable, CoordinationBackend):
 
     def history(self) -> tuple[bytes, ...]:
         """The history, without entries that are wrongly signed."""
-        entries = (self._read(ENTRY, entry) for entry in self._backend.history())
+        entries = (self._verify(ENTRY, entry) for entry in self._backend.history())
         return tuple(entry for entry in entries if entry is not None)
 
     def count(self) -> int:
