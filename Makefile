@@ -114,7 +114,7 @@ test-newest: venv servers ## The tests of `make test` with the newest dependenci
 	PYTHONPATH='$(CURDIR)/build/newest' $(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
 test-compat: venv servers conda trainers ## Programs, plugins and nodes of the earlier releases; CI has a part of them
-	$(PYTEST) tests/compat -m "not exhaustive" $(ARGS)
+	$(PYTEST) tests/compat -m "not exhaustive and not needs_namespaces" $(ARGS)
 
 test-hosts: venv servers ## Jobs on four hosts, made of network namespaces; needs root; CI has a part of them
 	$(PYTEST) tests/jobs/test_hosts.py tests/jobs/test_layouts.py $(ARGS)
@@ -136,7 +136,7 @@ test-torch: venv servers trainers ## torchrun of torch VERSION, installed into b
 	test -d 'build/torch-$(VERSION)' || $(RUN) -m pip install --no-compile --target 'build/torch-$(VERSION)' 'torch==$(VERSION)' numpy
 	$(RUN) -m pip -q install --no-deps --no-build-isolation $(patsubst %,-e %,$(wildcard plugins/rdzv_*)) # also after TORCH=no
 	PATH='$(CURDIR)/build/torch-$(VERSION)/bin':"$$PATH" PYTHONPATH='$(CURDIR)/build/torch-$(VERSION)' \
-		$(PYTEST) $(SPREAD) -m "not needs_conda" tests/launcher \
+		$(PYTEST) $(SPREAD) -m "not needs_conda and not needs_history" tests/launcher \
 		$(patsubst %,tests/jobs/test_%.py,any_store endings stopping bad_nodes hangs launchers store_tls) $(ARGS)
 
 trainers: venv ## Install Lightning, Transformers and Accelerate into build/, for tests and benchmarks

@@ -138,7 +138,7 @@ def idle_processes(count: int) -> Iterator[None]:
     started = []
     try:
         for _ in range(count):
-            started.append(subprocess.Popen(["cat"], stdin=reader))  # noqa: PERF401 - a start may fail
+            started.append(subprocess.Popen(["cat"], stdin=reader))
         yield
     finally:
         os.close(reader)

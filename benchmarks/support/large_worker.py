@@ -62,4 +62,5 @@ def main() -> None:
     time.sleep(LIFE)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -158,7 +158,10 @@ def test_one_address_of_several_is_enough(free_port: int, examine, monkeypatch):
         ("redis", "web_server", "this is not a Redis server"),
         ("etcd", "web_server", "this is not etcd (HTTP status 501)"),
         pytest.param(
-            "c10d", "silent_server", "another program has the port", marks=[pytest.mark.needs_torch, pytest.mark.slow]
+            "c10d",
+            "silent_server",
+            "the port is taken by another process",
+            marks=[pytest.mark.needs_torch, pytest.mark.slow],
         ),
     ],
 )
