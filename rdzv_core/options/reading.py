@@ -393,7 +393,7 @@ def _describe_overruled_aliases(option: Option, config: Mapping[str, Any], sourc
     return [f"Option '{alias}' has no effect, because {winner} is given too." for alias in typed]
 
 
-def set_for_launcher(values: OptionValues) -> list[str]:
+def changed_launcher_options(values: OptionValues) -> list[str]:
     """Return the names of the options that need a launcher, and that the user has changed from their default."""
     given = (option for option in values.options if option.needs_launcher and values.sources[option.name] != "default")
     return [option.name for option in given if values[option.name] != _default(option, values)]

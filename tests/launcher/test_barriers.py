@@ -34,7 +34,7 @@ if importlib.util.find_spec("torch") is not None:
     from rdzv_launcher.barriers import arrival, joining
     from rdzv_launcher.barriers import exit_barrier as tallies
     from rdzv_launcher.barriers.arrival import all_arrive
-    from rdzv_launcher.barriers.exit_barrier import Tally
+    from rdzv_launcher.barriers.exit_barrier import ExitBarrier
     from rdzv_launcher.barriers.store import AgentStore
     from rdzv_launcher.handler import TorchrunHandler
     from rdzv_launcher.launch.job_identity import complete_job
@@ -198,17 +198,17 @@ def test_the_exit_barrier_of_torch_waits_for_the_outcome_and_not_for_the_store()
 
 def test_the_last_member_that_finishes_tells_all():
     below, complete = dist.HashStore(), [threading.Event(), threading.Event()]
-    first = Tally(below, 1, 2, complete[0].set)
+    first = ExitBarrier(below, 1, 2, complete[0].set)
     eventually("the first is counted", below.num_keys, within=SOON)
     assert not complete[0].is_set()
-    last = Tally(below, 0, 2, complete[1].set)
+    last = ExitBarrier(below, 0, 2, complete[1].set)
     assert all(event.wait(SOON) for event in complete)
     first.close(), last.close()
 
 
 def test_a_count_that_is_given_up_is_no_success():
     complete = Mock()
-    Tally(dist.HashStore(), 1, 2, complete).close()
+    ExitBarrier(dist.HashStore(), 1, 2, complete).close()
     complete.assert_not_called()
 
 
@@ -217,15 +217,15 @@ def test_rank_0_leaves_last_after_a_success(monkeypatch):
     monkeypatch.setattr(tallies, "PASS_SECONDS", 1000.0)
     monkeypatch.setattr(tallies, "END_SECONDS", SOON)
     below = dist.HashStore()
-    host = Waiting(lambda: Tally(below, 0, 2, Mock()).close(has_succeeded=True))
+    host = Waiting(lambda: ExitBarrier(below, 0, 2, Mock()).close(has_succeeded=True))
     assert host.blocks()
-    Tally(below, 1, 2, Mock()).close(has_succeeded=True)
+    ExitBarrier(below, 1, 2, Mock()).close(has_succeeded=True)
     host.result(within=SOON)
 
 
 def test_a_node_that_dies_after_its_report_does_not_hold_rank_0(monkeypatch):
     monkeypatch.setattr(tallies, "PASS_SECONDS", 0.1)
-    Waiting(lambda: Tally(dist.HashStore(), 0, 2, Mock()).close(has_succeeded=True)).result(within=SOON)
+    Waiting(lambda: ExitBarrier(dist.HashStore(), 0, 2, Mock()).close(has_succeeded=True)).result(within=SOON)
 
 
 def test_the_exit_barrier_lasts_until_the_job_has_an_outcome(party: Party):
@@ -417,7 +417,7 @@ def test_all_tries_share_one_join_timeout_but_the_time_as_a_spare_does_not_count
 
     def next_rendezvous(timeout: float | None = None) -> Any:
         if is_spare and not asked:
-            ours._session.reporter.tell(NodeSpare, round=1, admitted_in=None)
+            ours._session.reporter.emit(NodeSpare, round=1, admitted_in=None)
         ours._session.follower.last_trouble = (
             Trouble("lost: host-b") if asked else Trouble("host-b is walled in", Restart.UNREACHABLE)
         )

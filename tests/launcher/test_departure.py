@@ -17,7 +17,7 @@ if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
 
     from rdzv_launcher.barriers import departure
-    from rdzv_launcher.barriers.departure import COUNT, await_all_told
+    from rdzv_launcher.barriers.departure import COUNT, await_all_notified
     from rdzv_launcher.handler import TorchrunHandler
 
 pytestmark = pytest.mark.needs_torch
@@ -42,11 +42,11 @@ def have_been_told(store: Any, members: int) -> None:
 @pytest.mark.usefixtures("_patient")
 def test_nobody_stops_its_workers_before_all_have_been_told():
     store = dist.HashStore()
-    early = [Waiting(lambda: await_all_told(store, 3, lambda: True)) for _ in range(2)]
+    early = [Waiting(lambda: await_all_notified(store, 3, lambda: True)) for _ in range(2)]
     have_been_told(store, 2)
     assert all(waiting.blocks() for waiting in early)
 
-    await_all_told(store, 3, lambda: True)
+    await_all_notified(store, 3, lambda: True)
     for waiting in early:
         waiting.result(within=SOON)
 
@@ -54,20 +54,20 @@ def test_nobody_stops_its_workers_before_all_have_been_told():
 @pytest.mark.usefixtures("_patient")
 def test_if_a_member_is_lost_meanwhile_nobody_waits():
     looks = [False, True]
-    Waiting(lambda: await_all_told(dist.HashStore(), 2, looks.pop)).result(within=SOON)
+    Waiting(lambda: await_all_notified(dist.HashStore(), 2, looks.pop)).result(within=SOON)
     assert looks == []
 
 
 def test_an_agent_that_never_asks_is_not_awaited_for_ever(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(departure, "LONGEST_WAIT", 0.1)
-    Waiting(lambda: await_all_told(dist.HashStore(), 2, lambda: True)).result(within=SOON)
+    Waiting(lambda: await_all_notified(dist.HashStore(), 2, lambda: True)).result(within=SOON)
 
 
 @pytest.mark.usefixtures("_patient")
 def test_if_rank_0_has_gone_nobody_waits():
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     client = dist.TCPStore("127.0.0.1", server.port, is_master=False, timeout=timedelta(seconds=SOON))
-    waiting = Waiting(lambda: await_all_told(client, 2, lambda: True))
+    waiting = Waiting(lambda: await_all_notified(client, 2, lambda: True))
     have_been_told(server, 1)
     del server
     gc.collect()

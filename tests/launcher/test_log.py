@@ -162,7 +162,7 @@ def test_a_node_without_its_store_sums_up_once(caplog, monkeypatch):
     log = NodeLog(lambda: "success", iter([0, 0, 0, 30, 31]).__next__)
     for _, event in FIRST:
         log(event)
-    log.leave_unheard("the job has ended")
+    log.log_unconfirmed_leave("the job has ended")
     log(ends(31, 1)[1][1])
     assert caplog.messages[len(START) :] == ["Succeeded after 1 round in 30 s."]
 

@@ -316,7 +316,7 @@ MUTATIONS = {
     "nobody is told of a lost member": Mutation(
         rule="8",
         says="survivors of a lost member are told",
-        changes=lambda: (constant(restarts, "losses_to_tell", lambda *_: 0),),
+        changes=lambda: (constant(restarts, "count_losses_to_announce", lambda *_: 0),),
         kinds=("Crash",),
         laws=frozenset({"I7"}),
     ),

@@ -103,7 +103,7 @@ class Node:
             chance=self.chance,
             emit=self._remember,
         )
-        self.session.reporter.also_tell(world.guarded(self._emit))
+        self.session.reporter.add_listener(world.guarded(self._emit))
         self.calls: dict[str, int] = {}
         """Calls on the store, by name."""
         self._asked_at = 0.0

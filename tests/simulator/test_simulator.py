@@ -74,7 +74,8 @@ def test_the_command_line_reports_and_fails_if_a_law_broke(capsys: pytest.Captur
 
 
 def test_the_command_line_tells_the_smallest_story(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("rdzv_engine.machine.restarts.losses_to_tell", lambda *_: 0)  # nobody is told of a lost member
+    # Nobody is told of a lost member.
+    monkeypatch.setattr("rdzv_engine.machine.restarts.count_losses_to_announce", lambda *_: 0)
     arguments = ["--kind", "Crash", "--processes", "1", "--schedules", "100", "--json"]
     assert main(arguments) == 1
     seed = json.loads(capsys.readouterr().out)["broken_seeds"][0]["seed"]

@@ -157,7 +157,7 @@ class NodeLog:
         if logger.isEnabledFor(level):
             logger.log(level, "%s", text, extra={"rdzv_event": event.to_dict()})
 
-    def leave_unheard(self, reason: str) -> None:
+    def log_unconfirmed_leave(self, reason: str) -> None:
         """Log the last line of a node that leaves, and could not tell the store."""
         level, text = self._choose_last_line(f"This node leaves the run: {reason}.")
         logger.log(level, "%s", text)

@@ -109,7 +109,7 @@ def test_a_failure_says_that_the_list_is_full_of_drains_by_hand(by_hand, is_full
     drained = {f"old-{number}": Exclusion(reason="by hand") for number in range(by_hand)}
     view, reporter = Crowd(4).view(fails, drained=drained), Mock()
     RoundFaults(1, reporter).end(view.register, view, POLICY, is_closed=False)
-    assert ("no host can be drained" in reporter.tell.call_args.kwargs["reason"]) == is_full
+    assert ("no host can be drained" in reporter.emit.call_args.kwargs["reason"]) == is_full
 
 
 def test_a_rank_with_more_to_do_costs_one_host():

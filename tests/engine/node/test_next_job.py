@@ -179,7 +179,7 @@ def test_a_member_that_was_cut_off_stops_and_joins_no_later_job(later_jobs):
         end(hall, new, "left")
         new = start(hall, command * 2)
         for node in new:
-            node.session.reporter.also_tell(heard.append)
+            node.session.reporter.add_listener(heard.append)
         hall.advance(40)
     before, away.cut = hall.register, False
     hall.advance(10)

@@ -68,7 +68,7 @@ def outlook_of(view: View, groups: NodeGroups, policy: Policy) -> Outlook:
     return Outlook.SHORT if _lacks_nodes(view, register.rules, groups, policy) else Outlook.READY
 
 
-def losses_to_tell(view: View, groups: NodeGroups, rules: Rules, policy: Policy) -> int:
+def count_losses_to_announce(view: View, groups: NodeGroups, rules: Rules, policy: Policy) -> int:
     """Return the number of lost members of which the others are to know, so that they restart (rule 8)."""
     # A member with no restart left must learn of a loss under any policy: that may explain its failure.
     if policy.restart_on_node_loss == "always" or _has_final_failure(groups):
@@ -132,7 +132,7 @@ def _finished_without_lost_members(register: Register, view: View, groups: NodeG
     """The policy has let the others go on without lost members, and they are done. That is no success."""
     if not groups.in_round or not groups.lost:
         return None
-    if register.must_restart or losses_to_tell(view, groups, register.rules, policy):
+    if register.must_restart or count_losses_to_announce(view, groups, register.rules, policy):
         return None
     if groups.done + groups.lost < register.world:  # some are still at work
         return None

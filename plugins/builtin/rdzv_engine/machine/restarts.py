@@ -14,7 +14,7 @@ from rdzv_core.text import some
 from rdzv_engine.machine.causes import failure_cause
 from rdzv_engine.machine.decision import WriteStamp
 from rdzv_engine.machine.jobs import may_join
-from rdzv_engine.machine.outcome import describe_loss, losses_to_tell, outlook_of
+from rdzv_engine.machine.outcome import count_losses_to_announce, describe_loss, outlook_of
 from rdzv_engine.machine.placement import choose
 from rdzv_engine.machine.reach import describe_unreachable
 from rdzv_engine.machine.record import Record
@@ -31,7 +31,7 @@ def update_restart(view: View, groups: NodeGroups, rules: Rules, policy: Policy,
         return None
 
     waiting = _count_waiting(register, groups, rules, policy)
-    lost = losses_to_tell(view, groups, rules, policy)
+    lost = count_losses_to_announce(view, groups, rules, policy)
     must_restart = waiting > 0 or lost > 0 or register.restart
     outlook = outlook_of(view, groups, policy) if must_restart else Outlook.READY
 

@@ -27,7 +27,7 @@ from rdzv_engine.machine.bad_nodes import (
     stragglers,
 )
 from rdzv_engine.machine.causes import Cause, stall_cause
-from rdzv_engine.machine.outcome import describe_loss, losses_to_tell
+from rdzv_engine.machine.outcome import count_losses_to_announce, describe_loss
 from rdzv_engine.machine.placement import choose
 from rdzv_engine.machine.record import Record, all_have_ability
 from rdzv_engine.machine.register import (
@@ -172,7 +172,7 @@ def _with_restart_after_notice(
     register: Register, notice: Notice, unsaved: int, view: View, groups: NodeGroups, policy: Policy
 ) -> Register:
     """Return the register that ends a notice. Only now do the members hear of those that were lost meanwhile."""
-    lost = losses_to_tell(view, groups, register.rules, policy)
+    lost = count_losses_to_announce(view, groups, register.rules, policy)
 
     parts = [notice.reason]
     if lost:

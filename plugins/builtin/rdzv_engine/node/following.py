@@ -220,8 +220,8 @@ class Follower:
 
         self._reporter.note(f"the join ends: {error.message}")
         waited = self._clock.monotonic() - joining.since
-        self._reporter.tell(JoinGivenUp, error=type(error).__name__, reason=error.message, waited=waited)
-        reject(joining.promise, self._reporter.sign(error))
+        self._reporter.emit(JoinGivenUp, error=type(error).__name__, reason=error.message, waited=waited)
+        reject(joining.promise, self._reporter.add_context(error))
 
     def abandon(self) -> None:
         """The join was interrupted: give up the rank, so that the others do not wait for this node."""
@@ -308,7 +308,7 @@ class Follower:
         must_stop = must_restart or isinstance(answer, Superseded | Ended)
         knew_already = self.waiting or self.news.is_over
         if must_stop and not knew_already:
-            self._reporter.tell(NewsRelayed, addr=self._presence.identity.addr)
+            self._reporter.emit(NewsRelayed, addr=self._presence.identity.addr)
 
         match answer:
             case Stay():
@@ -475,10 +475,10 @@ class Follower:
         admitted_in = None
         if steady_at is not None and not self._settings.policy.segment:
             admitted_in = steady_at - now
-        self._reporter.tell(NodeSpare, round=register.round, admitted_in=admitted_in)
+        self._reporter.emit(NodeSpare, round=register.round, admitted_in=admitted_in)
 
         if self.newcomer.has_run is False:  # it has seen only rounds with another command
-            self._reporter.tell(CommandDiffers, round=register.round)
+            self._reporter.emit(CommandDiffers, round=register.round)
 
     def _steady_at(self) -> float | None:
         """Return when this new node becomes *steady*; None if that would change nothing.
@@ -512,7 +512,7 @@ class Follower:
         self._paused_round_id = register.round_id
         self.paused_until = now + register.pause
         self.stage = self.stage.waits_until(joining.deadline + register.pause)
-        self._reporter.tell(RoundPaused, round=register.round, seconds=register.pause)
+        self._reporter.emit(RoundPaused, round=register.round, seconds=register.pause)
 
     def _begin_anew(self, answer: BeginAnew) -> None:
         """The run had ended when this node came. Its record names that life, and it waits for the next (rule 10)."""
@@ -521,7 +521,7 @@ class Follower:
         if self.stage.after == answer.life:
             return  # the record says it already
         self.stage = self.stage.comes_after(answer.life)
-        self._reporter.tell(RunBeginsAnew, reason=answer.why)
+        self._reporter.emit(RunBeginsAnew, reason=answer.why)
 
         # If this node has closed the old job, it writes that into the history, for a member that was only cut off.
         stored = self._replica.stored
@@ -581,7 +581,7 @@ class Follower:
     def _take_assignment(self, answer: Assigned | Completed, address: Bootstrap | None = None) -> None:
         assignment = answer.assignment
         if assignment != self.stage.assignment:
-            self._reporter.tell(RankAssigned, round=assignment.round, rank=assignment.rank, world=assignment.world)
+            self._reporter.emit(RankAssigned, round=assignment.round, rank=assignment.rank, world=assignment.world)
         self.stage = self.stage.gets_assignment(assignment, address)
         self._reporter.note(answer.why)
 
@@ -629,7 +629,7 @@ class Follower:
         self._entered_round = assignment.round
         self._has_seen_loss = False
 
-        self._reporter.tell(
+        self._reporter.emit(
             RoundCompleted,
             round=assignment.round,
             round_id=assignment.round_id,
@@ -669,7 +669,7 @@ class Follower:
         kind = register.trouble if register is not None and register.must_restart else None
         self.last_trouble = Trouble(why, kind)
         self._reporter.note(f"gives up round {number}: {why}")
-        self._reporter.tell(RoundGivenUp, round=number, reason=why)
+        self._reporter.emit(RoundGivenUp, round=number, reason=why)
 
     # --- in a round --------------------------------------------------------------------------------------
 
@@ -714,7 +714,7 @@ class Follower:
         # Each turn comes here until the workers have stopped. The first one sets both of these.
         is_repeated = self.waiting != 0 and self.stage.claims
         if not is_repeated:
-            self._reporter.tell(NodeSuperseded, round=assignment.round, reason=answer.why)
+            self._reporter.emit(NodeSuperseded, round=assignment.round, reason=answer.why)
         self.claim()  # or the leader would take this node for a new one (rule 2)
 
         stored = self._replica.stored
@@ -729,7 +729,7 @@ class Follower:
 
     def _drained(self, answer: Drained) -> None:
         """End the join of a node that must stay out. The kind of error decides how its launcher exits."""
-        self._reporter.tell(NodeDrained, reason=answer.why)
+        self._reporter.emit(NodeDrained, reason=answer.why)
 
         kind: type[RendezvousError]
         if self._settings.fail_when_drained:
@@ -776,7 +776,7 @@ class Follower:
     def _emit_run_closed(self, closed: Closed) -> None:
         known = self._replica.known
         which_job = {"life": known.life, "round": known.round} if known is not None else {}
-        self._reporter.tell(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which_job)
+        self._reporter.emit(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which_job)
 
     def _is_left_behind(self, assignment: Assignment | None) -> bool:
         """Whether the job may have gone on without this member. What its workers save would then replace the result."""

@@ -37,7 +37,7 @@ class LeaderEvents:
         self._settings = settings
         self._node_id = reporter.node_id
         self._reporter = reporter
-        self._emit = reporter.tell
+        self._emit = reporter.emit
 
         self._faults = RoundFaults(0, reporter)
         self._faults_round_id = ""

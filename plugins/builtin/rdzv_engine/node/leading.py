@@ -281,7 +281,7 @@ class Tenure:
                 return record
             reason = f"It says that it was in round {record.highest_round}; the run is in round {self._round}."
 
-        self._reporter.tell(RecordIgnored, ignored=visible(node_id), reason=reason)
+        self._reporter.emit(RecordIgnored, ignored=visible(node_id), reason=reason)
         return None
 
     # --- the members of the present round ----------------------------------------------------------------
@@ -415,7 +415,7 @@ class Tenure:
         is_confirmed = decision.register is not None and decision.member_ids == late.member_ids
         if not is_confirmed:
             self._reporter.note(f"as leader dropped a late decision: {late.why}")
-            self._reporter.tell(DecisionDropped, dropped=late.why, reason=decision.why)
+            self._reporter.emit(DecisionDropped, dropped=late.why, reason=decision.why)
 
     def _write(self, decision: Decision, view: View, replica: Replica) -> Steps[tuple[str, ...]]:
         """Write the decision. Return the members in order of rank if that has formed a round."""
@@ -473,6 +473,6 @@ class Tenure:
         placed = yield from Place(members=members, previous=dict(view.members or {})).ask()
 
         if placed.failure is not None:  # a broken hook must not keep the round from forming
-            self._reporter.tell(PlacementFailed, reason=placed.failure)
+            self._reporter.emit(PlacementFailed, reason=placed.failure)
             return place("sorted", members, {})
         return placed.order or member_ids

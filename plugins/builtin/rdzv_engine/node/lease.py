@@ -87,7 +87,7 @@ class Lease:
         has_faster_node = now >= faster_since + rules.ttl + rules.interval
         if has_faster_node and not contact.is_informed(now) and self.is_wanted:
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
-            self._reporter.tell(LeaderGaveWay, addr=addr)
+            self._reporter.emit(LeaderGaveWay, addr=addr)
 
     def update(self, *, leads: bool) -> Steps[None]:
         """A keep-alive was answered: this node holds the lease, or does not."""
@@ -99,7 +99,7 @@ class Lease:
 
     def _begin(self) -> None:
         self._reporter.note("leads the run now")
-        self._reporter.tell(LeaderChanged, leads=True)
+        self._reporter.emit(LeaderChanged, leads=True)
         self.tenure = Tenure(
             self._settings, clock=self._clock, chance=self._chance, reporter=self._reporter, members=self._members
         )
@@ -114,7 +114,7 @@ class Lease:
         self.tenure = None
 
         self._reporter.note(f"stops leading: {why}")
-        self._reporter.tell(LeaderChanged, leads=False)
+        self._reporter.emit(LeaderChanged, leads=False)
 
     def roster_changed(self) -> None:
         """Nodes have come, gone, or changed their records."""

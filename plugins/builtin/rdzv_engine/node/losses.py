@@ -322,7 +322,7 @@ class Losses:
 
     def _withdraw(self, record: Record, event: type[LauncherDied | HostSilent]) -> Steps[None]:
         if record.node_id != self._withdrawing:  # else the store has refused the last attempt
-            self._reporter.tell(event, dead=record.node_id, addr=record.addr)
+            self._reporter.emit(event, dead=record.node_id, addr=record.addr)
         self._withdrawing = record.node_id
         yield from ask(CoordinationBackend.withdraw, record.node_id, record.seq, self._ttl)
         self._withdrawing = ""

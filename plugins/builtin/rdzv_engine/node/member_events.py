@@ -31,7 +31,7 @@ class MemberEvents:
             is_new = name not in self._drained
             is_own = name in (self._reporter.node_id, own_addr)  # that has an event of its own
             if is_new and not is_own and register.closed is None:
-                self._reporter.tell(HostKeptOut, round=register.round, host=name, reason=exclusion.reason)
+                self._reporter.emit(HostKeptOut, round=register.round, host=name, reason=exclusion.reason)
         self._drained = frozenset(register.drained)
 
     def emit_restart(self, register: Register | None, report: Report, *, is_news: bool) -> None:
@@ -52,7 +52,7 @@ class MemberEvents:
             kind = Restart.ADMISSION  # the leader ends each notice with a request, also one for a new node
 
         has_reported_stall = kind is Restart.STALL and report.round == register.round
-        self._reporter.tell(
+        self._reporter.emit(
             RoundDisturbed,
             round=register.round,
             reason=register.reason,

@@ -180,7 +180,7 @@ class Newcomer:
 
         if self.is_kept_out and not earlier:  # say only once why this node waits
             difference = "other settings" if self._has_other_rules else "a different command or master address"
-            self._reporter.tell(OtherJobFound, difference=difference, patience=ttl + EXPIRY_DELAY)
+            self._reporter.emit(OtherJobFound, difference=difference, patience=ttl + EXPIRY_DELAY)
 
     def refusal(self) -> RendezvousStateError:
         """Say why this node's program does not run."""

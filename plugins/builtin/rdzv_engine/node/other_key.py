@@ -95,7 +95,7 @@ class OtherKey:
 
         if not self._has_warned:
             self._has_warned = True
-            self._reporter.tell(OtherJobFound, difference="another run key", patience=max(expiry, free_at - now))
+            self._reporter.emit(OtherJobFound, difference="another run key", patience=max(expiry, free_at - now))
 
         pause = PAUSE * max(1, theirs.world // MEMBERS_PER_PAUSE)
         self.look_at = min(now + min(pause, expiry), deadline)

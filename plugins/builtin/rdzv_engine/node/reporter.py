@@ -17,9 +17,9 @@ class Reporter:
 
     def __init__(self, clock: Clock, emit: EventSink, *, run_id: str, node_id: str, backend: str) -> None:
         self._clock = clock
-        self._emit = emit
-        self._emit_to_history = emit
-        """The first sink alone, without the listeners that :meth:`also_tell` adds."""
+        self._sink = emit
+        self._history_sink = emit
+        """The first sink alone, without the listeners that :meth:`add_listener` adds."""
         self.run_id = run_id
         self.node_id = node_id
         self.backend = backend
@@ -36,21 +36,21 @@ class Reporter:
         """The last decisions, oldest first."""
         return tuple(f"  {at}  {sentence}" for at, sentence in list(self._lines))
 
-    def also_tell(self, listener: EventSink) -> None:
+    def add_listener(self, listener: EventSink) -> None:
         """Pass all further events to one more listener."""
-        self._emit = fan_out(self._emit, listener)
+        self._sink = fan_out(self._sink, listener)
 
-    def tell(self, kind: type[Event], /, **facts: object) -> None:
+    def emit(self, kind: type[Event], /, **facts: object) -> None:
         """Emit an event of this node."""
         at = self._clock.wall()
-        self._emit(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
+        self._sink(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
 
     def record(self, kind: type[Event], /, **facts: object) -> None:
         """Add an event of an earlier job to the history. Listeners would take it for one of their own job."""
         at = self._clock.wall()
-        self._emit_to_history(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
+        self._history_sink(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
 
-    def sign(self, error: RendezvousError) -> RendezvousError:
+    def add_context(self, error: RendezvousError) -> RendezvousError:
         """Add to an error where it comes from, and what led to it."""
         error.run_id = self.run_id
         error.node_id = self.node_id

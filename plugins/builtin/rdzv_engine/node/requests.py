@@ -58,7 +58,7 @@ class Requests:
         due = [request for request, deadline in self.pending.items() if deadline <= due_by]
         for request in due:
             del self.pending[request]
-            reject(request.promise, self._reporter.sign(error))
+            reject(request.promise, self._reporter.add_context(error))
 
     def _answer(self, message: Close | Look) -> Steps[None]:
         if isinstance(message, Look):

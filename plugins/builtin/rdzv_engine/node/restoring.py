@@ -94,4 +94,4 @@ class Restorer:
 
         register = replace(known, revision=revision, write_id=random_id(self._chance))
         if (yield from self._replica.write(register)):
-            self._reporter.tell(RegisterRepublished, revision=known.revision)
+            self._reporter.emit(RegisterRepublished, revision=known.revision)

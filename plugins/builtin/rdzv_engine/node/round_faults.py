@@ -28,7 +28,7 @@ class RoundFaults:
 
     def __init__(self, number: int, reporter: Reporter) -> None:
         self.number = number
-        self._emit = reporter.tell
+        self._emit = reporter.emit
         self._has_seen_members = False
 
         self._reported: set[str] = set()

@@ -284,7 +284,7 @@ class Session:
         seconds = self.contact.end_trouble(self._clock.monotonic())
         if seconds is not None:
             self.reporter.note(f"the backend answers again after {seconds:.1f} s")
-            self.reporter.tell(StoreBack, outage=seconds)
+            self.reporter.emit(StoreBack, outage=seconds)
 
     def _track_calls(self, steps: Steps[None]) -> Steps[None]:
         """Like ``yield from steps``, but note which calls the store has answered, and which have failed."""
@@ -515,7 +515,7 @@ class Session:
 
     def _emit_joining(self) -> None:
         stage = self.follower.stage
-        self.reporter.tell(NodeJoining, addr=self.presence.identity.addr, last_round=stage.last_round)
+        self.reporter.emit(NodeJoining, addr=self.presence.identity.addr, last_round=stage.last_round)
 
     def _announce(self) -> Steps[None]:
         if not self.presence.identity.addr:  # the first record of this node
@@ -594,7 +594,7 @@ class Session:
                 with suppress(RendezvousError):
                     yield from note_if_last(self.replica, self.presence, self._chance, self._settings.keep)
 
-        self.reporter.tell(NodeLeft, reason=leave.reason, kind=leave.kind)
+        self.reporter.emit(NodeLeft, reason=leave.reason, kind=leave.kind)
         self._is_over = True
         self.has_withdrawn = True
 
@@ -767,7 +767,7 @@ class Session:
         if stage.join is not None:
             time_left = min(time_left, stage.join.due(now) - now)  # the join may time out first
 
-        self.reporter.tell(
+        self.reporter.emit(
             StoreLost,
             error=error.message,
             at_work=stage.member_of is not None,
@@ -783,7 +783,7 @@ class Session:
             f"{outage:.0f} s, longer than {option}; the last cause: {self.contact.cause.rstrip('.')}. "
             + see("It waits")
         )
-        self.failure = self.reporter.sign(error)
+        self.failure = self.reporter.add_context(error)
         self._fail_all(error)
 
     def _handle_state_error(self, error: RendezvousStateError) -> None:
@@ -842,7 +842,7 @@ class Session:
         if not self._faulty_since:
             self._faulty_since = now
         if now - self._faulty_since > self._settings.rules.ttl:
-            self.failure = self.reporter.sign(fault)
+            self.failure = self.reporter.add_context(fault)
             self._is_over = True
 
     def reject_pending(self) -> None:
@@ -852,4 +852,4 @@ class Session:
             while True:
                 message = self.inbox.popleft()
                 if isinstance(message, Join | Close | Look):  # only these have a caller that waits
-                    reject(message.promise, self.failure or self.reporter.sign(RendezvousClosedError(text)))
+                    reject(message.promise, self.failure or self.reporter.add_context(RendezvousClosedError(text)))

@@ -154,7 +154,7 @@ class WaitReports:
             with suppress(RendezvousError):  # the session's next call will show an outage
                 node_count = yield from ask(CoordinationBackend.count)
 
-        self._reporter.tell(
+        self._reporter.emit(
             RoundAwaited,
             min_nodes=rules.min_nodes,
             here=node_count,
@@ -184,7 +184,7 @@ class WaitReports:
 
         awaited = some([name for name in names.values() if name], NAMED)
         if awaited:
-            self._reporter.tell(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
+            self._reporter.emit(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
 
     def explain_timeout(self, view: View) -> Steps[str]:
         """Return the text for a join that has run out of time."""

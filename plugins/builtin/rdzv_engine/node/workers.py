@@ -137,7 +137,7 @@ class Workers:
         if self.notice is None or becomes_hard or deadline < self.notice.deadline:
             self.notice = Deadline(notice.reason, deadline)
             self.is_notice_soft = notice.soft
-            self._reporter.tell(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
+            self._reporter.emit(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
 
 
 # --- news for the report ---------------------------------------------------------------------------------

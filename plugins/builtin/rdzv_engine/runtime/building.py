@@ -87,7 +87,7 @@ def build_runner(
         chance=Random(SystemRandom().getrandbits(128)),  # its own: a fork would share the global one
         emit=fan_out(history) if history else fan_out(),
     )
-    session.reporter.also_tell(Leftovers(level2, lambda: session.presence.identity, session.reporter.tell))
+    session.reporter.add_listener(Leftovers(level2, lambda: session.presence.identity, session.reporter.emit))
 
     peers = None
     if stores is None:

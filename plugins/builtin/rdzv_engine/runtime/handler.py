@@ -51,7 +51,7 @@ from rdzv_core.options import (
 )
 from rdzv_core.options.handler import ttl_of
 from rdzv_core.options.option import LONGEST
-from rdzv_core.options.reading import for_handler, set_for_launcher
+from rdzv_core.options.reading import changed_launcher_options, for_handler
 from rdzv_core.text import mask_secrets
 from rdzv_engine.machine.news import News, Trouble
 from rdzv_engine.machine.report import Notice, Stall, Standstill
@@ -137,7 +137,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self.follows_loss = False
         self._own_notice: Deadline | None = None
         self._last_join_succeeded = False
-        self._options_without_launcher = set_for_launcher(options)
+        self._options_without_launcher = changed_launcher_options(options)
 
         self._finalizer = weakref.finalize(self, _withdraw_dropped, runner)
         self._finalizer.atexit = False  # _withdraw_all_at_exit() does that, and also waits for the store
@@ -290,7 +290,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         except RendezvousTimeoutError as error:
             # The missing nodes may be there, but with another run key. Only the backend knows that.
             if isinstance(self.backend, SignedBackend) and self.backend.doubt:
-                raise self._session.reporter.sign(RendezvousTimeoutError(f"{error} {self.backend.doubt}")) from None
+                error_with_doubt = RendezvousTimeoutError(f"{error} {self.backend.doubt}")
+                raise self._session.reporter.add_context(error_with_doubt) from None
             raise
         except RendezvousError:
             raise  # the session or a check has ended the join, so there is nothing to abandon
@@ -342,7 +343,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         Each call adds to the earlier ones. The first veto wins, and so does the last placement that returns an order.
         """
         if observers.events is not None:
-            self._session.reporter.also_tell(observers.events)
+            self._session.reporter.add_listener(observers.events)
         self._session.presence.describe(observers.attributes)
         self._checks.add(observers)
 
@@ -479,11 +480,11 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     def report_resumed(self, rank: int, seconds: float) -> None:
         """Report that the workers of this node, which has ``rank``, make progress again, and the downtime."""
-        self._session.reporter.tell(ProgressResumed, round=self.round, rank=rank, outage=seconds)
+        self._session.reporter.emit(ProgressResumed, round=self.round, rank=rank, outage=seconds)
 
     def report_event(self, kind: type[Event], /, **facts: object) -> None:
         """For rdzv-core's own launcher: emit an event about the round that this node last returned from."""
-        self._session.reporter.tell(kind, round=self.round, **facts)
+        self._session.reporter.emit(kind, round=self.round, **facts)
 
     def report_saved(self) -> None:
         """Report that the workers have saved their work after a :attr:`notice`."""
@@ -581,7 +582,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
                 f"This handler of run '{reporter.run_id}' belongs to the process that created it, not to this child "
                 "of fork(). Create a new handler here, or pass the parent's rank and TCPStore address to the child."
             )
-            raise reporter.sign(fork_error)  # sign() adds the run and the node
+            raise reporter.add_context(fork_error)
 
         reply: Reply[T] = Reply()
         self._runner.post(make_message(reply))
@@ -592,7 +593,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             timeout_error = RendezvousTimeoutError(
                 f"The {reporter.backend} backend of run '{reporter.run_id}' did not answer within {timeout:g} s."
             )
-            raise reporter.sign(timeout_error)
+            raise reporter.add_context(timeout_error)
         return answer
 
     def _ask_to_close(self, outcome: str, reason: str, timeout: float, *, only_own_round: bool) -> None:

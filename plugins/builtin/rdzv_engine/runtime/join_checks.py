@@ -151,7 +151,7 @@ class JoinChecks:
     def _give_up_on_shared_fault(self, veto: str, limit: float) -> NoReturn:
         self._runner.post(Abandon())
         text = f"Most hosts of run '{self._run_id}' have failed their checks for {limit:.0f} s"
-        raise self._session.reporter.sign(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
+        raise self._session.reporter.add_context(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
 
     def after_join(self, joined: Joined, is_current: Callable[[], bool]) -> None:
         """Raise if this node must give its rank back."""
@@ -183,5 +183,5 @@ class JoinChecks:
             addr = self._session.presence.identity.addr or self._runner.stores.locate()
 
         reporter = self._session.reporter
-        reporter.tell(JoinVetoed, reason=veto, addr=addr)
-        raise reporter.sign(RendezvousVetoError(f"This node may not join run '{self._run_id}': {veto}"))
+        reporter.emit(JoinVetoed, reason=veto, addr=addr)
+        raise reporter.add_context(RendezvousVetoError(f"This node may not join run '{self._run_id}': {veto}"))

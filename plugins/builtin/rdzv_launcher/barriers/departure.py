@@ -18,7 +18,7 @@ LONGEST_WAIT = 5.0
 """Seconds to wait for the other agents: many times the usual pause between two checks of the workers."""
 
 
-def await_all_told(store: Any, world: int, planned: Callable[[], bool]) -> None:
+def await_all_notified(store: Any, world: int, planned: Callable[[], bool]) -> None:
     """Wait until all ``world`` members of the round know of the restart.
 
     ``planned`` returns whether all of them were at work when the restart was decided. Otherwise nobody waits.

@@ -28,7 +28,7 @@ PASS_SECONDS = 3.0
 """Seconds that rank 0 waits for the others to pass: many times as long as they need, unless one has died."""
 
 
-class Tally:
+class ExitBarrier:
     """Counts this node. A thread calls ``when_complete`` when all ``world`` members are counted."""
 
     def __init__(self, store: Any, rank: int, world: int, when_complete: Callable[[], None]) -> None:

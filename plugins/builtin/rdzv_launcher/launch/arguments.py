@@ -9,7 +9,7 @@ from typing import Any
 
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.options import OptionError, OptionValues
-from rdzv_core.options.reading import set_for_launcher
+from rdzv_core.options.reading import changed_launcher_options
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean, is_on
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, slurm
@@ -140,8 +140,7 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
 
 def check_without_agent(options: OptionValues) -> None:
     """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
-    changed_launcher_options = set_for_launcher(options)
-    unusable = [name for name in changed_launcher_options if name not in _WORK_WITHOUT_AGENT]
+    unusable = [name for name in changed_launcher_options(options) if name not in _WORK_WITHOUT_AGENT]
     problems = [f"Option '{name}' cannot work: the handler is not used by torch's ElasticAgent." for name in unusable]
 
     loses_protection = any(name not in _ONLY_LIMIT_A_WAIT for name in unusable)

@@ -105,7 +105,7 @@ def keep_methods(agent: Any) -> Callable[[], None]:
 
 
 @contextmanager
-def telling_restarts(agent: Any, count: int) -> Iterator[None]:
+def with_restart_count(agent: Any, count: int) -> Iterator[None]:
     """Let the workers that start meanwhile get this ``TORCHELASTIC_RESTART_COUNT``. torch names their logs by it."""
     if not RESTART_COUNT.holds:  # this torch gets the count in another way
         yield

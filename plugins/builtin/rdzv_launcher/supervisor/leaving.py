@@ -93,7 +93,7 @@ class Leaving:
             is_confirmed = False
 
         if not is_confirmed:
-            log_of(self._handler).leave_unheard(reason)
+            log_of(self._handler).log_unconfirmed_leave(reason)
         return is_confirmed
 
     def after_sigterm(self) -> BaseException:

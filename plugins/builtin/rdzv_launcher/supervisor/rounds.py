@@ -18,7 +18,7 @@ from torch.distributed.elastic.agent.server import RunResult, WorkerState
 
 from rdzv_core.api import RendezvousInfo
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Restart, WorkerFailure, WorkersEnded
-from rdzv_launcher.barriers.departure import await_all_told
+from rdzv_launcher.barriers.departure import await_all_notified
 from rdzv_launcher.barriers.store import AgentStore
 from rdzv_launcher.launch.environment import pass_variables
 from rdzv_launcher.private_torch import agent as torch_agent
@@ -107,7 +107,7 @@ class Rounds:
 
         # torch would tell the workers only the restarts of their own node. Those of the job are the same everywhere.
         restarts = self._handler.round - 1
-        with torch_agent.telling_restarts(self.agent, restarts):
+        with torch_agent.with_restart_count(self.agent, restarts):
             ids = start(group)
 
         self._watch_workers(ids)
@@ -134,7 +134,7 @@ class Rounds:
 
         # All members stop their workers together. A worker whose peer is stopped first would fail, and cost a restart.
         if waiting and self._store is not None and self._handler.restart_is_planned:
-            await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
+            await_all_notified(self._store, self._store.world, lambda: self._handler.restart_is_planned)
         return waiting
 
     def explain_sigterm(self, *, is_notice: bool) -> None:

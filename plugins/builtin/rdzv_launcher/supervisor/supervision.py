@@ -19,8 +19,8 @@ from typing import Any
 from rdzv_core.errors import RendezvousError
 from rdzv_core.options.handler import ttl_of
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, News, Restart, WorkerFailure, WorkersEnded
-from rdzv_launcher.barriers.departure import await_all_told
-from rdzv_launcher.barriers.exit_barrier import Tally
+from rdzv_launcher.barriers.departure import await_all_notified
+from rdzv_launcher.barriers.exit_barrier import ExitBarrier
 from rdzv_launcher.barriers.store import AgentStore
 from rdzv_launcher.private_torch.agent import has_set_shutdown_timeout, shutdown_timeout
 from rdzv_launcher.rules.signs import furthest_step
@@ -114,7 +114,7 @@ class Supervision:
         self.store_error: RendezvousError | None = None
         self.failure: WorkerFailure | None = None
         """The one that was reported last."""
-        self._tally: Tally | None = None
+        self._exit_barrier: ExitBarrier | None = None
         """Counts the members that have finished; None until this one has."""
         self._last_logged = ""
         """The reason for a wait, so that it is not repeated at each look."""
@@ -161,10 +161,10 @@ class Supervision:
 
     def close(self) -> None:
         """End the round's thread."""
-        tally, self._tally = self._tally, None
-        if tally is not None:
+        exit_barrier, self._exit_barrier = self._exit_barrier, None
+        if exit_barrier is not None:
             has_succeeded = isinstance(self.end, Exit) and self._handler.outcome == "success"
-            tally.close(has_succeeded=has_succeeded)
+            exit_barrier.close(has_succeeded=has_succeeded)
 
     def _collect_facts(self, now: float, workers: WorkerProcesses | None, restarts_left: int) -> Facts:
         """Return what the supervisor needs to know. Without ``workers``, the agent has seen them exit with 0."""
@@ -242,7 +242,7 @@ class Supervision:
                 self._report(stopped=True)
             case Gather():
                 self._report_stacks()  # first: when all have gathered, the other nodes stop their workers
-                await_all_told(self._store, self._store.world, lambda: self._handler.restart_is_planned)
+                await_all_notified(self._store, self._store.world, lambda: self._handler.restart_is_planned)
             case Terminate():
                 self._terminate(workers)
             case Kill() if workers is not None:
@@ -265,7 +265,7 @@ class Supervision:
 
             # The members also count themselves in rank 0's TCPStore. So the job can succeed while the backend is away.
             finish_all = partial(self._handler.finish, self._store.world)
-            self._tally = Tally(self._store, self._store.rank, self._store.world, finish_all)
+            self._exit_barrier = ExitBarrier(self._store, self._store.rank, self._store.world, finish_all)
         elif work is Work.GAVE_UP:
             logger.warning("The workers exited with 0 after a signal or a notice, so they have not finished.")
             self._handler.report_saved()  # nobody needs to wait for them
