@@ -3,7 +3,8 @@
 Several nodes write the history, so events come late, twice, or not at all. The last rounds are therefore kept as notes,
 to which an event adds the same however often it comes. Older rounds are only in the sums.
 
-* A *sign of life* is a ``JobStopped`` that a member writes in advance. The last one tells when a killed job has ended.
+* A killed job cannot write that it has stopped. So a member keeps writing a ``JobStopped`` in advance, as a *sign of
+  life*. The last one tells when the job has stopped.
 * A *gap* is a time in which the job had no nodes. After Ctrl-C, it is a *pause*.
 * A *notice* is the warning that a node is about to leave, as at a preemption.
 * A *streak* is a series of restarts without a training step between them. Its *outage* is the time from the last step
@@ -56,6 +57,9 @@ MOST_NODES = 100_000
 MOST_HOSTS = 64
 """So many hosts keep their counts. Those with the fewest faults are forgotten."""
 
+_UNNAMED_LEAVER = {"": ""}
+"""The entry for a notice whose node id and host are unknown, because a leader of an older release has written it."""
+
 
 class Notes(Struct, kw_only=True, omit_defaults=True):
     """What is known of one round: the restart that led to it, and the faults that ended it."""
@@ -86,7 +90,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     lost: dict[str, str] = {}
     """The host of each lost member, by node id."""
     leavers: dict[str, str] = {}
-    """The host of each member that gave notice, by node id. Older releases name none; that is an empty id."""
+    """The host of each member that gave notice, by node id. See :data:`_UNNAMED_LEAVER`."""
     most_lost: Annotated[int, Meta(ge=0, le=MOST_NODES)] = 0
     """The highest number of lost members that a leader has counted. It may not have known their ids."""
     failed: str | None = None
@@ -117,9 +121,9 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         """Take in an event of this round."""
         at = _clamp_seconds(read_time(event.at) or 0.0)
         match event:
-            case RoundDecided():
+            case RoundDecided():  # the leader has formed the round
                 self._add_decision(event, at)
-            case RoundCompleted():
+            case RoundCompleted():  # rank 0 has joined the round, and its workers can start
                 self.is_decided = True  # the leader's own entry may be missing
                 self.joined_at = _clamp_seconds(round(at - event.waited, 3))
             case JobStopped():
@@ -130,7 +134,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
                 self._add_losses(event)
             case NoticeGiven() if not event.by_hand:  # a drain by hand is no fault
                 leavers = dict(zip(event.node_ids, event.hosts, strict=False))
-                self.leavers |= leavers or {"": ""}
+                self.leavers |= leavers or _UNNAMED_LEAVER
             case NodeFailed():
                 self.failed = self.failed or event.host  # the first host that is blamed stays
             case RoundStalled():
@@ -155,7 +159,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
             self.lost_before = len(self.lost)
 
     def _add_first_step(self, event: ProgressResumed) -> None:
-        # Several nodes report it. One that has missed some rounds would report too long an outage.
+        # Several nodes report their first step. A node that has missed some rounds measures its outage from an earlier
+        # step than the job's last one. So the report with the latest ``last_round`` counts.
         is_better = self.outage is None or event.last_round > self.last_round
         if not is_better:
             return
@@ -177,33 +182,42 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         if following.outage is not None:
             return False  # a node has seen steps of both rounds
 
-        # A spare has waited since before the last sign of life. ``replaced_at`` is 0 if a member has stayed.
-        arrived_at = min(following.replaced_at, following.joined_at or following.replaced_at)
+        # The new nodes had arrived when their round was decided, or earlier, when their rank 0 joined. If a member has
+        # stayed, ``replaced_at`` is 0, and no gap is found.
+        arrived_at = following.replaced_at
+        if following.joined_at:
+            arrived_at = min(arrived_at, following.joined_at)
+
+        # A gap needs a sign of life, and an arrival after it. A spare that took over had joined before that sign.
         return 0 < self.alive_at < arrived_at
 
     def drop_faults_of_stop(self) -> None:
-        """All nodes have gone. That is no fault of their hosts, except for those that others have waited for."""
+        """Forget the losses that only show that the whole job has stopped in this round: no host is to blame."""
         self.most_lost = 0
-        if self.waited < TOGETHER:
+        if self.waited < TOGETHER:  # all nodes have gone at about the same time
             self.lost = {}
             self.leavers = {}
             return
 
+        # A member was still waiting for the next round at its last sign of life. The members that were lost before
+        # that sign are real faults, unless they have left at Ctrl-C.
         awaited = list(self.lost.items())[: self.lost_before]
         self.lost = {node_id: host for node_id, host in awaited if node_id not in self.interrupted}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
         """Each fault with its host, which is empty if unknown. The first one counts as the cause of the restart."""
-        # Beside named leavers, the empty entry of an older leader would count one of them twice.
+        # The unnamed leaver counts only if no leaver is named. Otherwise it is likely one of the named ones.
         leavers = [host for node_id, host in self.leavers.items() if node_id]
         if not leavers:
             leavers = list(self.leavers.values())
 
         # A node that gave notice is reported as lost too, once it has gone.
         lost = [host for node_id, host in self.lost.items() if node_id not in self.leavers]
-        lost += [""] * (self.most_lost - len(self.lost))
+        unnamed_losses = self.most_lost - len(self.lost)  # a leader has counted them, but did not know their ids
+        lost += [""] * unnamed_losses
 
+        # This order decides which of several faults is the cause: notice, hang, loss, failure.
         faults: list[tuple[Cause, str]] = [("notice", host) for host in leavers]
         if self.hung is not None:
             faults.append(("hang", self.hung))
@@ -246,7 +260,10 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     """The times without nodes that followed Ctrl-C. They are neither restarts nor part of the job."""
 
     def add_round(self, number: int, notes: Notes, following: Notes | None) -> None:
-        """Add the faults of a round. If there is a ``following`` one, also add the restart between them."""
+        """Add the faults of a round. If there is a ``following`` round, also add the restart or the gap between them.
+
+        Before a gap, this removes from ``notes`` the losses that only show that the job has stopped.
+        """
         has_gap = following is not None and notes.has_gap_before(following)
         if has_gap:
             notes.drop_faults_of_stop()
@@ -280,41 +297,46 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         self.hosts = dict(worst_first[:MOST_HOSTS])
 
     def _add_gap(self, notes: Notes, following: Notes) -> None:
-        self.end_streak()  # no node lives to report its outage
+        """Add the time without nodes between two rounds."""
+        # Only a node that has seen the steps before and after a streak can report its outage, and none is left.
+        self.end_streak()
 
         seconds = following.replaced_at - notes.alive_at
-        if notes.interrupted:
+        if notes.interrupted:  # the user has stopped the job with Ctrl-C, so none of this time counts as lost
             self.pauses += 1
             self.pause_seconds = round(self.pause_seconds + seconds, 3)
         else:
             self.gaps += 1
             self.gap_seconds = round(self.gap_seconds + seconds, 3)
-            _add(self.seconds, "waiting", notes.waited)
+            _add(self.seconds, "waiting", notes.waited)  # before the gap, the last member had waited for more nodes
 
     def _add_restart(self, number: int, cause: Cause, standstill: float, following: Notes) -> None:
         """Add the restart that ends the round ``number``, after a hang of ``standstill`` seconds."""
         _add(self.restarts, cause, 1)
 
-        # A streak begins after a round that has made steps.
+        # This restart begins a new streak if the round that it ends has made steps, or if no streak is open.
         has_made_steps = following.last_round == number
         if has_made_steps or not self.streak.restarts:
             self.end_streak()
             self.streak.last_round = number
 
+        # The part of the time between the rounds in which nodes were lacking counts as waiting, and not for the cause.
         waiting = min(following.short, following.idle)
         _add(self.streak.restarts, cause, 1)
         _add(self.streak.seconds, cause, standstill + following.idle - waiting)
         _add(self.streak.seconds, "waiting", waiting)
 
         if following.outage is None:
-            return  # the following round has made no step, so the streak goes on
+            return  # no node has reported a first step in the following round, so the streak goes on
 
-        # A node that has missed some progress reports more than this streak.
+        # The outage is usable only if it begins in the same round as this streak. A node that has missed a round with
+        # steps measures from an earlier one. If the node has not named the round (0), its outage is accepted.
         is_about_streak = following.last_round in (0, self.streak.last_round)
         if not is_about_streak:
             self.end_streak()
             return
 
+        # The steps that are done twice are known for the streak as a whole, and so for each of its restarts.
         if following.repeated is not None:
             self.repeated += following.repeated
             self.repeated_seconds = round(self.repeated_seconds + following.repeated_seconds, 3)
@@ -322,7 +344,11 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         self.end_streak(following.outage)
 
     def end_streak(self, outage: float | None = None) -> None:
-        """Add the time of the streak. Without an ``outage``, that is only what the leaders have measured."""
+        """Add the time of the open streak to the sums, by cause, and begin an empty streak.
+
+        Leaders measure the time between rounds by cause. Only the ``outage``, if it is known, is the true total. The
+        leaders' times are then adjusted so that they add up to it.
+        """
         streak = self.streak
         self.streak = Streak()
         leaders_seconds = sum(streak.seconds.values())
@@ -333,11 +359,14 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         if outage is not None:
             self.measured += restarts
             if outage < leaders_seconds:
-                factor = outage / leaders_seconds  # workers may make steps for a while after their round has ended
+                # Workers may make steps for a while after their round has ended. Scale all causes down alike.
+                factor = outage / leaders_seconds
             else:
-                extra_per_restart = (outage - leaders_seconds) / max(1, restarts)  # the starts of the workers
+                # The rest is the time that the workers needed to start. Each restart gets an equal share.
+                extra_per_restart = (outage - leaders_seconds) / max(1, restarts)
 
-        for cause in {**streak.restarts, **streak.seconds}:
+        causes = dict.fromkeys([*streak.restarts, *streak.seconds])  # each once, in a fixed order
+        for cause in causes:
             measured = streak.seconds.get(cause, 0.0) * factor
             extra = streak.restarts.get(cause, 0) * extra_per_restart
             _add(self.seconds, cause, measured + extra)
@@ -353,13 +382,15 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     outcome: str = ""
     rounds: Count = 0
     earlier_rounds: Count = 0
-    """Those before the latest round 1. After a pause that outlasts the register, a job counts from 1 again."""
+    """The rounds before the latest round 1. If a job has no nodes for so long that the backend forgets its round
+    number, it counts from 1 again."""
     nodes: Count = 0
     notes: dict[Count, Notes] = {}
     sums: Sums = field(default_factory=Sums)
 
     def after(self, event: Event) -> JobTotals:
-        """Take in an event. Return these totals, or new ones if another job begins under the run id."""
+        """Add an event to these totals in place, and return them. If the event begins another job, return new ones."""
+        # Both kinds of event announce a round. The id shows whether this round 1 was seen before.
         if isinstance(event, RoundDecided | RoundCompleted) and event.round == 1 and event.round_id != self.first_id:
             if self._is_other_job(event.round_id):
                 return JobTotals(first_id=event.round_id, began=event.at).after(event)
@@ -376,7 +407,9 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         if self.outcome:
             return True  # this one has ended
         if not self.first_id:
-            return True  # its command is unknown
+            return True  # this job's command is unknown, so nothing shows that the new round continues it
+
+        # The id of a round includes a checksum of the command.
         return facts_of(self.first_id).first_command != facts_of(first_id).first_command
 
     def _add(self, event: Event) -> None:
@@ -387,15 +420,17 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         if isinstance(event, RoundDecided):
             self.nodes = _clamp_count(event.world)
 
-        # Here, rounds count from the job's very first one.
+        # Events count rounds from the latest round 1, and the totals from the job's very first round.
         number = self.earlier_rounds + getattr(event, "round", 0)
         if isinstance(event, ProgressResumed) and event.last_round:
             event = replace(event, last_round=self.earlier_rounds + event.last_round)
 
         if isinstance(event, JobStopped) and number != self.rounds:
-            return  # its writer has missed a round
-        if not self.sums.last_round < number <= LARGEST_NUMBER:
-            return  # that round is in the sums already, or the entry is damaged
+            return  # a sign of life counts only for the latest round; its writer has missed a round
+        if number <= self.sums.last_round:
+            return  # the event is late, and its round is in the sums already
+        if number > LARGEST_NUMBER:
+            return  # the entry is damaged
         self.notes.setdefault(number, Notes()).add(event)
 
         if number > self.rounds:
@@ -409,12 +444,15 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         return self.notes.get(self.rounds, Notes()).alive_at
 
     def last_wait(self, until: float | None) -> float:
-        """Return for how long the job has waited after its last round. Without ``until``, its nodes have gone."""
+        """Return for how long the job has waited after its last round, up to the time of day ``until``.
+
+        ``until`` is None if the job's nodes have gone. The wait then ends at the last sign of life.
+        """
         notes = self.notes.get(self.rounds, Notes())
         if not notes.waited:
             return 0.0
         if until is None:
-            # The last node of a job that is cancelled waits for a moment too.
+            # A short wait does not count: when a job is cancelled, its last node waits a moment for the others.
             return notes.waited if notes.waited >= TOGETHER else 0.0
         return round(notes.waited + max(0.0, until - notes.alive_at), 3)
 
@@ -425,7 +463,8 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
     def total(self, *, has_stopped: bool) -> Sums:
         """Return the sums of all rounds. A job ``has_stopped`` if all its nodes have gone before its end."""
-        totals = deepcopy(self)  # more events may come for the rounds that are summed up here
+        # Summing up removes the notes of the last rounds. Work on a copy, because more events may come for them.
+        totals = deepcopy(self)
         if has_stopped:
             totals.notes[self.rounds].drop_faults_of_stop()
         totals._sum_up(self.rounds)
@@ -433,9 +472,11 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         sums = totals.sums
         sums.end_streak()
 
-        # The events of some rounds may have been dropped before anybody added them up.
+        # Each round but the first follows a restart, a gap or a pause. If fewer were counted, the backend has dropped
+        # events before anybody added them up, and the cause of those restarts is unknown.
+        expected = self.rounds - 1
         counted = sums.gaps + sums.pauses + sum(sums.restarts.values())
-        _add(sums.restarts, "unknown", max(0, self.rounds - 1 - counted))
+        _add(sums.restarts, "unknown", max(0, expected - counted))
         return sums
 
     def _sum_up(self, last: int) -> None:

@@ -47,8 +47,9 @@ class Reading:
 
 
 def add_up(entries: Sequence[bytes]) -> Reading:
-    """Read the entries of a history, oldest first."""
-    entries = list(dict.fromkeys(entries))  # a write whose answer was lost is repeated
+    """Add up the entries of a history, which must come oldest first."""
+    # Drop duplicates: a node writes an entry again if the answer to its write was lost.
+    entries = list(dict.fromkeys(entries))
     events = [(entry, event) for entry in entries if (event := decode_event(entry))]
 
     stored = _newest_totals(entries)
@@ -57,14 +58,16 @@ def add_up(entries: Sequence[bytes]) -> Reading:
     for _, event in later_events:
         totals = totals.after(event)
 
-    new_entries = _lasting(later_events)
-    count = stored.entries + len(new_entries)
-    kept = len(_lasting(events))
+    new_entries = _countable_entries(later_events)
+    ever_written = stored.entries + len(new_entries)
+    kept = len(_countable_entries(events))
 
+    # New totals must be stored before the backend drops the events that the stored ones do not include.
     new_totals = None
     if len(new_entries) >= DUE_ENTRIES or sum(map(len, new_entries)) >= DUE_BYTES:
-        new_totals = msgspec.json.encode(_Totals(last=zlib.crc32(new_entries[-1]), entries=count, totals=totals))
-    return Reading(totals=totals, kept=kept, dropped=max(0, count - kept), new_totals=new_totals)
+        last_checksum = zlib.crc32(new_entries[-1])
+        new_totals = msgspec.json.encode(_Totals(last=last_checksum, entries=ever_written, totals=totals))
+    return Reading(totals=totals, kept=kept, dropped=max(0, ever_written - kept), new_totals=new_totals)
 
 
 def _newest_totals(entries: Sequence[bytes]) -> _Totals:
@@ -82,7 +85,7 @@ def _events_after(checksum: int, events: list[tuple[bytes, Event]]) -> list[tupl
     return events  # the backend has dropped that event, so all that it keeps are later
 
 
-def _lasting(events: Sequence[tuple[bytes, Event]]) -> list[bytes]:
+def _countable_entries(events: Sequence[tuple[bytes, Event]]) -> list[bytes]:
     """Leave out each ``JobStopped``. A member keeps replacing that entry, so it must not be counted."""
     return [entry for entry, event in events if not isinstance(event, JobStopped)]
 

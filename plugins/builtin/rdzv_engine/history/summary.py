@@ -24,7 +24,10 @@ def describe_job(verb: str, rounds: int, seconds: float | None, loss: str) -> st
 
 
 def describe_loss(seconds: float, restarts: int, steps: int, step_seconds: float, *, is_complete: bool) -> str:
-    """Say what the restarts and the repeated ``steps`` have cost. That is a lower bound unless it is complete."""
+    """Say that the ``restarts`` have cost ``seconds``, and that ``steps`` were done twice, which took ``step_seconds``.
+
+    ``is_complete`` is false if some restart was not fully measured. The cost is then only a lower bound.
+    """
     if not restarts:
         return ""
     if seconds < SHORTEST_SHOWN and not is_complete:

@@ -16,7 +16,7 @@ SHORTEST_PAUSE = 1.0
 LONGEST_PAUSE = 60.0
 
 FIRST_RANKS = 8
-"""So many members say that they were interrupted, although they are no witnesses."""
+"""The members with a rank below this write a sign of life when they leave at Ctrl-C, even if they are no witnesses."""
 
 
 class Witness:
@@ -33,35 +33,44 @@ class Witness:
         """The monotonic time of the next sign; infinite if this node is no witness."""
 
     def hear(self, event: Event, now: float) -> None:
-        """Take an event of this node."""
+        """Update from an event of this node whether it is a witness, and when its next sign of life is due."""
         if isinstance(event, RoundCompleted):
+            # A round begins with this node as a member.
             self._round = event
             self._began = now
             self._waits_since = math.inf
             self.due = now + SHORTEST_PAUSE if event.rank == 0 else math.inf
         elif self._round is None or getattr(event, "round", 0) > self._round.round:
-            # The job goes on without this node.
+            # This node is in no round, or the event is about a later one: the job goes on without this node.
             self._round = None
             self.due = math.inf
         elif isinstance(event, RunClosed):
-            self.due = math.inf  # that event tells when the job has ended
+            # The history now says when the job has ended, so it needs no more signs.
+            self.due = math.inf
         elif isinstance(event, MembersLost | NoticeGiven):
-            # Only a leader has these. Rank 0 may be among those that go, and the whole job may follow soon.
+            # This node leads, and sees members go. It becomes a witness, because rank 0 may be among them. It begins
+            # with short pauses, because the whole job may stop soon.
             self._began = now
             self.due = now + SHORTEST_PAUSE
         elif isinstance(event, NodeJoining):
+            # This node has left its round, and waits for the next. If it joins several times, the first time counts.
             self._waits_since = min(self._waits_since, now)
 
     def testify(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
-        """Return a sign of life with the time of day ``at``, and plan the next. None if this node is no witness."""
+        """Return a sign of life with the time of day ``at``, and plan the next. None if this node writes no sign.
+
+        ``leaves`` says how this node leaves the run, if it does. This sign is then its last.
+        """
         own_round = self._round
         if own_round is None:
             return None
 
-        # Ctrl-C may reach another member before the witness. The history must show that it was no fault.
+        # Ctrl-C may reach another member before the witness. That member writes a sign too, or the history would show
+        # its leaving as a fault.
         is_interrupted = leaves == "interrupted"
         reports_interrupt = is_interrupted and own_round.rank < FIRST_RANKS
-        if self.due == math.inf and not reports_interrupt:
+        is_witness = self.due != math.inf
+        if not is_witness and not reports_interrupt:
             return None
 
         pause = min(SHORTEST_PAUSE + (now - self._began) / 10, LONGEST_PAUSE)

@@ -6,6 +6,9 @@ the register alone, so a new leader comes to the same one.
 
 To *drain* a host is to keep it out of the next rounds. A member is *unfit* if it fails its health checks. A *notice* is
 the warning that workers get before a planned restart or a preemption, so that they can save.
+
+The ``node`` of a *cause* is the member that is blamed, if any. Its *symptom* is the error or the place of the hang, and
+its *suspects* are the members that have it. A *card fault* is a fault of a GPU, which no program can cause.
 """
 
 from __future__ import annotations
@@ -39,18 +42,24 @@ NAMED_CAUSES = 5
 def cause_of_end(view: View, policy: Policy) -> Cause | None:
     """Why the register's round has ended; None after a loss or a notice, or if it did not fail."""
     register = view.register
-    if register is None or register.notice or view.gone or not view.reporting:
+    if register is None:
+        return None
+    if register.notice or view.gone:  # workers that fail after a notice or a loss may only be victims
+        return None
+    if not view.reporting:  # no member has reported anything about this round
         return None
 
     cause = stall_cause(view.live_members, register.round) or failure_cause(view.unfinished, register.round)
     if cause is None:
         return None
 
-    # One worker meets a fault of most hosts first. The others wait for it, and never get there.
+    # A fault that most hosts share, such as a lost folder, may look like that of one host: the first worker hits it,
+    # and the others wait for that worker. The health checks after the round show the difference.
     blames_host = cause.node is not None and not cause.is_card_fault
     if blames_host and _are_most_unfit(view):
         return Cause(reason=f"most hosts have failed their checks, so no single host is the cause: {cause.reason}")
 
+    # If a host was drained lately for the same failure, the drain was a mistake. Do not blame another host.
     drain = _advance_ledger(register, view, policy).drain
     if drain is not None and _has_come_back(cause, drain, register, view):
         reason = f"draining {drain.name} has not helped, so the program is the likely cause: {cause.reason}"
@@ -61,7 +70,7 @@ def cause_of_end(view: View, policy: Policy) -> Cause | None:
 def cause_of_loss(view: View) -> Cause | None:
     """The loss that has ended the register's round; None after a notice, or if no member says how far it got."""
     register = view.register
-    if register is None or register.notice or register.restart:
+    if register is None or register.notice or register.restart:  # the round has ended for another reason
         return None
     if not view.gone or not view.reporting:
         return None
@@ -69,8 +78,10 @@ def cause_of_loss(view: View) -> Cause | None:
 
 
 def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -> bool:
-    """Whether a failure has outlived the drain of its host, so that the program is its likely cause."""
-    if cause.node is None or cause.is_card_fault:  # no program can cause a GPU fault
+    """Whether ``cause`` is the same failure for which a host was drained, so that the program is its likely cause."""
+    if cause.node is None:  # no host is blamed anyway
+        return False
+    if cause.is_card_fault:  # no program can cause it
         return False
     if cause.suspects < drain.suspects:  # fewer hosts have it now, so the drain has helped
         return False
@@ -79,13 +90,14 @@ def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -
     is_same_rank = new.rank == drain.rank
     is_same_symptom = new.symptom == drain.symptom
 
-    # With fewer nodes, a bad sample comes to another rank in a later step, which looks like progress.
+    # After a drain the job may have fewer nodes. A bad sample of the data then comes in a later step, which looks like
+    # progress. So a job also counts as stuck if it fails at the step that it had reached before.
     step = _furthest_step(view)
     ledger = register.ledger or Ledger()
     failed_at_same_step = step is not None and step == ledger.step
     is_stuck = not drain.progressed or failed_at_same_step
 
-    # One of these alone is likely with a second bad host too.
+    # A second bad host may well show one of these by chance, so it takes two.
     similarities = [is_same_rank, is_same_symptom, is_stuck]
     return similarities.count(True) >= 2
 
@@ -96,25 +108,29 @@ def has_used_up_restarts(cause: Cause, view: View, policy: Policy) -> bool:
     if register is None or cause.node is None:
         return False
 
-    # A job with --max-restarts=0 has had no restarts to use up.
+    # A failure is ``final`` if its member has no restart left. ``allowed`` is the member's --max-restarts: with 0, it
+    # never had restarts that a bad host could use up.
     if not any(record.report.final and record.report.allowed for record in view.reporting):
         return False
     if cause.is_card_fault:
         return True
 
-    # Any other error may be the program's. It must come from one host twice in a row, in a job that gets further.
+    # Any other error may be a bug in the program. The host is to blame only if it was blamed the last time too, and
+    # the job gets further between the failures.
     ledger = register.ledger or Ledger()
     drain = drain_for(cause, cause.node, view)
     step = _furthest_step(view)
     failed_at_same_step = step is not None and step == ledger.step
     gets_further = _has_progressed(register, view, policy) and not failed_at_same_step
     was_blamed_last = ledger.suspect == drain.name
-    was_tried = ledger.tried == drain.symptom  # such an error drains only one host
-    return gets_further and was_blamed_last and not was_tried
+
+    # If this error has already cost a host in this way, the drain has not helped.
+    has_drained_host_before = ledger.tried == drain.symptom
+    return gets_further and was_blamed_last and not has_drained_host_before
 
 
 def allowed_restarts(view: View) -> int:
-    """The ``--max-restarts`` of members whose workers have ended the round; 0 if none have, or they do not say."""
+    """The ``--max-restarts`` that members report with a failure; 0 if no failure has ended the round."""
     register = view.register
     if register is None:
         return 0
@@ -129,7 +145,7 @@ def classify_unfit(view: View, groups: NodeGroups) -> Unfit | None:
     if register is None:
         return None
 
-    # A member that is back at the barrier has passed its checks since it reported them.
+    # An unfit member stays in its round. So one that waits for the next round has passed its checks since its report.
     reported = {record.node_id for record in view.reporting if record.report.unfit}
     unfit = reported - {record.node_id for record in groups.back_at_barrier}
     if not unfit:
@@ -139,7 +155,8 @@ def classify_unfit(view: View, groups: NodeGroups) -> Unfit | None:
     if len(unfit) >= majority:
         return Unfit.MOST
 
-    # Members that still stop their workers have not run their checks yet, and may fail them too.
+    # During a restart, members that are still stopping their workers have not run their checks yet. If they could
+    # make up a majority with the unfit ones, the answer is still open.
     unchecked = {record.node_id for record in groups.in_round} if register.must_restart else set()
     return Unfit.OPEN if len(unfit | unchecked) >= majority else Unfit.FEW
 
@@ -151,14 +168,14 @@ def _are_most_unfit(view: View) -> bool:
 
 
 def _majority_of_members(view: View) -> int:
-    """How many members are most. One alone never is."""
+    """How many make a majority of the members that may join the next round. A single member never does."""
     members = [record for record in view.live_members if not record.is_done_for_good]
     return max(2, len(members) // 2 + 1)
 
 
 def drain_for(cause: Cause, node: Record, view: View) -> Drain:
     """What to remember if ``node`` is drained."""
-    without_numbers = re.sub(r"\d+", "", cause.symptom)  # what is the same on any host
+    without_numbers = re.sub(r"\d+", "", cause.symptom)  # numbers differ from host to host
     symptom = shortened(without_numbers, KEPT_TEXT)
     return Drain(name=name_of(node, view), rank=rank_of(node, view), symptom=symptom, suspects=cause.suspects)
 
@@ -199,7 +216,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     is_futile_hang = is_futile and register.restart_kind is Restart.STALL
     have_workers_failed = allowed_restarts(view) > 0
 
-    # A cause has a symptom and no node only if it has outlived a drain. Remember that for as long as it comes back.
+    # cause_of_end() returns a symptom without a node only if the failure has come back after a drain. Keep that drain
+    # from expiring, or the same failure would soon cost another host.
     drain = ledger.drain
     has_come_back = cause.node is None and bool(cause.symptom)
     if drain is not None and has_come_back:
@@ -222,7 +240,8 @@ def _advance_ledger(register: Register, view: View, policy: Policy) -> Ledger:
     lasted = _seconds_lasted(view)
     has_progressed = _has_progressed(register, view, policy)
 
-    # Clocks of two leaders are never compared, so entries grow older by the length of each round.
+    # Entries expire after failure_window. They have an age and no time of day, because the clocks of two leaders
+    # cannot be compared. Each round adds its length to their age.
     oldest_kept = policy.failure_window - lasted
     kept = [failure for failure in old.failures if failure.age <= oldest_kept]
     failures = tuple(replace(failure, age=round(failure.age + lasted, 1)) for failure in kept)
@@ -231,7 +250,7 @@ def _advance_ledger(register: Register, view: View, policy: Policy) -> Ledger:
     if old.drain and old.drain.age <= oldest_kept:
         drain = replace(
             old.drain,
-            rank=min(old.drain.rank, register.world - 1),  # the last rank of a job that has become smaller
+            rank=min(old.drain.rank, register.world - 1),  # a rank that the job no longer has counts as its last
             age=round(old.drain.age + lasted, 1),
             progressed=old.drain.progressed or has_progressed,
         )
@@ -239,6 +258,8 @@ def _advance_ledger(register: Register, view: View, policy: Policy) -> Ledger:
     ledger = replace(old, failures=failures, drain=drain, hang=_fingerprint_of_hang(register, view))
     if not has_progressed:
         return ledger
+
+    # Progress clears the counts of failed rounds. The step is the mark that the next round must pass.
     step = _furthest_step(view)
     return replace(ledger, futile=0, streak=0, step=old.step if step is None else step)
 
@@ -249,17 +270,21 @@ def _has_progressed(register: Register, view: View, policy: Policy) -> bool:
     step = _furthest_step(view)
     seconds_moved = _seconds_moved(view)
 
-    # Without steps: a round that hangs exactly where the last one did has only repeated it, however long that took.
+    # If the workers report no steps, a round that hangs exactly where the last one did has only repeated that round,
+    # however long it ran. ``ledger.hang`` is the last round's fingerprint.
     if step is None and ledger.hang and ledger.hang == _fingerprint_of_hang(register, view):
         return False
 
-    # No earlier round has said a step, so any step is a new one. Without one, only the time can tell.
+    # No earlier round has reported a step, so any step is progress. If this round has none either, its length decides.
     if ledger.step is None:
         return step is not None or seconds_moved >= USEFUL_ROUND
 
-    # Workers that have resumed at another step, or count anew, say so: their step cannot be compared.
+    # Workers report ``advanced`` if they have resumed from another step, or their counter has started anew. That is
+    # progress, although their step may be lower than the ledger's.
     if any(record.report.advanced for record in view.reporting):
         return True
+
+    # A round that has worked for so long that all earlier failures have expired counts even without a new step.
     has_new_step = step is not None and step > ledger.step
     return has_new_step or seconds_moved >= policy.failure_window
 
@@ -282,7 +307,7 @@ def _seconds_moved(view: View) -> float:
 
 
 def _fingerprint_of_hang(register: Register, view: View) -> str:
-    """What shows a later round that it hangs in the same way; empty unless this one hangs, and all have said where."""
+    """A checksum of where the round hangs. Empty if it does not hang, or if some member has not reported where."""
     standstills = collect_standstills(view.live_members, register.round)
     if standstills.is_complete and stall_cause(view.live_members, register.round):
         return standstills.fingerprint
@@ -291,16 +316,19 @@ def _fingerprint_of_hang(register: Register, view: View) -> str:
 
 def describe_lack_of_progress(ledger: Ledger) -> str:
     """The reason to close a run that makes no progress: the last failure of each host, newest first."""
+    failures_since_progress = ledger.failures[-ledger.futile :]
     last_reasons: dict[str, str] = {}
-    for failure in reversed(ledger.failures[-ledger.futile :]):
+    for failure in reversed(failures_since_progress):
         last_reasons.setdefault(failure.name, failure.reason)
     causes = "; ".join(list(last_reasons.values())[:NAMED_CAUSES])
 
     rounds = "1 round has" if ledger.futile == 1 else f"{ledger.futile} rounds have"
-    verb = "hung" if ledger.hangs >= ledger.futile else "failed"
+    have_all_hung = ledger.hangs >= ledger.futile
+    verb = "hung" if have_all_hung else "failed"
     beyond = "" if ledger.step is None else f" beyond step {ledger.step:,}"
     reason = f"{causes}; {rounds} {verb} without progress{beyond} (max_rounds_without_progress)"
 
-    if ledger.hangs and ledger.step is None:  # without steps, the verdict is a guess
+    # Without steps, the leader has only guessed that the rounds which hung made no progress.
+    if ledger.hangs and ledger.step is None:
         reason += "; if the job did progress, reported steps would show that"
     return reason

@@ -5,7 +5,11 @@ evidence, and never who was first.
 
 A *record* is the value that a node writes about itself; the *report* in it is about the node's workers in one round. It
 may have a *stall* (their steps have stopped, with the *places* in their stacks), or a *standstill* (they have not
-moved, with their *positions*: how many collectives they have begun).
+moved, with their *positions*: how many collectives they have begun). The ``state`` of a stall or a position is empty
+unless something is wrong with the process itself, such as ``stopped by a signal``.
+
+The *evidence* of a failure is its kind. The kinds are ordered by how strongly they suggest that this worker is the
+origin of the trouble, and not a victim. The weakest is ``LOST_PEER``: an exception because another worker has gone.
 """
 
 from __future__ import annotations
@@ -51,31 +55,36 @@ class Cause:
 
 
 def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
-    """Say whose workers have failed by themselves in the round; None if none have."""
+    """Say whose workers have failed in the round, and blame a host if the evidence allows. None if none has failed."""
     failed = [record for record in members if record.report_on(round_number).failure]
     if not failed:
         return None
 
     strongest = max(record.report.evidence for record in failed)
     suspects = [record for record in failed if record.report.evidence is strongest]
-    node = min(suspects, key=lambda record: record.addr)  # always the same one, so that its failures add up
+
+    # Of several suspects, pick the same host in each round, so that its failures add up.
+    node = min(suspects, key=lambda record: record.addr)
     failure = node.report.failure
     who = f"the workers on {node.addr}"
     if len(suspects) > 1:
         who += f" and {len(suspects) - 1} more"
 
-    # gloo has no watchdog that aborts a worker which waits. So with gloo, the one that has aborted is no victim.
+    # An abort is usually blameless, because NCCL's watchdog aborts workers that only wait. gloo has no such watchdog,
+    # so in a job with gloo the worker that has aborted is the cause.
     if strongest is Evidence.ABORTED and _have_all_others_lost_gloo(node, members, round_number):
         return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom)
     if strongest in _BLAMELESS:
         return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
 
-    # An exit without a word may be the result of another worker's abort or exit.
+    # UNEXPLAINED is an error status without a recorded exception. Such a worker may be the victim of another one, so
+    # its host is blamed only if all other failures are clearly those of victims.
     if strongest is Evidence.UNEXPLAINED:
         possible_causes = [record for record in failed if record.report.evidence > Evidence.LOST_PEER]
         if len(possible_causes) > 1:
             return _name_first_to_fail(suspects)
 
+    # A failure on many hosts points to the program, unless it is a GPU fault.
     is_card_fault = strongest is Evidence.CARD_FAULT
     if not _are_few(suspects, members):
         verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
@@ -96,7 +105,7 @@ def _have_all_others_lost_gloo(node: Record, members: Sequence[Record], round_nu
 
 
 def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
-    """Tell people where to look. The order is too weak as evidence, so it blames no host."""
+    """Tell people which log to read. Who failed first is too weak as evidence, so no host is blamed."""
     first = min(suspects, key=lambda record: (record.report.lasted, record.addr))
     advice = "the log of that node has the traceback (to get the cause here, add `import rdzv_core.worker`)"
     return Cause(reason=f"the workers on {first.addr} failed first: {first.report.failure}; {advice}")
@@ -105,16 +114,18 @@ def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
 def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Cause | None:
     """Say where the workers are, if the round hangs or has stalled; otherwise return None.
 
-    ``members`` are the live ones. Without ``has_all_reports``, another member lives that cannot report.
+    ``members`` are the live ones. ``has_all_reports`` is false if a further member may be at work but cannot report.
     """
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
+
+    # The standstills are enough if ranks wait and none works (a hang), or none has moved for stall_timeout (overdue).
     if standstills.is_hang or standstills.is_overdue:
         return _cause_by_counts(standstills, members)
 
     if not _has_stalled(members, round_number):
         return None
 
-    # Counts of collectives show who is behind. The stacks allow only a guess.
+    # If all members have reported counts of collectives, these show who is behind. The stacks allow only a guess.
     if standstills.is_complete:
         return _cause_by_counts(standstills, members)
     unfinished = [record for record in members if not record.has_finished(round_number)]
@@ -122,16 +133,16 @@ def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports
 
 
 def _has_stalled(members: Sequence[Record], round_number: int) -> bool:
-    """Whether the steps of a member have stopped, and no member may still make any."""
+    """Whether the steps of a member have stopped, and no other member is known to make steps."""
     reports = [record.report_on(round_number) for record in members if not record.has_finished(round_number)]
     if not any(report.stall for report in reports):
         return False
 
-    # A silent member has not begun to report steps, so it cannot know of a stall.
+    # All members must agree, except ``silent`` ones: their workers have not begun to report steps, so they cannot know.
     if not all(report.stall or report.silent for report in reports):
         return False
 
-    # The others may have waited for a worker that has just ended.
+    # If a worker has finished within stall_timeout, the stalled ones may only have waited for it, and may go on now.
     finished = (record for record in members if record.has_finished(round_number))
     return not any(record.report_on(round_number).just_ended for record in finished)
 
@@ -151,7 +162,9 @@ def _cause_by_counts(standstills: Standstills, members: Sequence[Record]) -> Cau
         return Cause(reason=reason)
 
     node, position = min(suspects, key=_address_of_member)
-    if position.state or not position.where:  # the list of places would not show what is wrong with this rank
+
+    # ``reason`` only lists places in stacks. It does not show a stopped process, or that a rank without a stack lags.
+    if position.state or not position.where:
         reason = f"rank {position.rank} on {node.addr} is {position.state or 'behind'}; {reason}"
     return Cause(reason=reason, node=node, symptom=symptoms.pop() or "behind", suspects=len(suspects))
 
@@ -169,26 +182,29 @@ def _suspects_by_counts(standstills: Standstills) -> list[tuple[Record, Position
 
 
 def _cause_by_stacks(members: Sequence[Record], round_number: int) -> Cause:
-    """Where torch does not count, the stacks must show who waits. ``members`` are those that have not finished."""
+    """Find the host to blame by the stacks, when counts of collectives are missing. ``members`` have not finished."""
     stalls = [(record, stall) for record in members if (stall := record.report_on(round_number).stall)]
     reason = describe_places([(record, place) for record, stall in stalls for place in stall.places])
-    if not reason:
+    if not reason:  # no member has sent its places yet
         last_step = max(stall.step for _, stall in stalls)
         reason = f"the job stopped at step {last_step:,}"
 
-    # A process that is stopped or stuck is evidence by itself. A place is only if all members have told theirs.
+    # A member whose workers all wait for others is a victim. Among the rest, suspect first those with a stopped or
+    # stuck process. If there is none, suspect all the rest, but only if every member has reported its stall.
     not_waiting = [(record, stall) for record, stall in stalls if not _only_waits(stall)]
     suspects = [(record, stall) for record, stall in not_waiting if stall.state]
-    if not suspects and len(stalls) == len(members):
+    have_all_reported = len(stalls) == len(members)
+    if not suspects and have_all_reported:
         suspects = not_waiting
 
     # A host is blamed only if the suspects are few, and all hang in the same, known way.
     symptoms = {stall.state or _first_place_without_wait(stall) for _, stall in suspects}
-    if len(symptoms) != 1 or "" in symptoms or not _are_few(suspects, members):
+    have_one_known_symptom = len(symptoms) == 1 and "" not in symptoms
+    if not have_one_known_symptom or not _are_few(suspects, members):
         return Cause(reason=reason)
 
     node, stall = min(suspects, key=_address_of_member)
-    if stall.state:
+    if stall.state:  # the list of places does not show what is wrong with the process
         reason = f"rank {stall.rank} on {node.addr} is {stall.state}; {reason}"
     return Cause(reason=reason, node=node, symptom=symptoms.pop(), suspects=len(suspects))
 

@@ -24,7 +24,7 @@ def find_data_loss(view: View) -> str | None:
     if register is None:
         if any(record.last_round > 0 or record.claim is not None for record in view.records):
             return "the register is empty, yet nodes have been in rounds"
-        if view.seen_job:
+        if view.seen_job:  # the leader has seen a job here that has not ended, or may have missed one in an outage
             return "the register is empty, and may have had a job"
         return None
 
@@ -43,16 +43,23 @@ def find_data_loss(view: View) -> str | None:
 def hold_after_data_loss(
     cause: str, view: View, rules: Rules, timers: Timers, now: float, stamp: WriteStamp
 ) -> Decision | None:
-    """Wait for the nodes to write what they know. None when that time is over: perhaps no node knows what was lost."""
+    """Wait for the nodes to write again what the store has lost. Return None when the wait is over.
+
+    The wait is limited, because perhaps no node knows what was lost. ``cause`` comes from :func:`find_data_loss`.
+    """
     why = f"holding: {cause}"
     roll_call = _start_roll_call(view, stamp)
 
-    # Each loss gets one hold. So does each roll call: the last one may have been lost together with the register.
-    if timers.hold is None or timers.hold.cause != cause or roll_call is not None:
-        awaited_rules = view.seen_job or rules  # the nodes of that job write at its interval
+    # Each loss starts one hold. A new roll call starts one too, even for the same cause: the store may have lost the
+    # previous roll call, and the members need time to answer this one.
+    is_new_loss = timers.hold is None or timers.hold.cause != cause
+    if is_new_loss or roll_call is not None:
+        # The awaited nodes may belong to a job with another keep-alive interval. ``seen_job`` has that job's rules.
+        awaited_rules = view.seen_job or rules
         hold = Hold(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.interval)
         return Decision(register=roll_call, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)
 
+    assert timers.hold is not None  # or the loss would be new
     if now < timers.hold.until:
         return Decision(wake_at=timers.hold.until, timers=timers, why=why)
     return None

@@ -8,7 +8,8 @@ time. The numbered rules are those of ``docs/internals/protocol.md``.
 The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
 compare-and-set. A *record* is the value that a node writes about itself; it expires unless the node sends keep-alives.
 The *roster* is the live records. A *life* is one job under a run id. A *notice* is the warning that workers get before
-a planned restart or a preemption, so that they can save.
+a planned restart or a preemption, so that they can save. The *rules* are the ``--nnodes`` and the keep-alive options,
+which all nodes of a run must share. A member *overstays* if it does not leave its round in time when it is told to.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ __all__ = ["HOLD_INTERVALS", "Decision", "Hold", "Timers", "WriteStamp", "decide
 def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float, stamp: WriteStamp) -> Decision:
     """Decide what the leader writes. This function itself writes nothing.
 
-    If several rules apply, the first paragraph below decides.
+    The checks below are in order of priority: the first one that applies decides.
 
     Args:
         view: The register and the roster, both just read.
@@ -49,12 +50,15 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     """
     timers = _update_leave_timer(view.register, timers, now)
 
-    # A closed life never opens again (rule 10). The next one waits for the old nodes, or a host would run two jobs.
+    # A closed life never opens again (rule 10), but the next life may begin under the same run id.
     if view.register is not None and view.register.closed is not None:
-        if view.register.closed.by_hand:
+        if view.register.closed.by_hand:  # set_closed() keeps later jobs out too
             return Decision(timers=timers, why="the run was closed by hand")
+
+        # From here on, the view has only the nodes of the next life. They wait until the old nodes have left, or else
+        # a host would run two jobs. Old nodes that overstay are ignored.
         view, leaving = next_life(view)
-        assert timers.must_leave_since is not None
+        assert timers.must_leave_since is not None  # _update_leave_timer() sets it for a closed run
         due = timers.must_leave_since + policy.leave_timeout
         if leaving and now < due:
             why = f"the run has ended, but not all of its nodes have left: {name_nodes(leaving)}"
@@ -65,12 +69,13 @@ def decide(view: View, rules: Rules, policy: Policy, timers: Timers, now: float,
     if decision := _decide_for_other_job(view, rules, timers, stamp):
         return decision
 
-    # A node that cannot read the register cannot take part in anything that follows.
+    # A node of an older release refuses a register with newer fields, so these must go before any other decision.
     if readable := _remove_unreadable_fields(view):
         why = "a node of an older version has come"
         return Decision(register=rewritten(readable, stamp.write_id), timers=timers, why=why)
 
-    # The record of a member that a round has left behind would look like that of a new node.
+    # A member that has overstayed is not listed in the new round, so its old record would look like a new node's.
+    # Ignore the record until the node writes it again, which raises its ``seq``.
     if timers.overstayed:
         records = tuple(record for record in view.records if (record.node_id, record.seq) not in timers.overstayed)
         view = replace(view, records=records)
@@ -91,24 +96,27 @@ def _decide_on_rounds(
     """Decide for a run that is open, belongs to this leader's job, and does not wait for lost data."""
     # One stuck process must not block the others, so members have a limited time to leave (rule 16).
     leave_by = _deadline_to_leave(view.register, rules, policy, timers)
-    groups = group_nodes(view, overstayed=leave_by is not None and now >= leave_by)
+    is_time_to_leave_over = leave_by is not None and now >= leave_by
+    groups = group_nodes(view, overstayed=is_time_to_leave_over)
 
-    # The end comes before a new round, or nodes that wait would begin a finished job again (rule 15).
+    # Check for the end of the job first. Otherwise waiting nodes would form a round and run it again (rule 15).
     end = end_of_job(view, groups, policy)
     if end is not None:
         return end_job(end, view, groups, policy, timers, now, stamp)
     timers = replace(timers, ending_since=None)
 
-    # If no round can form, this decision says what is missing. The steps below add to it.
+    # A decision without a register writes nothing. It says why no round forms, and the steps below build on it.
     decision = try_to_form_round(view, groups, rules, policy, timers, now, stamp)
     if decision.register is not None:
         return decision
 
-    # Tell the members whether they must restart. During a notice that waits, so that they can save (rule 19).
+    # Tell the members whether they must restart. This is put off during a notice, so that workers can save (rule 19).
     if not has_time_to_save(view, groups):
         updated = update_restart(view, groups, rules, policy, stamp)
         if updated is not None:
             return replace(decision, register=updated, why=updated.reason or "the round need not restart any more")
+
+    # Decide again when the members that are still in the round begin to overstay.
     if groups.in_round and leave_by is not None:
         decision = decision.waking_by(leave_by)
 
@@ -125,10 +133,11 @@ def _update_leave_timer(register: Register | None, timers: Timers, now: float) -
     if register is None or not (register.must_restart or register.closed):
         return replace(timers, must_leave_since=None, must_leave_round="")
 
-    is_timed = timers.must_leave_since is not None and timers.must_leave_round == register.round_id
-    # While most members fail their health checks, they wait in their round, and the time does not run (rule 21).
+    has_timer_started = timers.must_leave_since is not None and timers.must_leave_round == register.round_id
+
+    # While most members fail their health checks, they wait in their round. The timer keeps starting anew (rule 21).
     must_stay = register.unfit is Unfit.MOST and register.closed is None
-    if is_timed and not must_stay:
+    if has_timer_started and not must_stay:
         return timers
     return replace(timers, must_leave_since=now, must_leave_round=register.round_id)
 
@@ -140,7 +149,8 @@ def _deadline_to_leave(register: Register | None, rules: Rules, policy: Policy, 
 
     seconds = policy.leave_timeout
     if register is not None and register.outlook is Outlook.FAILING:
-        # Before a job fails, the record of a dead member must have had time to expire: its loss would be the cause.
+        # A member has failed with no restart left, so the job is about to fail. The true cause may be a dead member,
+        # and then the job could go on. Two TTLs leave the record of such a member time to expire.
         seconds = max(seconds, 2 * rules.ttl)
     return timers.must_leave_since + seconds
 
@@ -149,16 +159,17 @@ def _decide_for_other_job(view: View, rules: Rules, timers: Timers, stamp: Write
     """Decide for a run of another job, or with other settings than this leader's. None for the leader's own run."""
     register = view.register
     if register is None:
-        if _is_outvoted(view.records, rules):  # if this node went on leading, no round might ever form
+        # A leader counts only nodes with its own --nnodes. If most have another, it might never form a round.
+        if _is_outvoted(view.records, rules):
             return Decision(outvoted=True, timers=timers, why="most nodes use other settings")
         return None
 
-    # Only a live node can keep a job out.
+    # The register's job has died without closing the run. Close it, so that this leader's job can use the run id.
     if _is_abandoned(register, view, rules):
         why = "all nodes of the job were gone or silent, and another job has taken the run id"
         return close_run(replace(register, lost=register.world), "failed", why, timers, stamp)
 
-    if register.rules != rules:
+    if register.rules != rules:  # the other job may still live, so its run is left alone
         return Decision(timers=timers, why="the run uses other settings")
     return None
 
@@ -170,25 +181,28 @@ def _is_outvoted(records: Sequence[Record], rules: Rules) -> bool:
 
 def _is_abandoned(register: Register, view: View, rules: Rules) -> bool:
     """Whether the register's job has no node left, and this leader's job is another one (rule 10)."""
-    if register.rules == rules and not _is_next_job_ready(view, rules):
+    is_leader_of_other_job = register.rules != rules or _is_next_job_ready(view, rules)
+    if not is_leader_of_other_job:
         return False
-    if nodes_of_job(view, rules):
+    if nodes_of_job(view, rules):  # the register's job still has a member or a spare
         return False
     return group_nodes(view, overstayed=False).are_all_absent_lost
 
 
 def _is_next_job_ready(view: View, rules: Rules) -> bool:
     """Whether a job with the same rules and another command is here, and can replace the register's job."""
-    if not view.may_be_next_job:
+    if not view.may_be_next_job:  # the leader has that job's command, or has seen that job alive
         return False
 
-    # Older nodes would take the end of the old job for their own.
+    # When the old job is closed, nodes of an older release would think that their own job has ended.
     if not all_have_ability(view.records, Ability.REPLACES_ABANDONED_JOB):
         return False
 
-    # The old members may only be cut off. A stray node must not end their job, so it takes enough nodes for a round.
+    # The old members may be alive and only cut off from the store. One stray node must not end their job, so the new
+    # job needs enough nodes for a round.
     nodes = [record for record in view.records if record.has_nnodes_of(rules)]
-    return len(of_one_job(nodes, rules.min_nodes, last=None, members=())) >= rules.min_nodes
+    nodes_of_first_round = of_one_job(nodes, rules.min_nodes, last=None, members=())
+    return len(nodes_of_first_round) >= rules.min_nodes
 
 
 def _remove_unreadable_fields(view: View) -> Register | None:
@@ -196,13 +210,18 @@ def _remove_unreadable_fields(view: View) -> Register | None:
     register = view.register
     if register is None or not view.records:
         return None
-    if register.for_minor(0) == register:  # even the oldest can read it, so no record needs a look
+
+    # Each release knows a minor version of the stored format. If even version 0 can read the register, there is no
+    # need to go through all records.
+    if register.for_minor(0) == register:
         return None
 
-    readable = register.for_minor(common_minor(view.records))
+    oldest_minor = common_minor(view.records)
+    readable = register.for_minor(oldest_minor)
     if readable == register:
         return None
 
-    if register.notice is not None and not register.must_restart:  # without its notice, the round restarts at once
+    # A notice is among the removed fields. The restart that it has announced must still happen, so it happens now.
+    if register.notice is not None and not register.must_restart:
         return replace(readable, restart=True, planned=True)
     return readable

@@ -153,7 +153,7 @@ _PEER_IN_WORDS = re.compile(
 
 
 def judge_exception(chain: Sequence[Raised]) -> tuple[Evidence, str]:
-    """Return the kind of an exception, and the line that shows it. Those that have led to it follow it in ``chain``."""
+    """Return the kind of an exception, and the line that shows it. ``chain`` is the exception, then its causes."""
     for sign in SIGNS:
         for error in chain:
             if line := sign.line_of(error):
@@ -162,7 +162,7 @@ def judge_exception(chain: Sequence[Raised]) -> tuple[Evidence, str]:
 
 
 def judge_abort(line: str) -> Evidence:
-    """Judge an abort by the last error line of the worker. Culprit and victim have the same status."""
+    """Judge an abort by the last error line of the worker, because its exit status is the same as a victim's."""
     kind = next((sign.kind for sign in SIGNS if sign.is_in(line)), Evidence.ABORTED)
     return Evidence.WAITED if kind is Evidence.LOST_PEER else kind
 
@@ -173,19 +173,22 @@ def is_of_gloo(line: str) -> bool:
 
 
 def judge_status(status: int, last_error: str = "") -> Evidence:
-    """Judge a worker that has left its exit status, or minus its signal, and after an abort its ``last_error``."""
+    """Judge a worker by its exit status, which is negative for a signal. ``last_error`` matters only for an abort."""
     if status in ABORT_STATUSES:
         return judge_abort(last_error)
     if status in _VAGUE_SIGNALS:
         return Evidence.UNEXPLAINED
 
-    # Any other signal, such as SIGSEGV, has hit this worker itself. An exit status may be that of a victim.
+    # Any other signal, such as SIGSEGV, shows an error in this worker. An ordinary exit may be that of a victim.
     has_exited = status > 0 and status not in _FATAL_IN_SHELL
     return Evidence.UNEXPLAINED if has_exited else Evidence.OWN_ERROR
 
 
 def judge_words(text: str) -> Evidence:
-    """Judge one line from an older node or a program. Nothing says where it was raised, so a hint of a peer counts."""
+    """Judge an error of which an older node or a program has reported only one line.
+
+    The file that raised it is unknown, so any words about a peer or a broken connection count as a lost peer.
+    """
     qualified_type = text.partition(":")[0]  # as in "torch.OutOfMemoryError: ..."
     error = Raised(name=qualified_type.rpartition(".")[2], lines=(text,))
 

@@ -5,7 +5,8 @@ ended? It reads no clock: ``now`` is this node's monotonic time.
 
 The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *life* is one
 job under a run id. A *page* is the part of a round's list of members on which a node finds its rank. A node is *at the
-barrier* when it is ready for the next round. The register's *bootstrap* is the address of rank 0's TCPStore.
+barrier* when it is ready for the next round, and a *spare* if a round runs without it. The register's *bootstrap* is
+the address of rank 0's TCPStore. A host that is *drained* must stay out of the next rounds.
 """
 
 from __future__ import annotations
@@ -176,7 +177,7 @@ def may_have_missed_end(stored: Register | None, known: Register | None) -> bool
 
 
 def follow(node: OwnState, stored: Register | None, known: Register | None, page: PageLookup, now: float) -> Answer:
-    """Say what the register means for a node. If several rules apply, the first paragraph below decides.
+    """Say what the register means for a node. The checks below are in order of priority.
 
     Args:
         node: What the node knows about itself.
@@ -185,25 +186,28 @@ def follow(node: OwnState, stored: Register | None, known: Register | None, page
         page: What the node knows of its page in the round of ``stored``.
         now: Seconds on the node's monotonic clock.
     """
-    # The register of a job that has ended expires. A node that wrote it again would run the job again (rule 10).
+    # The run's history says that this node's job has ended, and its register has expired since. The next check would
+    # take that for lost data, write the register again, and so run the job a second time (rule 10).
     if known is not None and node.recorded_end is not None:
         return _ended(node, known, node.recorded_end, page)
 
-    # The store may lose data. Then a node that knows better writes its register again (rule 13).
+    # The store may lose data. Then a node that has seen a newer register writes that one again (rule 13).
     if stored is None:
         return _without_register(node, known, page)
     if known is not None and stored.precedes(known):
         older = f"revision {stored.revision}" if stored.life == known.life else "the previous job, which has ended"
         return Republish(why=f"the backend fell back from revision {known.revision} to {older}")
 
-    # This node belongs to a life that has ended: the next one is not for it.
+    # The store has another life than this node's. If the node's own life has ended, it must not join the new one.
     if known is not None and stored.life != known.life:
         if known.closed is not None:
             return _ended(node, known, known.closed, page)
-        if stored.after == known.life:
+        if stored.after == known.life:  # the new life names this node's as its predecessor
             return _ended(node, known, _MISSED_END, page)
+        # Otherwise nothing shows an end. Below, a member is superseded, and a node at the barrier may join.
 
-    # A node that finds the run closed at its first look belongs to the next job. Only a close by hand refuses it.
+    # A node that finds the run closed at its first look belongs to the next job, and may begin the next life. Only
+    # set_closed(), the close by hand, keeps it out.
     if stored.closed is not None:
         is_new = known is None and node.joining
         if is_new and not stored.closed.by_hand:
@@ -221,7 +225,9 @@ def follow(node: OwnState, stored: Register | None, known: Register | None, page
 def _without_register(node: OwnState, known: Register | None, page: PageLookup) -> Answer:
     if known is None:
         return Wait(spare=False, why="no round has been formed yet")
-    if known.closed is not None and node.assignment is None:  # a node that has left does not keep the run closed
+
+    # Only a node that is still in its round writes a closed register again.
+    if known.closed is not None and node.assignment is None:
         return _ended(node, known, known.closed, page)
     return Republish(why=f"the backend has lost the register, revision {known.revision}")
 
@@ -238,7 +244,9 @@ def _in_round(assignment: Assignment, register: Register) -> Stay | Superseded:
         return Superseded(why=f"round {assignment.round} was superseded by round {register.round}")
 
     waiting = register.waiting + register.lost
-    if register.restart:  # a launcher restarts its workers only if this number is above 0
+
+    # A restart may be ordered although no node is waiting or lost. A launcher obeys only if this number is above 0.
+    if register.restart:
         waiting += 1
     why = register.reason if register.must_restart else f"round {assignment.round} goes on"
     return Stay(waiting=waiting, why=why)
@@ -255,7 +263,7 @@ def _at_barrier(node: OwnState, register: Register, page: PageLookup, waited: fl
         if exclusion is not None:
             return Drained(why=exclusion.reason, kind=exclusion.kind)
 
-    if register.round <= node.last_round:
+    if register.round <= node.last_round:  # this node has already left the register's round, or given it up
         return Wait(spare=_is_spare(node, register, page), why=f"waiting for a round after {node.last_round}")
 
     # There is a new round, and the page says whether this node is in it. The store may have lost that page.
@@ -276,10 +284,11 @@ def _is_spare(node: OwnState, register: Register, page: PageLookup) -> bool:
     """Whether there is a round without this node that does not have to restart."""
     if register.must_restart or not register.round_id:
         return False
-    if register.round > node.last_round:
+    if register.round > node.last_round:  # the round is new to this node, so only its page can tell
         return page.state is PageState.READ and page.rank is None
 
-    # The node has left a round of this number, or given it up without its page. Only in the first case was it a member.
+    # The node has either left this round as a member, or given it up because the page was missing. Only a member
+    # notes the id of the round that it leaves.
     return register.round_id != node.last_round_id
 
 
@@ -296,7 +305,7 @@ def _assigned(node: OwnState, register: Register, rank: int, waited: float) -> A
         life=register.life, round=number, round_id=register.round_id, rank=rank, world=register.world
     )
 
-    # The workers would wait for those of the lost member.
+    # If this node started its workers, they would hang while they wait for those of the lost member.
     if register.lost:
         return GiveUp(round=number, why=f"round {number} lost a member: {register.reason}")
 
@@ -304,7 +313,8 @@ def _assigned(node: OwnState, register: Register, rank: int, waited: float) -> A
         why = f"in round {number} as rank {rank} of {register.world}"
         return Completed(assignment=assignment, bootstrap=register.bootstrap, why=why)
 
-    # Rank 0 may give up or die before it publishes its address. The others would wait forever.
+    # Rank 0 has not published its address yet, and may never do so if it gives the round up or dies. So stop waiting
+    # when the round must restart anyway, or when the time is over.
     if register.waiting or register.restart:
         why = f"round {number} ends before rank 0 has published its TCPStore: {register.reason}"
         return GiveUp(round=number, why=why)

@@ -4,7 +4,7 @@ A *record* is the value that a node writes about itself. A member reports a *sta
 has not moved for ``hang_timeout``. Each *position* in a standstill describes some ranks: where they are, how many
 collectives they have begun, whether they *wait* for their peers, and whether they show a sign of *work*. A rank is
 *blocked* if it waits for peers or a DataLoader and does no work, and *mute* if a call holds its GIL, so that it has no
-counts.
+counts. A rank is *behind* if it has not begun a collective in which another rank waits.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ class Standstills:
         """The number of ranks that wait for their peers or their DataLoader, and do nothing else."""
         positions = [position for _, position in self.positions]
 
-        # A mute rank may wait for any rank that is not. If all are mute, they may be in the same long computation.
+        # A mute rank may be waiting for a live rank that is not mute. If all live ranks are mute, they may just be in
+        # the same long computation.
         mute_may_wait = any(not position.mute and not position.exited for position in positions)
 
         count = 0
@@ -69,13 +70,17 @@ class Standstills:
 
     @property
     def is_hang(self) -> bool:
-        """Whether some ranks wait and none works. Not every wait is counted, so any rank that works may be awaited."""
+        """Whether some ranks are blocked and none works.
+
+        Some waits do not show in the counts of collectives. So any rank that works may be the one that all wait for.
+        """
         if not self.is_complete or not self.blocked_ranks or self.shows_work:
             return False
         if self.has_all_reports:
             return True
 
-        # A member that cannot report may be the one that works, unless the others show a cause among themselves.
+        # The others may be waiting for the member that cannot report, and that member may be at work. So it is a hang
+        # only if the reports show a cause: a rank that is behind, or that waits for a DataLoader.
         return bool(self.behind) or any(position.loads for _, position in self.positions)
 
     @property
@@ -98,7 +103,7 @@ class Standstills:
     def fingerprint(self) -> str:
         """What is the same for two rounds that hang in the same places, after the same number of collectives.
 
-        Empty without collectives: each batch may hang in the same line.
+        Empty if no collective was counted. The places alone cannot tell a hang in one batch from a hang in a later one.
         """
         positions = [position for _, position in self.positions]
         counts = _highest_counts(positions)
@@ -146,7 +151,7 @@ class Delay:
     is_complete: bool
     """All members have reported that none of their workers moves, so the number of ranks and the reason are final."""
     is_idle: bool
-    """Also, no rank shows a sign of work."""
+    """The delay is complete, and no rank shows a sign of work."""
     reason: str
 
 
@@ -154,9 +159,10 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
     """Say where the ranks are, for how long, and why the round goes on; None if the job moves, or if it hangs."""
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
     is_job_still = standstills.is_job_still
-    if not standstills.blocked_ranks and not is_job_still:
+    is_delayed = standstills.blocked_ranks > 0 or is_job_still
+    if not is_delayed:
         return None
-    if standstills.is_hang or standstills.is_overdue:  # the round restarts for that
+    if standstills.is_hang or standstills.is_overdue:  # the round restarts, so this is more than a delay
         return None
 
     if awaited := _find_awaited_rank(standstills):
@@ -178,25 +184,31 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
 def _find_awaited_rank(standstills: Standstills) -> tuple[Record, Position] | None:
     """Return who keeps other ranks waiting; None if none is blocked in a collective, or the reports do not show it."""
     positions = standstills.positions
-    if not any(position.waits and position.is_blocked for _, position in positions):
+    is_any_blocked_on_peers = any(position.waits and position.is_blocked for _, position in positions)
+    if not is_any_blocked_on_peers:
         return None
 
-    # Not every wait is counted. So if no rank is behind, any rank that works may be the awaited one.
+    # Some waits do not show in the counts of collectives. So if no rank is behind, any rank that works may be awaited.
     working = [(record, position) for record, position in positions if position.works and not position.waits]
     candidates = standstills.behind or working
 
-    def working_then_lowest(candidate: tuple[Record, Position]) -> tuple[bool, int]:
-        _, position = candidate
-        return not position.works, position.rank
+    # Name the lowest rank among those that work; if none works, among all.
+    working_candidates = [(record, position) for record, position in candidates if position.works]
+    return min(working_candidates or candidates, key=_rank_of, default=None)
 
-    return min(candidates, key=working_then_lowest, default=None)
+
+def _rank_of(candidate: tuple[Record, Position]) -> int:
+    _, position = candidate
+    return position.rank
 
 
 def _describe_wait(node: Record, awaited: Position, standstills: Standstills) -> str:
     """Say who keeps how many ranks waiting, and then where all other ranks are."""
-    # Ranks may wait in several places. The sentence is about that of the largest blocked group.
+    # Ranks may wait in several places. The sentence names the place of the largest group, and prefers blocked groups.
     all_waiters = [position for _, position in standstills.positions if position.waits]
-    where = max(all_waiters, key=lambda waiter: (waiter.is_blocked, waiter.count)).where
+    blocked_waiters = [waiter for waiter in all_waiters if waiter.is_blocked]
+    largest_group = max(blocked_waiters or all_waiters, key=lambda waiter: waiter.count)
+    where = largest_group.where
     waiters = [waiter for waiter in all_waiters if waiter.where == where]
 
     count = sum(waiter.count for waiter in waiters)
@@ -205,7 +217,8 @@ def _describe_wait(node: Record, awaited: Position, standstills: Standstills) ->
     parts = [f"rank {awaited.rank} on {node.addr} has kept {ranks} waiting{in_place} for {standstills.seconds:.0f} s"]
     described_ranks = {waiter.rank for waiter in waiters}
 
-    if awaited.where and awaited.count == 1:  # a group of ranks is described with the others
+    # Say where the awaited rank is. If its position stands for several ranks, the list of the others names them.
+    if awaited.where and awaited.count == 1:
         verb = "works" if awaited.works else "is"
         parts.append(f"it {verb} in {awaited.where}")
         described_ranks.add(awaited.rank)
@@ -224,16 +237,28 @@ def _describe_standstill(standstills: Standstills) -> str:
 def _explain_no_restart(standstills: Standstills) -> str:
     """Name the condition of :attr:`Standstills.is_hang` that does not hold."""
     if working := [position for _, position in standstills.positions if position.works]:
-        # Name the rank that the others most likely wait for: one that is behind, or at least does not wait itself.
-        behind = {position.rank for _, position in standstills.behind}
-        named = min(working, key=lambda position: (position.rank not in behind, position.waits, position.rank))
+        named = _most_likely_awaited(working, standstills)
         sign = f": {named.sign}" if named.sign else ""
         return f"rank {named.rank} may be at work{sign}"
 
     if not standstills.is_complete:
         return "other nodes have not reported a hang"
-    if standstills.blocked_ranks:  # with all reports, this would be a hang
+
+    # Ranks are blocked, none works, and all live members have reported. is_hang is then false for only one reason: a
+    # further member cannot report.
+    if standstills.blocked_ranks:
         return "a node that is cut off from the backend may still be working"
+
+    # No rank counts as blocked. For a mute rank, that means that all live ranks are mute: see blocked_ranks.
     if any(position.mute for _, position in standstills.positions):
         return "all ranks hold the GIL, and may be computing"
     return "no rank is blocked on another part of the job, such as a collective or a DataLoader"
+
+
+def _most_likely_awaited(working: Sequence[Position], standstills: Standstills) -> Position:
+    """Pick the lowest rank that is behind; else the lowest that does not wait itself; else the lowest of all."""
+    ranks_behind = {position.rank for _, position in standstills.behind}
+    behind = [position for position in working if position.rank in ranks_behind]
+    candidates = behind or working
+    not_waiting = [position for position in candidates if not position.waits]
+    return min(not_waiting or candidates, key=lambda position: position.rank)

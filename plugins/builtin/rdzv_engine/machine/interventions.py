@@ -18,15 +18,17 @@ from rdzv_engine.machine.view import NodeGroups, View
 def intervene(
     view: View, groups: NodeGroups, policy: Policy, idle: Decision, now: float, stamp: WriteStamp
 ) -> Decision:
-    """Write what the reports of the members ask for, when its delay is over.
+    """Return the decision to write the intervention that the members' reports call for, if one is due.
 
-    ``idle`` is the decision so far, which writes nothing. It stands until then.
+    ``idle`` is the leader's decision so far, which writes nothing. If no intervention is due, that decision is returned
+    with updated timers.
     """
     timers = idle.timers
     wanted = judge_unfit(view, groups) or find_intervention(view, groups, policy)
-    if wanted is None:
+    if wanted is None:  # if an intervention was waiting for its time, its reason has passed
         return replace(idle, timers=replace(timers, pending=None))
 
+    # Some interventions wait: a host must stay slow for a while, and workers need their time to save.
     if wanted.delay:
         pending = _schedule(wanted, timers.pending, now)
         timers = replace(timers, pending=pending)

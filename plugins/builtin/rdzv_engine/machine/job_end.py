@@ -25,7 +25,7 @@ Most jobs have ended by then."""
 def end_job(
     end: End, view: View, groups: NodeGroups, policy: Policy, timers: Timers, now: float, stamp: WriteStamp
 ) -> Decision:
-    """Close the run, when the delay of ``end`` is over."""
+    """Close the run once ``end.delay`` has passed, unless the job can go on without a bad host."""
     register = view.register
     assert register is not None
 
@@ -33,9 +33,11 @@ def end_job(
     if end.is_out_of_restarts:
         restarted = restart_without_bad_host(register, view, groups, policy)
         if restarted is not None:
-            timers = replace(timers, must_leave_since=None)  # only now must the members leave
+            # The members have stayed in the round to hear this verdict, so their time to leave it starts anew.
+            timers = replace(timers, must_leave_since=None)
             return Decision(register=rewritten(restarted, stamp.write_id), timers=timers, why=restarted.reason)
 
+    # During the delay, new nodes may still let the job go on. It counts from the first decision that found an end.
     since = now if timers.ending_since is None else timers.ending_since
     due = since + end.delay
     if now < due:
@@ -52,7 +54,8 @@ def close_run(register: Register, outcome: str, why: str, timers: Timers, stamp:
 def list_finished_members(view: View, groups: NodeGroups, idle: Decision, now: float, stamp: WriteStamp) -> Decision:
     """List the members that have finished in the register, so that they may leave while others work.
 
-    ``idle`` is the decision so far, which writes nothing. It stands unless the list must be written now.
+    ``idle`` is the leader's decision so far, which writes nothing. Unless the list must be written now, that decision
+    is returned with updated timers.
     """
     register = view.register
     listed = register.finished_ranks if register is not None else frozenset()
@@ -64,7 +67,8 @@ def list_finished_members(view: View, groups: NodeGroups, idle: Decision, now: f
     decision = replace(idle, timers=replace(idle.timers, unlisted_since=since))
     due = since + LIST_DELAY * max(1, register.world / 1000)
 
-    # Only this leader knows that members which have left had finished. A new leader would take them for lost.
+    # Do not wait if an unlisted member has already left. Only this leader knows that it had finished, and a new leader
+    # would take it for lost.
     members = view.members or {}
     is_urgent = any(members[node_id] not in listed for node_id in view.finished_and_left)
     if now < due and not is_urgent:
@@ -76,7 +80,9 @@ def list_finished_members(view: View, groups: NodeGroups, idle: Decision, now: f
 
 def _ranks_to_list(view: View, groups: NodeGroups) -> set[int]:
     """Return the ranks that have finished, as far as the register can list them."""
-    if not groups.done or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+    if not groups.done:
+        return set()
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read the list
         return set()
 
     still_here = (record.node_id for record in (*groups.in_round, *groups.done_for_good) if record.done)

@@ -1,11 +1,11 @@
 """Is this the same job? One value, and one comparison (rules 10 and 20).
 
-A run id does not always say: nobody may have given one, a script may have a fixed one, or a shell an exported one.
+Two jobs may share a run id by accident: both use the default, a script has a fixed id, or a shell has exported one.
 
 A *record* is the value that a node writes about itself, and the *register* is the one value of a run that all nodes
 share. Both say which job they belong to. A *launch* is the nodes that were started together, as by one ``srun``. A
 job's *origin* is what was typed to start it under ``RDZV_OVERRIDE``, such as its *master*: the address and port at
-which torch would have let the nodes meet.
+which torch would have let the nodes meet. A job with the default run id has a *tag*, made of its command and launch.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _Name: TypeAlias = Annotated[str, Meta(max_length=LONGEST_NAME)]
 
 
 class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The evidence of which job a node belongs to. An empty field is none: it fits any other."""
+    """The evidence of which job a node belongs to. An empty field is unknown, and matches any value."""
 
     command: _Name = ""
     """A checksum of the command and the working directory."""
@@ -133,8 +133,11 @@ class Relation(Enum):
 
 
 def compare(own: Job, job: Job, *, has_begun: bool = True) -> Relation:
-    """Compare a node with a job that ``has_begun``, or with another node that waits for a first round."""
-    # What was typed is the best evidence. Tags count only if one of the two lacks it.
+    """Say what the node with the evidence ``own`` is to ``job``.
+
+    ``has_begun`` is false if ``job`` has had no round yet, and only describes another node that waits for one.
+    """
+    # Origins are the best evidence. Tags count only if one of the two has no origin.
     if own.has_origin and job.has_origin:
         relation = _compare_origins(own, job, has_begun=has_begun)
     else:
@@ -142,20 +145,24 @@ def compare(own: Job, job: Job, *, has_begun: bool = True) -> Relation:
     if relation is not Relation.SAME:
         return relation
 
-    # The command alone refuses nobody, because some jobs give each node its own arguments.
+    # A node with another command may still join, because some jobs give each node its own arguments. It is doubtful
+    # only if it comes late: the nodes of a first round may differ freely.
     if has_begun and _differ(own.command, job.command):
         return Relation.DOUBTFUL
     return Relation.SAME
 
 
 def _compare_origins(own: Job, job: Job, *, has_begun: bool) -> Relation:
+    """Compare two jobs that both have an origin."""
     if _have_different_masters(own, job):
         # With torch these would be two jobs. Only a run id that the user has given can make them one.
-        if not own.named and not job.named:
+        has_user_given_run_id = own.named or job.named
+        if not has_user_given_run_id:
             return Relation.OTHER_LAUNCH
         return Relation.OTHER_COMMAND if _run_differently(own, job) else Relation.DOUBTFUL
 
-    # Nodes that were sent to one master may begin with different programs, as they may with torch.
+    # The master is the same. As with torch, the nodes of a first round may then run different programs. A node that
+    # comes later with another program is refused: it is likely the next stage of a script.
     if has_begun and _run_differently(own, job):
         return Relation.OTHER_COMMAND
     return Relation.DOUBTFUL if _may_have_different_masters(own, job) else Relation.SAME
@@ -186,22 +193,25 @@ def _have_different_masters(first: Job, second: Job) -> bool:
     if _share_an_address(first, second):
         return False
 
-    if first.host and second.host:  # names come before addresses: a pod keeps its name when it gets a new address
+    if first.host and second.host:
+        # Different addresses prove nothing if both have a name: a pod keeps its name when it gets a new address.
         are_two_hosts = not _is_same_host(first.host, second.host)
-    elif first.local or second.local:  # a name such as localhost says nothing about the machine that is meant
+    elif first.local or second.local:
+        # A name such as localhost does not say which machine is meant.
         are_two_hosts = False
     else:
+        # They share no address, which proves two hosts only if the addresses of both are known.
         are_two_hosts = bool(first.addresses and second.addresses)
 
-    # Where the endpoints cannot tell, the scheduler does.
+    # Even if the hosts may be the same, nodes of two different jobs of the scheduler have two masters.
     return are_two_hosts or _differ(first.scheduler, second.scheduler)
 
 
 def _may_have_different_masters(first: Job, second: Job) -> bool:
-    """A node calls itself the master, on another machine than the other's master, and no scheduler says why."""
+    """Whether one master is a name such as localhost, and that machine has no address of the other master."""
     if not first.local and not second.local:
         return False
-    if first.scheduler and second.scheduler:
+    if first.scheduler and second.scheduler:  # _have_different_masters() has compared these, which leaves no doubt
         return False
     return bool(first.addresses and second.addresses) and not _share_an_address(first, second)
 
@@ -242,19 +252,20 @@ def read_job(command: str, tag: str, origin: str) -> Job:
 
 
 def common_origin(members: Sequence[Record]) -> str:
-    """Return what the members of a job's first round have in common. Later nodes are compared with it."""
-    jobs = list(dict.fromkeys(job_of(record) for record in members))
+    """Return the origin that the members of a job's first round have in common. Later nodes are compared with it."""
+    jobs = list(dict.fromkeys(job_of(record) for record in members))  # without duplicates, in order
     with_origin = [job for job in jobs if job.has_origin]
     if not with_origin:
         return ""
 
-    # A master such as localhost says least, so another member's is better.
-    first = next((job for job in with_origin if not job.local), with_origin[0])
+    # Take the master from a member that names a real host, if there is one. A name such as localhost names none.
+    with_best_master = next((job for job in with_origin if not job.local), with_origin[0])
 
-    # What differs among the members is no evidence. One member alone does not show whether nodes run the same.
+    # A field in which the members differ is left empty, so that it matches any later node. A job may give each node its
+    # own program or arguments. A single member cannot show whether this job does, so these stay empty then too.
     shows_program = len(members) > 1
     common = structs.replace(
-        first,
+        with_best_master,
         scheduler=_common_value(job.scheduler for job in jobs),
         program=_common_value(job.program for job in jobs) if shows_program else "",
         arguments=_common_value(job.arguments for job in jobs) if shows_program else "",
@@ -270,8 +281,11 @@ def _common_value(values: Iterable[str]) -> str:
 
 
 def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, members: Collection[str]) -> list[Record]:
-    """Return the nodes that may be in the next round. ``members`` are the ids of those of the ``last`` one."""
-    # With a run id that the user has chosen, nothing tells jobs apart.
+    """Return those ``nodes`` that belong to the job which gets the next round.
+
+    ``last`` is the register of the last round, if there was one, and ``members`` are the ids of that round's members.
+    """
+    # Nodes have neither a tag nor an origin if the user has chosen the run id. Then all count as one job.
     if not any(record.job or record.origin for record in nodes):
         return list(nodes)
 
@@ -279,7 +293,7 @@ def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, mem
     if last is not None and any(record.node_id in members for record in nodes):
         return [record for record in nodes if record.node_id in members or may_join(record, last)]
 
-    # Otherwise it goes to the first job that has enough nodes.
+    # Otherwise the run goes to the first job that has enough nodes. While none has, the earliest job is returned.
     jobs = _split_by_job(nodes)
     return next((job_nodes for job_nodes in jobs if len(job_nodes) >= minimum), jobs[0])
 
@@ -331,19 +345,21 @@ def nodes_of_job(view: View, own: Rules) -> list[Record]:
     members = view.members or {}
     theirs = register.rules
 
-    # A record shows its --nnodes, but not its keep-alive options. If only these differ, a spare of that job looks like
-    # a node of this one. Then only members count, provided that the register shows who they are or that none is left.
+    # A record shows its --nnodes, but not its keep-alive options. If the two jobs differ only in those options, the
+    # asking node's own peers look like spares of the register's job. So no spare is counted then. That is safe only if
+    # the members can be told from the spares: their list is known, or all of them are lost.
     has_same_nnodes = (own.min_nodes, own.max_nodes) == (theirs.min_nodes, theirs.max_nodes)
     only_keep_alives_differ = has_same_nnodes and own != theirs
     are_members_known = bool(members) or register.lost == register.world
     ignores_spares = only_keep_alives_differ and are_members_known
 
-    def belongs_to_job(record: Record) -> bool:
-        has_been_in_round = record.node_id in members or record.claim is not None or record.report.round > 0
-        if has_been_in_round:
-            return True
+    def has_been_in_round(record: Record) -> bool:
+        # A node that is not listed may still say that it is in a round (its claim), or report on one.
+        return record.node_id in members or record.claim is not None or record.report.round > 0
+
+    def is_spare(record: Record) -> bool:
         if ignores_spares or not record.has_nnodes_of(theirs):
             return False
         return not has_other_command(record, register) and may_join(record, register)
 
-    return [record for record in view.records if belongs_to_job(record)]
+    return [record for record in view.records if has_been_in_round(record) or is_spare(record)]

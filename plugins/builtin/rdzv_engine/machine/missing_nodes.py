@@ -27,7 +27,9 @@ def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
 
     groups = group_nodes(view, overstayed=False)
     waiting, with_other_nnodes = split_by_nnodes(groups.at_barrier, rules)
-    have_some_given_up = view.register is None and bool(view.withdrawn)  # before any round
+
+    # Without a register no round has formed yet. So nodes that have withdrawn their records gave up waiting for one.
+    have_some_given_up = view.register is None and bool(view.withdrawn)
 
     parts = [f"waiting: {len(waiting)} of at least {rules.min_nodes} nodes ({_name_nodes(waiting)})"]
     if have_some_given_up:
@@ -40,7 +42,8 @@ def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
     if groups.in_round:
         parts.append(f"still in round {view.round}: {_count_and_name(groups.in_round)}")
     if groups.absent:
-        hosts = f" ({some(view.hosts_of(view.gone), NAMED)})" if view.gone else ""  # their list may be lost
+        # If the store has lost the list of members, only the number of the missing ones is known.
+        hosts = f" ({some(view.hosts_of(view.gone), NAMED)})" if view.gone else ""
         parts.append(f"gone from round {view.round}: {groups.absent}{hosts}")
     if incomplete := incomplete_domains(waiting, segment):
         parts.append(f"domains with too few nodes: {some(incomplete, NAMED)}")
@@ -57,6 +60,7 @@ def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
 def _advise(
     *, do_nnodes_differ: bool, is_last_round_occupied: bool, are_too_few: bool, have_some_given_up: bool
 ) -> str:
+    """Return one piece of advice, for the first obstacle that applies."""
     if do_nnodes_differ:
         return "Start all nodes with the same --nnodes."
     if is_last_round_occupied:

@@ -4,6 +4,7 @@ The *register* is the one value of a run that all nodes share, and holds the lea
 counts the rounds that have failed. A *record* is the value that a node writes about itself; it expires after a TTL
 without keep-alives. A node is *at the barrier* when it is ready for the next round. *Last call* is the wait for more
 nodes once the minimum is there. A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
+With a *segment*, a round takes nodes only in groups of that size, each from one part of the network such as a rack.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ def try_to_form_round(
     view: View, groups: NodeGroups, rules: Rules, policy: Policy, timers: Timers, now: float, stamp: WriteStamp
 ) -> Decision:
     """Form a round if it may form now; otherwise say what is missing."""
-    # Members of the last round come first, because their work is lost if they are left out (rule 5).
+    # ``groups.at_barrier`` lists the members of the last round first, and choose() takes the first nodes. So these
+    # members keep their places: their work would be lost if they were left out (rule 5).
     at_barrier = [record for record in groups.at_barrier if record.has_nnodes_of(rules)]
     candidates = of_one_job(at_barrier, rules.min_nodes, view.register, view.members or ())
     size = len(choose(candidates, rules.max_nodes, policy.segment))
@@ -48,7 +50,7 @@ def try_to_form_round(
     if timers.minimum_since is None or timers.minimum_round != round_id:
         timers = replace(timers, minimum_since=now, minimum_round=round_id)
 
-    # A second round beside the old one would split the job (rule 3).
+    # Each member of the old round must have left it, or be known to be dead. Otherwise two rounds might run (rule 3).
     if groups.in_round:
         return Decision(timers=timers, why=f"still in the round: {name_nodes(groups.in_round)}")
     if not groups.are_all_absent_lost:
@@ -74,12 +76,14 @@ def _wait_before_round(
         why = f"{size} of at most {rules.max_nodes} nodes are at the barrier; last call ends in {due - now:.1f} s"
         return Decision(wake_at=due, last_call_until=due, timers=timers, why=why)
 
-    # The record of a killed node stays for a TTL. The next job must not get such nodes as members (rule 10).
+    # If the previous job was killed, its records stay for a TTL. Wait until they have expired, so that the next job
+    # gets no dead nodes as members (rule 10).
     expired_at = timers.minimum_since + rules.ttl + rules.interval
     if _may_include_dead_job(view, groups, rules) and now < expired_at:
         return Decision(wake_at=expired_at, timers=timers, why="the nodes with another command may be dead")
 
-    # Rounds whose members cannot connect to rank 0 get pauses (rule 6). A lost member may have been the cause, though.
+    # If members could not connect to rank 0, pause before the next try (rule 6). There is no pause after a loss: rank 0
+    # may have been the lost member, and then the next try will work.
     retry_at = timers.minimum_since + retry_pause(groups.back_at_barrier)
     if now < retry_at and not groups.lost:
         return Decision(wake_at=retry_at, timers=timers, why=describe_unreachable(groups.back_at_barrier))
@@ -107,14 +111,19 @@ def _has_unlisted_survivors(view: View) -> bool:
     """Whether the list of members is lost, and a node says that it has left that round."""
     if view.members is not None or view.register is None:
         return False
-    return any(0 < view.register.round <= record.last_round for record in view.records)
+    if view.register.round == 0:  # no round has formed yet
+        return False
+    return any(record.last_round >= view.register.round for record in view.records)
 
 
 def _may_include_dead_job(view: View, groups: NodeGroups, rules: Rules) -> bool:
     """Whether the next job would share a round with records that a killed job may have left at the barrier."""
+    # ``may_be_next_job``: the leader runs another command than the register's job, and has not seen that job alive.
     if not view.may_be_next_job or view.register is None:
         return False
-    if view.register.command:  # the old job had one command, and that shows its spares too
+
+    # If all old members ran one command, that job's spares can be recognised by it. Otherwise only its members can.
+    if view.register.command:
         return bool(nodes_of_job(view, rules))
     return bool(groups.back_at_barrier)
 
@@ -130,28 +139,33 @@ def _form_round(
     stamp: WriteStamp,
 ) -> Decision:
     """Form the next round, unless the failures of the last ones end the job or ask for a pause (rule 18)."""
+    # ``last`` is the register that the new round builds on.
     if view.register is None:
         last = _begin_life(candidates, rules, stamp)
     else:
         last = account_for_last_round(view.register, view, candidates, policy)
-        if last.ledger is not None and last.ledger.gave_up:
+        if last.ledger is not None and last.ledger.gave_up:  # too many rounds have failed without progress
             return close_run(last, "failed", describe_lack_of_progress(last.ledger), timers, stamp)
-        if pause := _pause(view.register, pause_before_next_round(last, view), timers, now, stamp):
+
+        seconds = pause_before_next_round(last, view)
+        if pause := _pause(view.register, seconds, timers, now, stamp):
             return pause
 
-        # The candidates were found before the cause of the last failure was drained.
+        # account_for_last_round() may just have drained a candidate, by its id or by its address.
         if newly_drained := last.drained.keys() - view.register.drained.keys():
             candidates = [record for record in candidates if newly_drained.isdisjoint((record.node_id, record.addr))]
 
     members = choose(candidates, rules.max_nodes, policy.segment)
     member_ids = place(policy.placement, members, view.members or {})
     formed = _register_of_round(members, last, view, groups, rules, stamp)
+
+    # Members that have not left the old round in time must not be taken for new nodes in later decisions.
     timers = timers.with_overstayers(groups.overstayers)
     return Decision(register=formed, member_ids=member_ids, timers=timers, why=formed.reason)
 
 
 def _begin_life(candidates: Sequence[Record], rules: Rules, stamp: WriteStamp) -> Register:
-    """Return the register of a job before its first round. It names the life that these nodes have seen ended."""
+    """Return the register of a job before its first round. It names the previous life, if a node has seen one end."""
     ended_life = next((record.after for record in candidates if record.after), "")
     return Register(life=stamp.life, revision=0, write_id="", rules=rules, after=ended_life)
 
@@ -164,7 +178,8 @@ def _pause(register: Register, seconds: int, timers: Timers, now: float, stamp: 
     if not seconds or now >= pause.until:
         return None
 
-    # The nodes add the pause to their join timeout. It is written once, after the cause of the restart.
+    # Write the pause into the register once, because the nodes add it to their join timeout. The register must first
+    # have told them that the round restarts, and why.
     announcement = None
     if register.must_restart and not register.pause:
         announcement = rewritten(register, stamp.write_id, pause=seconds)
@@ -177,12 +192,15 @@ def _register_of_round(
     members: Sequence[Record], last: Register, view: View, groups: NodeGroups, rules: Rules, stamp: WriteStamp
 ) -> Register:
     """Return the register of a new round. Of the ``last`` one it keeps only what belongs to the whole job."""
-    # The store may have lost rounds that nodes remember, and the numbers that a node sees must grow.
+    # Round numbers must grow for each node. After a loss of data, a node may have been in a later round than ``last``.
     highest_left = max((record.last_round for record in view.records), default=0)
     number = 1 + max(highest_left, last.round)
 
+    # If members could not connect to rank 0 in the last round, the new register says so, and all nodes log it.
     no_connection = describe_unreachable(groups.back_at_barrier)
     was_unreachable = bool(no_connection) or last.trouble is Restart.UNREACHABLE
+
+    # ``job`` and ``origin`` let later nodes find out whether they belong to this job. Older nodes cannot read them.
     can_name_job = all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS)
     return Register(
         life=last.life,
@@ -215,7 +233,10 @@ def _describe_round(number: int, size: int, last: Register, groups: NodeGroups, 
 
 
 def _origin_of_job(last: Register, members: Sequence[Record], view: View) -> str:
-    """Return what the job's launchers have typed. A job stays the same while one of its members is left (rule 20)."""
+    """Return what the command lines of the job's first members had in common.
+
+    The job stays the same while a member of the last round is in the new one. Otherwise a new job begins (rule 20).
+    """
     last_members = view.members or ()
     if last.origin and any(record.node_id in last_members for record in members):
         return last.origin

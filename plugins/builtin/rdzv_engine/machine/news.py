@@ -51,13 +51,16 @@ class News(Struct, frozen=True, kw_only=True):
         return self.outlook is Outlook.FAILING
 
     def closed_error(self, run_id: str, closed_ttl: float) -> RendezvousClosedError:
-        """Return the error for a node whose job has ended."""
+        """Return the error for a node whose job has ended. A close by hand blocks the run id for ``closed_ttl`` s."""
         closed = self.closed
-        if closed is None:
+        if closed is None:  # this node has not seen when or why
             return RendezvousClosedError(f"Run '{run_id}' has ended.")
 
+        # A run that was closed by hand, with set_closed(), only has the outcome "closed".
         how = "" if closed.by_hand else f" ({closed.outcome})"
         end = f"Run '{run_id}' was closed at {closed.at}{how}: {closed.reason}."
+
+        # The register stores this end as "failed". Only ``self.outcome`` tells it from other failures.
         if self.outcome == "no progress":
             return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
 
@@ -82,6 +85,8 @@ def must_leave_unfit(news: News, unanswered: float, ttl: float) -> bool:
     """
     if news.is_over:
         return True
-    if news.unfit is None:  # a leader of an older release never answers
+    if news.unfit is None:  # the leader has not answered yet, and one of an older release never will
         return unanswered > 2 * ttl
+
+    # If most members fail their checks, or may turn out to, the fault is not this host's, and the member waits.
     return news.unfit is Unfit.FEW

@@ -6,7 +6,8 @@ while a member may be lost, the workers that have failed may only be its victims
 The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
 value that a node writes about itself. It expires after a TTL without keep-alives, unless the node withdraws it before.
 A node is *at the barrier* when it is ready for the next round. A member is *done for good* if it has finished and joins
-no other round. A *notice* is the warning that workers get before a planned restart or a preemption.
+no other round. A *notice* is the warning that workers get before a planned restart or a preemption. A member without a
+record is *absent*. It is *lost* once it has withdrawn its record, or the leader is sure that it is dead.
 """
 
 from __future__ import annotations
@@ -30,19 +31,20 @@ class End:
     outcome: str
     reason: str
     delay: float = 0.0
-    """Seconds for which the leader must have wanted it."""
+    """The leader closes the run only when its decisions have found an end for so many seconds."""
     is_out_of_restarts: bool = False
 
 
 def end_of_job(view: View, groups: NodeGroups, policy: Policy) -> End | None:
     """Return how the job ends; None while it can go on."""
     register = view.register
-    if register is None or not register.round_id:
+    if register is None or not register.round_id:  # no round has formed yet
         return None
-    if groups.done >= max(1, register.world):
+    if groups.done >= max(1, register.world):  # all members have finished, and there is at least one
         return End(outcome="success", reason=_describe_finished(register, groups))
 
-    # A silent member may still come back, or its loss may explain a failure.
+    # All other ends are failures, and wait until each absent member is known to be lost. Such a member may still come
+    # back, or its loss may explain why other workers have failed.
     if not groups.are_all_absent_lost:
         return None
     return (
@@ -57,7 +59,8 @@ def outlook_of(view: View, groups: NodeGroups, policy: Policy) -> Outlook:
     """Tell the members of a round that must end whether a next one waits for them."""
     register = view.register
 
-    # The default is not stored. So it stands if nobody needs an outlook, or an older node could not read one.
+    # READY is the default, and is not stored. So it is also the answer if no member is left to read an outlook, or if
+    # an older node could not read the field.
     if register is None or not groups.in_round:
         return Outlook.READY
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
@@ -76,7 +79,7 @@ def count_losses_to_announce(view: View, groups: NodeGroups, rules: Rules, polic
     if policy.restart_on_node_loss == "never" or not groups.lost:
         return 0
 
-    # "if_possible"
+    # The policy is "if_possible": restart only if enough nodes are left for a round.
     return 0 if _lacks_nodes(view, rules, groups, policy) else groups.lost
 
 
@@ -86,36 +89,40 @@ def describe_loss(view: View, groups: NodeGroups) -> str:
 
 
 def _out_of_restarts(register: Register, view: View, groups: NodeGroups) -> End | None:
-    """A member has failed with no restart left, and all have said how their workers ended."""
+    """Fail the job if a member has failed with no restart left, once the workers of all members have ended."""
     if not _is_failing(register, groups):
         return None
 
-    # A victim often ends before the cause, and a member that does not report may turn out to be lost.
+    # Wait until each member has finished, or reports that its workers have stopped. The first worker to fail is often
+    # only a victim, and a member that does not report may turn out to be lost.
     if not all(record.done or record.report_on(register.round).stopped for record in groups.in_round):
         return None
 
     members = view.live_members or groups.failed  # the store may have lost the list of members
     cause = failure_cause(members, register.round)
-    assert cause is not None
+    assert cause is not None  # _is_failing() has found a failed member
     return End(outcome="failed", reason=f"{cause.reason}; no restart was left", is_out_of_restarts=True)
 
 
 def _lost_without_replacement(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """A member has vanished from a job that has a fixed size, no restarts and no spare."""
-    if not groups.lost or not register.fails_at_loss:
+    """Fail a job of fixed size with ``--max-restarts=0`` if it has lost a member, and no spare takes the place."""
+    if not groups.lost or not register.fails_at_loss:  # the flag marks such a job
         return None
     if not view.live_members:  # all have vanished, and new nodes may go on with the job
         return None
     if _were_asked_to_leave(register, view):  # then the job waits for their replacements
         return None
 
-    # A silent member may still come back while the others run.
-    is_certain = policy.restart_on_node_loss == "always" and view.withdrawn.issuperset(view.gone)
-    if groups.in_round and not is_certain:
+    # While other members still run, the round may yet survive: a member whose record has only expired may come back,
+    # and a policy other than "always" may let the others go on without it.
+    have_all_lost_withdrawn = view.withdrawn.issuperset(view.gone)
+    is_round_doomed = policy.restart_on_node_loss == "always" and have_all_lost_withdrawn
+    if groups.in_round and not is_round_doomed:
         return None
     if not _lacks_nodes(view, register.rules, groups, policy):  # a spare takes the place
         return None
 
+    # A leader that leaves at Ctrl-C makes one last decision, in which it is itself the lost member.
     cause = "a node was stopped with Ctrl-C" if view.is_interrupted else view.describe_loss()
     reason = f"{cause}; with --max-restarts=0, a job of fixed size waits for no replacement"
     return End(outcome="failed", reason=reason, delay=_time_to_rule_out_relaunch(register.rules, groups))
@@ -123,15 +130,18 @@ def _lost_without_replacement(register: Register, view: View, groups: NodeGroups
 
 def _were_asked_to_leave(register: Register, view: View) -> bool:
     """Whether the members that are gone have left at a scheduler's signal, a notice, a request or a drain."""
+    # A member sets ``excused`` when it leaves at SIGTERM.
     if register.excused or register.notice is not None or register.restart_kind is Restart.REQUEST:
         return True
     return all(register.drain_reason(node_id, view.hosts.get(node_id, "")) for node_id in view.gone)
 
 
 def _finished_without_lost_members(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """The policy has let the others go on without lost members, and they are done. That is no success."""
+    """Fail the job if the policy has let the round go on without lost members, and all other members have finished."""
     if not groups.in_round or not groups.lost:
         return None
+
+    # If the members were told to restart, or are about to be, the next round can still finish the job.
     if register.must_restart or count_losses_to_announce(view, groups, register.rules, policy):
         return None
     if groups.done + groups.lost < register.world:  # some are still at work
@@ -140,18 +150,20 @@ def _finished_without_lost_members(register: Register, view: View, groups: NodeG
 
 
 def _too_few_left_to_finish(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """Members are done for good, and the others are too few for another round."""
-    if groups.in_round:
+    """Fail the job if some members are done for good, and the other nodes are too few for another round."""
+    if groups.in_round:  # these members may still finish
         return None
 
-    # A node that is done since an earlier round is in no group. It must not wait forever when all others are lost.
-    waits_alone = not groups.at_barrier and any(record.is_done_for_good for record in view.records)
-    if not groups.done_for_good and not waits_alone:
+    # ``groups.done_for_good`` has only members of the current round. A node that was done for good in an earlier round
+    # waits for the end too, and must not wait forever when no node is left at the barrier.
+    earlier_member_waits_alone = not groups.at_barrier and any(record.is_done_for_good for record in view.records)
+    is_end_awaited = bool(groups.done_for_good) or earlier_member_waits_alone
+    if not is_end_awaited:
         return None
     if not _lacks_nodes(view, register.rules, groups, policy):
         return None
 
-    # Members that want to go on get one last call, because new nodes may make up the number.
+    # If members are back at the barrier and want to go on, wait as long as a first round waits for more nodes.
     delay = policy.last_call if groups.back_at_barrier else _time_to_rule_out_relaunch(register.rules, groups)
     return _fail_unfinished(register, view, groups, delay)
 
@@ -168,7 +180,11 @@ def _fail_unfinished(register: Register, view: View, groups: NodeGroups, delay: 
 
 
 def _time_to_rule_out_relaunch(rules: Rules, groups: NodeGroups) -> float:
-    """Seconds until the records of dead members have expired: if new nodes are here, the job may have begun again."""
+    """Return the seconds to wait before the job is failed.
+
+    If new nodes are here, the whole job may have been killed and launched again. The records of the remaining members
+    would then be those of dead nodes, and expire within this time.
+    """
     return rules.ttl + rules.interval if groups.newcomers else 0.0
 
 
@@ -185,7 +201,7 @@ def _has_final_failure(groups: NodeGroups) -> bool:
 
 
 def _lacks_nodes(view: View, rules: Rules, groups: NodeGroups, policy: Policy) -> bool:
-    """Too few nodes are here for a round, also when all members have left this one."""
+    """Whether too few nodes are here for the next round, even with the members that have yet to leave this one."""
     candidates = of_one_job(groups.available(rules), rules.min_nodes, view.register, view.members or ())
     return len(choose(candidates, rules.max_nodes, policy.segment)) < rules.min_nodes
 

@@ -4,6 +4,9 @@ The *register* is the one value of a run that all nodes share, and holds the lea
 value that a node writes about itself; it expires unless the node sends keep-alives. The *history* is the run's log of
 events, and outlasts both. A *drained* host must stay out of the next rounds, and an *unfit* one has failed a health
 check. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+
+A node is *at the barrier* when it is ready for the next round. A member has *dropped out* if it has failed, has left
+its round, or is lost. A run is *closed* when its register says how the job has ended.
 """
 
 from __future__ import annotations
@@ -15,12 +18,13 @@ from dataclasses import dataclass, field, replace
 
 from rdzv_core.text import count_nodes, some
 from rdzv_engine.machine.bad_nodes import stragglers
-from rdzv_engine.machine.causes import stall_cause
+from rdzv_engine.machine.causes import Cause, stall_cause
 from rdzv_engine.machine.hangs import find_delay
 from rdzv_engine.machine.jobs import of_one_job
 from rdzv_engine.machine.missing_nodes import NAMED, describe_nnodes
 from rdzv_engine.machine.record import Record, most_common_nnodes, split_by_nnodes
 from rdzv_engine.machine.register import Closed, Outlook, Register, Unfit
+from rdzv_engine.machine.report import Report
 from rdzv_engine.machine.rules import Rules
 from rdzv_engine.machine.verdicts import has_time_to_save
 from rdzv_engine.machine.view import NodeGroups, View, group_nodes, next_life
@@ -86,22 +90,23 @@ class Overview:
     @property
     def rows(self) -> list[NodeOverview]:
         """For a table: the nodes, then those that are kept out, each once. A spare has the state ``spare``."""
+        # A drain names either one node by its id, or a whole host.
         drains = {node.node_id or node.host: node for node in self.kept_out if node.state == "drained"}
         rows = []
-        shown = set()
+        merged_drains = set()
         for node in self.nodes:
             drain = drains.get(node.node_id) or drains.get(node.host)
             is_spare = self.state == "running" and node.state == "waiting" and node.rank is None
-            if drain is not None:
-                shown.add(drain)
+            if drain is not None:  # the node is in both lists, and gets one row
+                merged_drains.add(drain)
                 rows.append(replace(node, state=drain.state, reason=drain.reason))
             elif is_spare:
                 rows.append(replace(node, state="spare"))
-            elif self.outcome == GAVE_UP and node.state == "stopped":
+            elif self.outcome == GAVE_UP and node.state == "stopped":  # say why it has stopped
                 rows.append(replace(node, state=GAVE_UP))
             else:
                 rows.append(node)
-        return rows + [node for node in self.kept_out if node not in shown]
+        return rows + [node for node in self.kept_out if node not in merged_drains]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +157,9 @@ def overview(view: View, past: Past | None = None) -> Overview:
     past = past or Past()
     register = view.register
 
-    if past.was_interrupted and past.end is None and not view.records:
+    # After Ctrl-C, the nodes may all have left without an end in the history. That run is stopped, and not lost.
+    has_stopped_at_ctrl_c = past.was_interrupted and past.end is None and not view.records
+    if has_stopped_at_ctrl_c:
         run = _describe_interrupted_run(view, past)
     elif register is not None and register.closed is not None:
         run = _describe_closed_run(view, register.closed, past)
@@ -178,7 +185,8 @@ def _remarks(run: Overview, past: Past) -> list[str]:
     }
     remarks = [f"{label}: {some(hosts, NAMED)}." for label, hosts in hosts_by_label.items() if hosts]
 
-    # A run between two rounds has given its reason already. One that has ended may have named this failure too.
+    # Do not name the last failure twice. The first sentence of a run between two rounds gives the reason already, and
+    # that of a run which has ended may quote the failure.
     if past.failure is not None:
         is_repetition = run.state in ("waiting", "restarting") or past.failure.reason in run.sentence
         if not is_repetition:
@@ -194,13 +202,13 @@ def _describe_live_run(view: View) -> Overview:
     register = view.register
     groups = group_nodes(view, overstayed=False)
 
-    # Each line overrides the one before.
+    # A node counts as waiting unless it is in the round, and as running there unless it has finished.
     states = {record.node_id: "waiting" for record in view.records}
     states |= {record.node_id: "running" for record in groups.in_round}
     states |= {record.node_id: "finished" for record in view.records if record.done}
     nodes = _list_nodes(view, states)
 
-    if register is None or not register.round_id:
+    if register is None or not register.round_id:  # the nodes wait for their first round
         sentence = _describe_barrier(view, groups.at_barrier, _rules_of_most_nodes(view))
         return Overview(state="waiting", sentence=sentence, nodes=nodes)
     nodes = _with_troubles(nodes, view, register)
@@ -218,12 +226,13 @@ def _describe_running_round(
     sentences = [f"Round {register.round} runs on {count_nodes(register.world)}."]
 
     without_record = [node.host or node.node_id for node in nodes if node.state == "lost"]
-    if groups.cut_off:  # other members know that they live
+    if groups.cut_off:  # all members without a record have told their peers that they live, so none is lost
         sentences.append(f"At work, but cut off from the backend: {some(without_record, NAMED)}.")
         nodes = tuple(replace(node, state="running") if node.state == "lost" else node for node in nodes)
     elif without_record:
         sentences.append(f"Not heard of any more: {some(without_record, NAMED)}.")
 
+    # A delay: ranks wait or stand still, but the evidence is too weak for a restart.
     if delay := find_delay(view.live_members, register.round, has_all_reports=view.has_all_reports):
         sentences.append(f"{delay.reason[0].upper()}{delay.reason[1:]}.")
     if groups.at_barrier:
@@ -250,10 +259,11 @@ def _describe_restart(view: View, register: Register, groups: NodeGroups) -> str
 
     if register.unfit is Unfit.MOST:
         failed_checks = [record.report.unfit for record in view.reporting if record.report.unfit]
-        if failed_checks:
+        if failed_checks:  # the hosts may have recovered since the leader wrote the register
             return f"{this_round} is over. Most hosts fail their checks, and wait: {failed_checks[0]}."
 
-    if register.pause and not groups.absent:  # no pause follows a loss
+    # Rounds that keep failing get a pause between them. The leader drops that pause if a member has gone meanwhile.
+    if register.pause and not groups.absent:
         return f"{this_round} is over{reason}. The next one follows a pause of {register.pause:g} s."
     if groups.in_round:
         return f"{this_round} restarts{reason}. Still running: {_name_hosts(groups.in_round)}."
@@ -270,6 +280,7 @@ def _describe_barrier(view: View, present: Sequence[Record], rules: Rules) -> st
         sentence = f"It waits for {missing} more: {len(counted)} of at least {rules.min_nodes} nodes are here."
     else:
         nodes_are = "1 node is" if len(counted) == 1 else f"{len(counted)} nodes are"
+        # The last call is the time that the leader waits for more nodes once it has the minimum.
         sentence = f"{nodes_are} here: enough for a round, which starts when the last call is over."
 
     if len(counted) < len(with_same_nnodes):
@@ -282,7 +293,10 @@ def _describe_barrier(view: View, present: Sequence[Record], rules: Rules) -> st
 
 
 def _rules_of_most_nodes(view: View) -> Rules:
-    """Before the first round, only the records show the rules. They have no keep-alives, which do not matter here."""
+    """Return rules with the most common ``--nnodes``, for a run that has no register yet.
+
+    Records do not show the keep-alive options. An overview does not use them, so any valid values will do.
+    """
     min_nodes, max_nodes = most_common_nnodes(view.records)
     return Rules(min_nodes=min_nodes, max_nodes=max_nodes, interval=1, ttl=3)
 
@@ -290,12 +304,12 @@ def _rules_of_most_nodes(view: View) -> Rules:
 def _with_troubles(nodes: Sequence[NodeOverview], view: View, register: Register) -> tuple[NodeOverview, ...]:
     """Add what is wrong with live members, and why."""
     slowdowns = stragglers(view)
-    stall = stall_cause(view.live_members, register.round, has_all_reports=view.has_all_reports)
+    hang = stall_cause(view.live_members, register.round, has_all_reports=view.has_all_reports)
     members = {record.node_id: record for record in view.live_members}
 
     def with_trouble(node: NodeOverview) -> NodeOverview:
         record = members.get(node.node_id)
-        if record is None:
+        if record is None:  # a lost member, or a node that is no member
             return node
         report = record.report_on(register.round)
 
@@ -304,19 +318,30 @@ def _with_troubles(nodes: Sequence[NodeOverview], view: View, register: Register
         if report.failure:
             return replace(node, trouble="failed", reason=report.failure)
 
-        # When one member hangs, all others stall too. So if the cause is known, only that member is marked.
-        blamed = stall.node if stall is not None else None
-        if stall is not None and blamed is record and report.standstill:
-            return replace(node, trouble="stalled", reason=stall.reason)
-        if report.stall and blamed in (None, record):
-            reason = f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
+        if reason := _describe_stall(record, report, hang):
             return replace(node, trouble="stalled", reason=reason)
-
         if slowdown := slowdowns.get(node.node_id):
             return replace(node, trouble="slow", reason=f"its steps take {slowdown:.1f} times the median")
         return node
 
     return tuple(with_trouble(node) for node in nodes)
+
+
+def _describe_stall(member: Record, report: Report, hang: Cause | None) -> str:
+    """Say why a member is shown as stalled; empty if it is not. ``hang`` is the cause if the whole round hangs."""
+    if hang is not None and hang.node is not None:
+        # When one member hangs, all others stall too. So if a member is blamed, only that one is marked.
+        if hang.node is not member:
+            return ""
+
+        # A *standstill* reports which collectives the workers have begun. The reason of the hang sums that up.
+        if report.standstill:
+            return hang.reason
+
+    # A *stall* reports the step at which a worker has stopped.
+    if report.stall:
+        return f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
+    return ""
 
 
 # --- a run that has ended, or has no nodes -------------------------------------------------------------------
@@ -337,6 +362,7 @@ def _describe_closed_run(view: View, closed: Closed, past: Past) -> Overview:
     if past.was_interrupted and closed.outcome == "failed":
         closed = replace(closed, outcome="ended", reason="it was stopped with Ctrl-C")
 
+    # The live nodes are either those of the job that has ended, or wait to start the next job under this run id.
     next_job, leaving = next_life(view)
     sentence = _describe_end(closed)
     if leaving:
@@ -360,6 +386,7 @@ def _describe_run_without_nodes(view: View, past: Past) -> Overview:
     if has_had_round:
         return _describe_lost_run(view, past)
 
+    # No round has ever formed. Nodes may have come and failed their checks, or come and left, or never come.
     if past.unfit:
         return Overview(state="unfit", sentence="No node is here.", nodes=())
     sentence = "All nodes have left." if view.withdrawn else "No node has joined a run of this name."
@@ -380,19 +407,19 @@ def _describe_recorded_end(view: View, past: Past, end: Closed) -> Overview:
 
 def _describe_lost_run(view: View, past: Past) -> Overview:
     """All members have vanished, and nobody has closed the run."""
-    nodes = _list_nodes(view, {})
+    nodes = _list_nodes(view, states={})  # no node is live
 
-    # Name hosts rather than ids: those of the listed members if all are known, or else those in the history.
+    # People need hosts rather than node ids. If the host of a member is unknown, use the history's list of hosts.
     are_all_hosts_known = bool(nodes) and all(node.host for node in nodes)
     names: Sequence[str] = [node.host or node.node_id for node in nodes]
     if past.members and not are_all_hosts_known:
         names = past.members
 
     sentence = "All nodes are lost"
-    since = past.stopped_at or past.lost_at
+    since = past.stopped_at or past.lost_at  # both say when a node was last seen alive
     if since:
         sentence += f" since {since}"
-    elif past.last_heard:
+    elif past.last_heard:  # the job may have run for long after its last event
         sentence += f" since {past.last_heard} or later"
     if names:
         sentence += f": {some(names, NAMED)}"
@@ -409,7 +436,10 @@ def _describe_end(end: Closed) -> str:
 
 
 def _list_nodes(view: View, states: Mapping[str, str], leaving: Sequence[Record] = ()) -> tuple[NodeOverview, ...]:
-    """List the lost members and the live nodes by rank, and then those without one. ``states`` is by node id."""
+    """List the lost members and the live nodes by rank. Nodes without a rank come last.
+
+    ``states`` has the state of each live node, by id. ``leaving`` are live nodes of an ended job that ``view`` lacks.
+    """
     ranks = view.members or {}
     lost = [
         NodeOverview(state="lost", rank=ranks[node_id], host=view.hosts.get(node_id, ""), node_id=node_id, pid=None)
@@ -429,13 +459,13 @@ def _list_nodes(view: View, states: Mapping[str, str], leaving: Sequence[Record]
 
 
 def _list_drained(view: View) -> list[NodeOverview]:
-    """A host is drained by its address, or one of its nodes by its id."""
+    """List what the register drains. Each entry names either a whole host by its address, or one node by its id."""
     if view.register is None:
         return []
 
     drained = []
     for name, exclusion in view.register.drained.items():
-        is_node_id = name in view.hosts
+        is_node_id = name in view.hosts  # which maps node ids to addresses
         host = view.hosts[name] if is_node_id else name
         node_id = name if is_node_id else ""
         node = NodeOverview(state="drained", rank=None, host=host, node_id=node_id, pid=None, reason=exclusion.reason)

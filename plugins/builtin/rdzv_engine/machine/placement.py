@@ -53,7 +53,8 @@ def place(policy: str, members: Sequence[Record], previous: Mapping[str, int]) -
         case "natural":
             return _ids(sorted(members, key=_natural_key))
         case "stable":
-            return _keep_indexes(_ids(sorted(members, key=_text_key)), previous)
+            sorted_ids = _ids(sorted(members, key=_text_key))
+            return _keep_indexes(sorted_ids, previous)
         case "domain":
             return _place_by_domain(members, previous)
         case "hint":
@@ -118,14 +119,15 @@ def _order_domains(domains: Mapping[str, Sequence[str]], previous: Mapping[str, 
         if old_ranks:
             lowest_old_rank[name] = min(old_ranks)
 
-    # If all have one size, a new domain can take the ranks of a lost one, and no other rank changes.
+    # If all domains have the same size, the ranks form equal blocks, and each domain can keep its block. A new domain
+    # takes the block of a lost one, so no other rank changes.
     sizes = {len(node_ids) for node_ids in domains.values()}
     if len(sizes) == 1:
         size = sizes.pop()
-        old_indexes = {name: rank // size for name, rank in lowest_old_rank.items()}
-        return _keep_indexes(list(domains), old_indexes)
+        old_blocks = {name: rank // size for name, rank in lowest_old_rank.items()}
+        return _keep_indexes(list(domains), old_blocks)
 
-    # Otherwise they only keep their order, and new ones come last.
+    # Otherwise the domains only keep their order, and new domains come last.
     return sorted(domains, key=lambda name: lowest_old_rank.get(name, math.inf))
 
 
@@ -137,12 +139,15 @@ def _group_by_domain(nodes: Sequence[Record]) -> dict[str, list[Record]]:
 
 
 def _keep_indexes(names: Sequence[str], old_indexes: Mapping[str, int]) -> tuple[str, ...]:
-    """Put each name at its old index, if that exists and is free. The others fill the gaps, and new ones come last."""
+    """Order the names so that each keeps its old index, if that is within the result and no other name has taken it.
+
+    The other names fill the gaps: first those that had an index, in their old order, and then the new ones.
+    """
     kept: dict[int, str] = {}
     moved = []
     for name in sorted(names, key=lambda name: old_indexes.get(name, math.inf)):
-        index = old_indexes.get(name, -1)
-        if 0 <= index < len(names) and index not in kept:
+        index = old_indexes.get(name)
+        if index is not None and 0 <= index < len(names) and index not in kept:
             kept[index] = name
         else:
             moved.append(name)

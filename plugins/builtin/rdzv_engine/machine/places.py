@@ -49,12 +49,13 @@ def _describe_exits(exited: Sequence[tuple[Record, Position]]) -> str:
 
 
 def _describe_place(place: Place, host: str) -> str:
+    """Say where the ranks of a place are. ``place.rank`` is the lowest of them, and runs on ``host``."""
     lowest = f"rank {place.rank} on {host}"
     if place.count == 1:
         who = lowest
         verb = "waits" if place.waits else "is"
     elif place.waits:
-        who = f"{place.count:,} ranks"
+        who = f"{place.count:,} ranks"  # ranks that wait for others are victims, so their hosts do not matter
         verb = "wait"
     else:
         who = f"{place.count:,} ranks, such as {lowest},"  # they may be the cause, so people need a host to look at

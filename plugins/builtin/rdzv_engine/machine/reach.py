@@ -37,7 +37,8 @@ def retry_pause(members: Sequence[Record]) -> float:
     if attempts <= 1:  # the first retry is immediate: rank 0 may just have died
         return 0.0
 
-    doublings = min(attempts - 2, 10)  # a large power would overflow
+    # The second failure gets a pause of 1 s. The doublings are limited, because a large power would overflow.
+    doublings = min(attempts - 2, 10)
     return min(2.0**doublings, LONGEST_RETRY)
 
 

@@ -83,7 +83,10 @@ class Record:
         return self.minor >= ability
 
     def has_finished(self, round_number: int) -> bool:
-        """Whether its workers have finished in this round. It may be back at the barrier by now."""
+        """Whether its workers have finished in this round.
+
+        A node that is back at the barrier no longer says ``done``. Its report on the round still says ``rejoins``.
+        """
         return self.done or self.report_on(round_number).rejoins
 
     def report_on(self, round_number: int) -> Report:
@@ -97,7 +100,7 @@ class Record:
 
     @property
     def origin(self) -> str:
-        """What this node's launcher has typed; empty without ``RDZV_OVERRIDE``."""
+        """The stored facts from the command line of this node's launcher; empty without ``RDZV_OVERRIDE``."""
         return self.attrs.get(ORIGIN_ATTRIBUTE, "")
 
     @property
@@ -108,7 +111,7 @@ class Record:
 
     @property
     def is_done_for_good(self) -> bool:
-        """It is done, and joins no other round: a launcher of an older release, or a program without one."""
+        """It is done, and joins no other round. Older launchers and programs without a launcher behave so."""
         return self.done and not self.report.rejoins
 
     @property
@@ -138,7 +141,7 @@ def all_have_ability(records: Sequence[Record], ability: Ability) -> bool:
 
 
 def able_to_lead(records: Sequence[Record], rules: Rules) -> frozenset[str]:
-    """The ids of the nodes that reach the store fast. Older ones do not say, and do not count."""
+    """The ids of the nodes that reach the store fast. Older releases do not report that, so they are left out."""
     fast = (record for record in records if record.has_ability(Ability.REPORTS_LAG) and not record.lags)
     return frozenset(record.node_id for record in fast if record.has_nnodes_of(rules))
 

@@ -156,7 +156,7 @@ class Ledger:
     futile: int = 0
     """How many rounds have failed since the job last got further."""
     gave_up: bool = False
-    """The run was closed for that."""
+    """The run was closed because too many rounds have failed without progress."""
     drain: Drain | None = None
     slow_ranks: tuple[int, ...] = ()
     """The ranks whose hosts were drained as slow."""
@@ -220,7 +220,7 @@ class Register:
     job: str = ""
     """The tag of the members' job, if the run has a default id."""
     origin: str = ""
-    """With ``RDZV_OVERRIDE``: what the members of the job's first round have typed alike."""
+    """With ``RDZV_OVERRIDE``: what the command lines of the job's first members have in common."""
     outlook: Outlook = Outlook.READY
     excused: bool = False
     """A member has left because a scheduler has told it to. See :attr:`fails_at_loss`."""
@@ -229,7 +229,11 @@ class Register:
     unfit: Unfit | None = None
 
     def for_minor(self, minor: int) -> Register:
-        """Without the fields that nodes of this minor version do not know."""
+        """Return the register as nodes that know this minor version of the stored format can read it.
+
+        The oldest nodes refuse a register with a field that they do not know. A field that has its default value is
+        not stored, so all newer fields are reset for them.
+        """
         if minor >= Ability.ACCEPTS_NEW_FIELDS:
             return self
         return replace(
@@ -259,7 +263,7 @@ class Register:
 
     @property
     def is_abandoned(self) -> bool:
-        """The next job has closed the run, because no member was left."""
+        """The next job has closed the run, because no member of this job was left."""
         return self.closed is not None and self.closed.outcome == "failed" and self.lost >= self.world
 
     @property
@@ -314,13 +318,14 @@ class Register:
     def precedes(self, other: Register) -> bool:
         """Whether ``other`` is newer, and must replace this one (rule 13).
 
-        After a failover, two servers may each have continued the history. Then revisions say least.
+        After a failover of the store, two servers may each have taken writes. A higher revision then need not be the
+        newer register, so revisions are compared last.
         """
         # Nothing undoes a close by hand, not even the next life.
         if self.is_closed_by_hand and not other.is_closed_by_hand:
             return False
 
-        # Lives have no order, except that each names the one before it.
+        # The names of lives are random. Another life is newer only if it names this life as its predecessor.
         if self.life != other.life:
             return self.life == other.after
 
@@ -333,7 +338,11 @@ class Register:
 
     @property
     def _order_in_round(self) -> tuple[bool, bool, int]:
-        """A close beats any other write. A success rests on the reports of all members, so it beats another end."""
+        """The sort key for two registers of one round: the greater one wins.
+
+        A closed register wins over an open one. A success wins over any other end, because all members have reported
+        it. Otherwise the higher revision wins.
+        """
         is_closed = self.closed is not None
         is_success = self.closed is not None and self.closed.outcome == "success"
         return is_closed, is_success, self.revision
@@ -347,8 +356,10 @@ def rewritten(register: Register, write_id: str, **changes: Any) -> Register:
 
 
 def closing(register: Register, write_id: str, closed: Closed) -> Register:
-    """The write that closes a run. It drops the newer fields if it can: the next job may have older nodes."""
-    has_given_up = register.ledger is not None and register.ledger.gave_up  # nodes learn that only from the ledger
+    """Return the register that closes a run."""
+    # The next job may have older nodes, so the fields that they cannot read are dropped. If the leader has given the
+    # job up, the fields must stay: nodes learn that fact only from the ledger.
+    has_given_up = register.ledger is not None and register.ledger.gave_up
     if not has_given_up:
         register = register.for_minor(0)
     return rewritten(register, write_id, closed=closed, reason=closed.reason)

@@ -1,9 +1,12 @@
 """Must the current round restart, because nodes are waiting or members are lost? (Rules 7 and 8.)
 
 The *register* is the one value of a run that all nodes share. Members restart when its ``waiting`` or ``lost`` is above
-0, and its *outlook* tells them whether a next round is ready. A node is *at the barrier* when it is ready for the next
-round, and *waiting* if the round must restart for it. A *notice* is the warning that workers get before a planned
-restart or a preemption, so that they can save.
+0. They also do when its ``restart`` is set, which a request, a stall or the end of a notice does. Its *outlook* tells
+them whether a next round is ready.
+
+A node is *at the barrier* when it is ready for the next round, and *waiting* if the round must restart for it. A member
+is *done* when its workers have finished. It has *dropped out* if it has failed, has left the round, or is lost. A
+*notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 """
 
 from __future__ import annotations
@@ -25,9 +28,9 @@ from rdzv_engine.machine.view import NodeGroups, View
 
 
 def update_restart(view: View, groups: NodeGroups, rules: Rules, policy: Policy, stamp: WriteStamp) -> Register | None:
-    """Return the register that tells the members to restart, or takes that back. None if they know enough."""
+    """Return the register that tells the members to restart, or takes that back. None if no write is needed."""
     register = view.register
-    if register is None or not register.round_id:
+    if register is None or not register.round_id:  # no round has formed yet
         return None
 
     waiting = _count_waiting(register, groups, rules, policy)
@@ -35,25 +38,27 @@ def update_restart(view: View, groups: NodeGroups, rules: Rules, policy: Policy,
     must_restart = waiting > 0 or lost > 0 or register.restart
     outlook = outlook_of(view, groups, policy) if must_restart else Outlook.READY
 
-    # If all have left, write that whatever the policy says about losses. The next leader need not wait for them.
-    if not view.records and groups.lost == register.world:
+    # The policy may keep losses from the members. But when the last node leaves, it writes that all are lost in any
+    # case, so that the next leader need not wait for them.
+    have_all_left = not view.records and groups.lost == register.world
+    if have_all_left:
         lost = register.world
-        if register.lost == lost:
+        if register.lost == lost:  # already written
             return None
     elif not _is_worth_a_write(register, groups, waiting, lost, outlook):
         return None
 
-    if register.restart:  # a restart that was asked for keeps its reason
+    if register.restart:  # whoever has set this flag has also written the reason
         reason = register.reason
-        trouble = register.trouble
+        kind_of_reason = register.trouble
     else:
-        reason, trouble = _explain_restart(view, groups, waiting, lost)
+        reason, kind_of_reason = _explain_restart(view, groups, waiting, lost)
 
     # No fault forces a restart for new nodes, so workers that would save get a notice first (rule 19).
     is_only_for_newcomers = waiting > 0 and not register.must_restart and not groups.has_dropouts
     if is_only_for_newcomers:
         notice = planned_notice(view, reason, admits=True)
-        if notice is not None:
+        if notice is not None:  # None if no worker would save
             return rewritten(register, stamp.write_id, notice=notice, reason=reason)
 
     # In a planned restart, members stop their workers together: a worker whose peer has gone would fail.
@@ -67,17 +72,17 @@ def update_restart(view: View, groups: NodeGroups, rules: Rules, policy: Policy,
         planned=is_planned,
         outlook=outlook,
         reason=reason,
-        trouble=trouble,
+        trouble=kind_of_reason,
     )
 
 
 def _is_worth_a_write(register: Register, groups: NodeGroups, waiting: int, lost: int, outlook: Outlook) -> bool:
     """Whether these values would make a node act differently than those in the register. A write wakes all nodes."""
-    # The exact numbers do not matter, so a hundred new nodes cost one write.
+    # Members only ask whether these numbers are above 0. So a hundred new nodes cost one write.
     if bool(waiting) != bool(register.waiting) or bool(lost) != bool(register.lost):
         return True
 
-    # New nodes learn from this that the old job has no member left (rule 10).
+    # When all members are lost, new nodes learn from the register that the old job is dead (rule 10).
     are_all_lost = lost == register.world
     were_all_lost = register.lost == register.world
     if are_all_lost != were_all_lost:
@@ -89,7 +94,8 @@ def _is_worth_a_write(register: Register, groups: NodeGroups, waiting: int, lost
     if outlook is not register.outlook:
         return True
 
-    # Members that are done stay while the restart is planned. Once another has dropped out, they must follow it.
+    # While ``planned`` is set, members that are done stay in the round. Once another member has dropped out, they must
+    # go to the barrier too, so a write must clear ``planned``.
     return register.planned and groups.done > 0 and groups.has_dropouts
 
 
@@ -99,16 +105,18 @@ def _count_waiting(register: Register, groups: NodeGroups, rules: Rules, policy:
     waiting = len(groups.back_at_barrier) + len(newcomers)
     in_round = len(groups.in_round)
 
-    if groups.failed:  # they are on their way to the barrier
+    if groups.failed:  # members whose workers have failed are on their way to the barrier, so they count already
         return waiting + len(groups.failed)
 
-    # With segments, new nodes are of use only if they complete a domain that there is room for (rule 5).
+    # With ``segment``, a round takes nodes only in groups of that size, each from one domain such as a rack. A restart
+    # for new nodes alone is useless unless the next round would have more members (rule 5).
     if policy.segment and not groups.back_at_barrier:
         next_members = choose([*groups.in_round, *newcomers], rules.max_nodes, policy.segment)
         if len(next_members) <= in_round:
             return 0
 
-    # Compare with the members that are still in the round, and not with its size. So one that has left always counts.
+    # Compare with the members that are still in the round, and not with its original size. Otherwise a member that has
+    # left a full round would never count, and it and the others would wait for each other forever.
     would_grow = min(rules.max_nodes, in_round + waiting) > in_round
     return waiting if would_grow else 0
 
@@ -116,18 +124,21 @@ def _count_waiting(register: Register, groups: NodeGroups, rules: Rules, policy:
 def _newcomers_that_count(register: Register, groups: NodeGroups, rules: Rules) -> list[Record]:
     """Return the new nodes for which the round would restart, if it has room."""
     newcomers = [record for record in groups.newcomers if record.has_nnodes_of(rules)]
-    if not newcomers or groups.has_dropouts:  # a round that is incomplete anyway takes them at once
+    if not newcomers:
+        return []
+    if groups.has_dropouts:  # the round is broken anyway, so new nodes need not wait
         return newcomers
     if _must_go_on(register, groups):
         return []
 
-    # A node is steady after scale_up_delay: a pod that crashes again and again must not restart the job each time.
+    # A node is ``steady`` when it has waited for scale_up_delay: a pod that keeps crashing must not restart the job
+    # each time. may_join() leaves out the nodes of another job.
     return [record for record in newcomers if record.steady and may_join(record, register)]
 
 
 def _must_go_on(register: Register, groups: NodeGroups) -> bool:
     """Whether no new node may restart this round at present."""
-    # The round ends soon after a notice, or once a member is done.
+    # After a notice, or once a member is done, the round ends soon anyway.
     if register.notice is not None or groups.done:
         return True
 
@@ -135,7 +146,8 @@ def _must_go_on(register: Register, groups: NodeGroups) -> bool:
     if groups.cut_off:
         return True
 
-    # After an outage, only a member that is back can say whether the workers need a notice.
+    # After an outage of the store, the records of all members may be missing. Only a record says whether the workers
+    # need a notice, so wait until one member is back. But do not take back a restart that the register announces.
     is_no_member_back = groups.absent > 0 and not groups.in_round
     return is_no_member_back and not register.waiting
 
@@ -144,11 +156,12 @@ def _explain_restart(view: View, groups: NodeGroups, waiting: int, lost: int) ->
     """Return the reason for a restart, and its kind if that is not evident from ``waiting`` and ``lost``."""
     parts = [describe_loss(view, groups)] if lost else []
 
+    # Members that could not connect to rank 0 have given the round up, and are back at the barrier.
     if no_connection := describe_unreachable(groups.back_at_barrier):
         parts.append(no_connection)
         return "; ".join(parts), Restart.UNREACHABLE
 
-    # After a loss, the workers that fail and the members that leave may only be its victims. They are not named.
+    # Name members that have failed or left only if none is lost. Otherwise they may just be victims of the loss.
     if not lost:
         cause = failure_cause(view.live_members, view.round)
         if cause is not None:

@@ -46,7 +46,7 @@ def make_round_id(random_word: str, facts: RoundFacts) -> str:
     if facts.fails_at_loss:
         round_id += _FAILS_AT_LOSS
     if facts.uses_tls:
-        round_id += _USES_TLS  # readers look for this one only at the end
+        round_id += _USES_TLS  # must come last, because readers look for this mark only at the end
     return round_id
 
 

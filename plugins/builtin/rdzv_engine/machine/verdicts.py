@@ -6,6 +6,14 @@ the node's workers. To *drain* a host is to keep it out of the next rounds. A me
 
 A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard* one
 ends on time, because a node must leave. A *soft* one lasts longer while workers save.
+
+A member is *done* when its workers have finished. It has *dropped out* if it has failed, is lost, or has left the round
+and is *back at the barrier*, where nodes wait for the next round. In a *planned* restart all members are still at work,
+and stop their workers together.
+
+The ledger has three counts. ``futile`` counts the rounds that have failed in any way since the job last got further.
+``hangs`` counts how many of the latest ones have hung. ``streak`` counts the rounds that failing workers have ended,
+from the last round with progress on; the pause before the next round grows with it.
 """
 
 from __future__ import annotations
@@ -71,9 +79,9 @@ class Intervention:
     register: Register
     """With the change, and still with the old revision."""
     delay: float = 0.0
-    """Seconds for which the leader must have wanted it."""
+    """The leader writes the change only when its decisions have asked for it for so many seconds."""
     about: str = ""
-    """With a delay: the delay starts again when this changes."""
+    """Names what the delay is for. The delay starts again when this name changes."""
 
 
 # --- during a round ------------------------------------------------------------------------------------------
@@ -84,19 +92,24 @@ def has_time_to_save(view: View, groups: NodeGroups) -> bool:
     register = view.register
     if register is None or register.must_restart:
         return False
-    if register.bootstrap is None or not groups.in_round:  # no worker has started yet, or none is left
+    if register.bootstrap is None:  # rank 0 has not opened its store, so no worker has started yet
+        return False
+    if not groups.in_round:  # no worker is left that could save
         return False
     if register.notice is not None:
         return True
 
-    # One signal may give the notice and end the workers, so the leader may see both in one report.
+    # A notice counts as soon as a member reports it, before it is in the register. The signal that gave the notice may
+    # also have ended the member's workers, and that failure must not restart the round first.
     return any(record.report_on(register.round).notice for record in groups.in_round if not record.done)
 
 
 def planned_notice(view: View, reason: str, *, admits: bool = False) -> Notice | None:
     """The soft notice that begins a restart which no fault forces. None if no worker would save."""
     seconds = max((record.report.time_to_save for record in view.reporting if not record.done), default=0.0)
-    if not seconds or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+    if not seconds:
+        return None
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a notice
         return None
     return Notice(seconds=seconds, reason=reason, soft=True, admits=admits)
 
@@ -115,11 +128,18 @@ def find_intervention(view: View, groups: NodeGroups, policy: Policy) -> Interve
     members = groups.in_round
     if register is None or register.must_restart or not members:
         return None
-    if groups.back_at_barrier and not has_time_to_save(view, groups):
-        return None  # the round restarts anyway, for the member that has left
-    if register.notice is None and all(record.report.round != register.round for record in members):
-        return None  # the usual case: no member has anything to report
 
+    # A member that has left restarts the round anyway. But during a notice that restart is put off, and the code below
+    # must still end the notice.
+    if groups.back_at_barrier and not has_time_to_save(view, groups):
+        return None
+
+    # The usual case: there is no notice to end, and no member has reported anything about this round.
+    if register.notice is None and not _has_any_report(members, register.round):
+        return None
+
+    # It takes more evidence to call a round hung if a member's report is missing. ``members`` lacks the reports of
+    # those that have no record, and of those that have left the round.
     has_all_reports = view.has_all_reports and not groups.back_at_barrier
     if cause := stall_cause(members, register.round, has_all_reports=has_all_reports):
         reason = f"no worker progresses: {cause.reason}"
@@ -136,11 +156,19 @@ def find_intervention(view: View, groups: NodeGroups, policy: Policy) -> Interve
     return None
 
 
+def _has_any_report(members: Sequence[Record], round_number: int) -> bool:
+    return any(record.report.round == round_number for record in members)
+
+
 def _pass_on_notice(register: Register, view: View, members: Sequence[Record]) -> Intervention | None:
-    """Give all members the notice of one that must leave soon; None if the register has one that is as urgent."""
+    """If a member reports that it must leave soon, write a hard notice for all. None if there is nothing new to say."""
     for record in members:
         notice = record.report_on(register.round).notice
-        if record.done or notice is None or not is_replaced_by_hard_notice(register.notice, notice.seconds):
+        if notice is None:
+            continue
+        if record.done:  # its workers have finished, so it may leave without a restart
+            continue
+        if not is_replaced_by_hard_notice(register.notice, notice.seconds):
             continue
 
         reason = f"{record.addr} leaves: {notice.reason}"
@@ -154,6 +182,8 @@ def _pass_on_notice(register: Register, view: View, members: Sequence[Record]) -
 def _end_notice(register: Register, notice: Notice, view: View, groups: NodeGroups, policy: Policy) -> Intervention:
     """Restart when no member that is still in the round can save any more, or when the time is over."""
     reports = [record.report_on(register.round) for record in groups.in_round if not record.done]
+
+    # Workers that have ``stopped`` without a save will not save any more, so nobody waits for them.
     unsaved = [report for report in reports if not report.saved and not report.stopped]
     restarted = _with_restart_after_notice(register, notice, len(unsaved), view, groups, policy)
 
@@ -162,7 +192,8 @@ def _end_notice(register: Register, notice: Notice, view: View, groups: NodeGrou
     if not notice.soft:
         return Intervention(register=restarted, delay=notice.seconds, about="hard notice")
 
-    # Only a member can see whether its workers are still saving, so each counts the time of a soft notice itself.
+    # Only a member can see whether its workers are still saving. So each counts the time of a soft notice itself, and
+    # reports ``out_of_time`` when that is over and no worker saves. The leader's delay is only an upper limit.
     if all(report.out_of_time for report in reports):
         return Intervention(register=restarted)
     return Intervention(register=restarted, delay=max(notice.seconds, LONGEST_SOFT_NOTICE), about="soft notice")
@@ -171,7 +202,8 @@ def _end_notice(register: Register, notice: Notice, view: View, groups: NodeGrou
 def _with_restart_after_notice(
     register: Register, notice: Notice, unsaved: int, view: View, groups: NodeGroups, policy: Policy
 ) -> Register:
-    """Return the register that ends a notice. Only now do the members hear of those that were lost meanwhile."""
+    """Return the register that ends a notice with a restart. ``unsaved`` members have not saved in time."""
+    # Losses are not announced during a notice, so they are announced now.
     lost = count_losses_to_announce(view, groups, register.rules, policy)
 
     parts = [notice.reason]
@@ -185,7 +217,8 @@ def _with_restart_after_notice(
         parts.append("all workers have saved")
 
     restarted = _with_restart(register, groups.in_round, "; ".join(parts))
-    return replace(restarted, lost=lost, planned=restarted.planned and not groups.has_dropouts)
+    is_planned = restarted.planned and not groups.has_dropouts
+    return replace(restarted, lost=lost, planned=is_planned)
 
 
 def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Intervention | None:
@@ -193,24 +226,30 @@ def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: P
     slowdowns = stragglers(view)
     ledger = register.ledger or Ledger()
 
-    # Only one host is drained for each rank: if the next is slow too, that rank has more to do than the others.
-    last_rank = register.world - 1  # the job may have become smaller
-    tried_ranks = {min(rank, last_rank) for rank in ledger.slow_ranks}
+    # Only one host is drained for each rank. If its successor is slow too, that rank has more to do than the others.
+    # If the job has shrunk since a drain, a rank that no longer exists counts as the last rank.
+    last_rank = register.world - 1
+    ranks_drained_before = {min(rank, last_rank) for rank in ledger.slow_ranks}
     slow_members = [record for record in groups.in_round if record.node_id in slowdowns]
-    suspects = [record for record in slow_members if rank_of(record, view) not in tried_ranks]
-    if not suspects or not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+    suspects = [record for record in slow_members if rank_of(record, view) not in ranks_drained_before]
+    if not suspects:
+        return None
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a ledger
         return None
 
     slowest = max(suspects, key=lambda record: slowdowns[record.node_id])
     nodes = [record for record in (*groups.in_round, *groups.newcomers) if record.has_nnodes_of(register.rules)]
     drained = room_to_drain(register, view)
-    if drained is None or not _can_do_without(slowest, nodes, register, policy):
+    if drained is None:  # the list of drained hosts is full
+        return None
+    if not _can_do_without(slowest, nodes, register, policy):
         return None
 
     reason = f"the steps on {slowest.addr} take {slowdowns[slowest.node_id]:.1f} times as long as on the others"
     drained[name_of(slowest, view)] = Exclusion(reason=reason, kind=DrainKind.SLOWNESS)
     slow_ranks = (*ledger.slow_ranks, rank_of(slowest, view))
-    register = replace(register, drained=drained, ledger=replace(ledger, slow_ranks=slow_ranks[-MOST_NAMES:]))
+    ledger = replace(ledger, slow_ranks=slow_ranks[-MOST_NAMES:])  # a list in the register has a limited length
+    register = replace(register, drained=drained, ledger=ledger)
 
     # No fault forces this restart, so workers that would save get a notice first.
     if notice := planned_notice(view, reason):
@@ -221,15 +260,19 @@ def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: P
 
 
 def judge_unfit(view: View, groups: NodeGroups) -> Intervention | None:
-    """Tell the members that fail their checks whether they must leave; None if the register says so already."""
+    """Write whether few or most members are unfit; None if the register says so already.
+
+    If they are few, they leave. If they are most, the fault is not that of their hosts, and they wait until it ends.
+    """
     register = view.register
     unfit = classify_unfit(view, groups)
     if register is None or unfit is register.unfit:
         return None
-    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read the answer
         return None
 
-    # Hosts do not recover from a shared fault at the same moment. The last ones must not be sent away for that.
+    # Most members were unfit, and now only some are. Hosts do not recover from a shared fault at the same moment, so
+    # the last ones get some time before they are told to leave.
     is_recovering = register.unfit is Unfit.MOST and unfit is not None
     delay = RECOVERY if is_recovering else 0.0
     return Intervention(register=replace(register, unfit=unfit), delay=delay, about="recovery")
@@ -247,19 +290,26 @@ def _with_restart(
 
 
 def restart_without_bad_host(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Register | None:
-    """A job is about to fail with no restart left. Give it a free restart if the next round will drain the cause."""
+    """Give one more restart to a job that has none left, if one bad host is to blame. None if the job must fail."""
     cause = cause_of_end(view, policy)
     if cause is None or not has_used_up_restarts(cause, view, policy):
         return None
 
-    # This is only a trial. The host is drained when the next round forms.
-    trial = account_for_last_round(register, view, groups.available(register.rules), policy)
-    newly_drained = trial.drained.keys() - register.drained.keys()
-    if not newly_drained:
+    # The host is drained only when the next round forms. Find out now whether that will happen, and drop the result.
+    dry_run = account_for_last_round(register, view, groups.available(register.rules), policy)
+    newly_drained = dry_run.drained.keys() - register.drained.keys()
+    if not newly_drained:  # for example, too few nodes would be left
         return None
 
     reason = f"no restart is left, so the job goes on without {cause.host}: {cause.reason}"
-    return replace(register, restart=True, planned=False, outlook=Outlook.READY, reason=reason, trouble=None)
+    return replace(
+        register,
+        restart=True,
+        planned=False,
+        outlook=Outlook.READY,  # tells the members that a next round follows after all
+        reason=reason,
+        trouble=None,  # the kind of the old reason, which does not fit the new one
+    )
 
 
 def account_for_last_round(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Register:
@@ -267,35 +317,41 @@ def account_for_last_round(register: Register, view: View, candidates: Sequence[
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a ledger
         return register
 
-    cause = cause_of_end(view, policy) or cause_of_loss(view)
+    cause = cause_of_end(view, policy) or cause_of_loss(view)  # None if the round did not fail
     ledger = next_ledger(register, view, cause, policy)
 
     has_limits = policy.max_node_failures or policy.max_futile_rounds or policy.max_hung_rounds
     if not has_limits:
-        # Keep only what the pauses need: the streak of failures, and the step that shows progress since.
-        step = ledger.step if ledger.streak else None
-        ledger = replace(register.ledger or Ledger(), streak=ledger.streak, step=step)
+        return _with_streak_only(register, ledger)
+    if ledger == Ledger():  # there is nothing to remember, so the register gets no ledger
         return _with_ledger(register, ledger)
 
-    # A drain comes before giving up: the job may get further without that host.
+    # Only a round that has failed can cost a host, or end the job.
+    gave_up = False
     if cause is not None:
-        drained = _drain_cause(cause, replace(register, ledger=ledger), view, candidates, policy)
-        if drained is not None:
-            return drained
-
-    if ledger == Ledger():
-        return replace(register, ledger=None)
-    gave_up = cause is not None and _must_give_up(ledger, policy)
+        # Try a drain before giving up: the job may get further without that host.
+        with_drain = _drain_cause(cause, replace(register, ledger=ledger), view, candidates, policy)
+        if with_drain is not None:
+            return with_drain
+        gave_up = _must_give_up(ledger, policy)
     return replace(register, ledger=replace(ledger, gave_up=gave_up))
 
 
+def _with_streak_only(register: Register, new_ledger: Ledger) -> Register:
+    """Take from ``new_ledger`` only what the pauses need. That is enough for a job that sets no limit on failures."""
+    # The furthest step is needed only during a streak: a later round that passes this step ends the streak.
+    step = new_ledger.step if new_ledger.streak else None
+    old_ledger = register.ledger or Ledger()
+    return _with_ledger(register, replace(old_ledger, streak=new_ledger.streak, step=step))
+
+
 def _with_ledger(register: Register, ledger: Ledger) -> Register:
-    """An empty ledger is left out, because the oldest nodes cannot join a run whose register has one."""
+    """Set the ledger. An empty one is left out, because the oldest nodes cannot read a register with any ledger."""
     return replace(register, ledger=None if ledger == Ledger() else ledger)
 
 
 def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
-    """Whether too many rounds have ended without progress. A limit of 0 is none."""
+    """Whether too many rounds have ended without progress. A limit of 0 means that there is no limit."""
     if 0 < policy.max_hung_rounds <= ledger.hangs:
         return True
 
@@ -303,11 +359,15 @@ def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
     if not is_at_limit:
         return False
 
-    # The default limit must outlast a short outage. The pauses in a long streak of failed workers have done so.
-    if not policy.outlasts_outages or ledger.streak >= OUTAGE_STREAK:
+    # A limit that the user has set applies at once. The default limit must not end a job during a short outage, so it
+    # applies only when the rounds have been failing for OUTAGE seconds.
+    if not policy.outlasts_outages:
+        return True
+    if ledger.streak >= OUTAGE_STREAK:  # the pauses alone have taken that long
         return True
 
-    # Losses and hangs get no pauses. They are counted apart, so they take none from the failures either.
+    # Rounds that end in a loss or a hang get no pauses. They must reach the limit by themselves, so that they do not
+    # cut a streak short. The ages in the ledger show whether the first futile round is long enough ago.
     rounds_without_pause = ledger.futile - ledger.streak
     recent_failures = [failure for failure in ledger.failures if failure.age < OUTAGE]
     has_outlasted_outage = ledger.futile > len(recent_failures)
@@ -317,10 +377,17 @@ def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
 def _drain_cause(
     cause: Cause, register: Register, view: View, candidates: Sequence[Record], policy: Policy
 ) -> Register | None:
-    """Return the register with the host drained; None if it stays. Its ledger has the last failure already."""
+    """Drain the host that ``cause`` blames, if it has failed often enough. None if no host is drained.
+
+    The ledger of ``register`` must already include the failure of the last round.
+    """
     node = cause.node
+    if node is None:  # no single host is to blame
+        return None
+    if not policy.max_node_failures:  # the job drains no hosts for failures
+        return None
     drained = room_to_drain(register, view)
-    if node is None or drained is None or not policy.max_node_failures:
+    if drained is None:  # the list of drained hosts is full
         return None
 
     ledger = register.ledger or Ledger()
@@ -332,7 +399,8 @@ def _drain_cause(
         rounds = "1 round" if own_failures == 1 else f"{own_failures} rounds"
     elif has_used_up_restarts(cause, view, policy):
         rounds = "more rounds than --max-restarts allows"
-        if not cause.is_card_fault:  # the program may be the cause, so this error must not drain a second host
+        # Any error but a GPU fault may be a bug in the program. Remember it, so that it drains no second host.
+        if not cause.is_card_fault:
             ledger = replace(ledger, tried=drain.symptom)
     else:
         return None
@@ -342,17 +410,18 @@ def _drain_cause(
     reason = f"it has ended {rounds}; last, {ledger.failures[-1].reason}"
     drained[drain.name] = Exclusion(reason=reason, kind=DrainKind.FAILURES)
 
-    # Leave the job enough rounds without progress to find a second bad host.
+    # A second bad host may need as many failures as this one before it is found. Lower the counts of rounds without
+    # progress, so that the job is not given up before that.
     limit = policy.max_futile_rounds or policy.max_hung_rounds
     most_counted = max(0, limit - own_failures)
     ledger = replace(
         ledger,
-        failures=failures_of_others,  # after `rdzv drain --undo` it starts at zero
+        failures=failures_of_others,  # if `rdzv drain --undo` lets the host in again, its count starts at zero
         futile=min(ledger.futile, most_counted),
         hangs=min(ledger.hangs, most_counted),
         streak=0,
-        suspect="",
-        drain=drain,
+        suspect="",  # the host that was blamed last is gone
+        drain=drain,  # if the same failure comes back without this host, the program is its cause
     )
     return replace(register, drained=drained, ledger=ledger)
 
@@ -363,7 +432,9 @@ def pause_before_next_round(register: Register, view: View) -> int:
     if streak < 2:  # the first restart is immediate
         return 0
 
-    # Each node counts its own restarts, so a bug may end more rounds than --max-restarts. Those get no pause.
+    # Each node counts its own restarts, so a bug that moves among the nodes ends more rounds than --max-restarts.
+    # Further pauses would only delay the end of such a job. After a loss, a hang, a notice or a request there is no
+    # pause either: allowed_restarts() is then 0.
     if streak > allowed_restarts(view):
         return 0
 
@@ -371,7 +442,8 @@ def pause_before_next_round(register: Register, view: View) -> int:
     if not all_have_ability(view.records, Ability.WAITS_OUT_PAUSES):
         return 0
 
-    doublings = min(streak - 2, 10)  # ten are more than enough to reach the longest pause
+    # The second failure gets the first pause. Ten doublings are more than enough to reach the longest one.
+    doublings = min(streak - 2, 10)
     return min(FIRST_PAUSE << doublings, LONGEST_PAUSE)
 
 
@@ -381,7 +453,8 @@ def pause_before_next_round(register: Register, view: View) -> int:
 def room_to_drain(register: Register, view: View) -> dict[str, Exclusion] | None:
     """Return a copy of the drained names with room for one more; None if there is none.
 
-    A full list forgets the oldest host that a leader has drained, and that has left.
+    To make room in a full list, the oldest entry that may go is dropped. An entry must stay if a person or the node
+    itself has requested the drain, or if the node is still here: it could otherwise become a member again.
     """
     drained = dict(register.drained)
     if len(drained) < MOST_NAMES:

@@ -5,7 +5,8 @@ a node writes about itself. It expires unless the node sends keep-alives; a node
 The *report* in a record is about the node's workers, and the *claim* says which round it is in.
 
 A node is *at the barrier* when it is ready for the next round, and *adrift* when it is in a round that the register
-does not name. A *life* is one job under a run id. A *drained* node must stay out of the next rounds.
+does not name. A *life* is one job under a run id. A *drained* node must stay out of the next rounds. A member is *done*
+when its workers have finished. It is *done for good* if it also joins no further round, like an older launcher.
 """
 
 from __future__ import annotations
@@ -177,14 +178,18 @@ def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
 
     number = view.round
     failed = tuple(record for record in in_round if record.report.failure and record.report.round == number)
+
+    # A member that has finished and gone back to the barrier no longer says ``done``. Its report says ``rejoins``.
     done_in_round = [record for record in in_round if record.done]
     done_at_barrier = [record for record in back_at_barrier if record.report_on(number).rejoins]
     done = len(done_in_round) + len(done_at_barrier) + len(done_for_good) + len(view.finished_and_left)
 
-    # Members that are only cut off from the store stay while the round goes on. They could not join the next one.
+    # A member may lose the store, and with it its record, but still tell its peers that it lives. It is not missing
+    # while the round goes on. Once the round ends it is missing, because it cannot join the next one without the store.
     absent, lost = _count_missing(view)
     cut_off = 0
-    round_ends = register is None or register.restart or bool(back_at_barrier or failed) or overstayed
+    has_member_dropped_out = bool(back_at_barrier or failed)
+    round_ends = register is None or register.restart or has_member_dropped_out or overstayed
     if absent and not round_ends and _are_vouched_for(view, in_round):
         cut_off = absent
         absent = lost = 0
@@ -213,14 +218,15 @@ def _sort_records(view: View) -> tuple[list[Record], list[Record], list[Record],
 
     for record in view.records:
         if register is not None and _is_in_round(record, register, view.members):
-            if record.is_done_for_good and register.must_restart:  # it never comes back, so nobody waits for it
+            # Such a member never comes to the barrier, so the next round must not wait for it to leave this one.
+            if record.is_done_for_good and register.must_restart:
                 done_for_good.append(record)
             else:
                 in_round.append(record)
         elif record.claim is not None or record.done:
-            continue  # adrift, or done in an earlier round
+            continue  # it is in a round other than the register's (adrift), or has finished in such a round
         elif register is not None and register.drained and register.drain_reason(record.node_id, record.addr):
-            continue  # about to leave
+            continue  # it is drained, and leaves when it reads the register
         elif view.members is not None and record.node_id in view.members:
             back_at_barrier.append(record)
         else:
@@ -229,14 +235,16 @@ def _sort_records(view: View) -> tuple[list[Record], list[Record], list[Record],
 
 
 def _is_in_round(record: Record, register: Register, members: Mapping[str, int] | None) -> bool:
-    # The node's own word comes first: the store may have lost its earlier record, or the list of members.
+    # A claim counts before the list of members, because the store may have lost that list.
     if record.claim is not None:
         return record.claim.round_id == register.round_id
+
+    # A listed member is in the round until its record says that it has left that round.
     return members is not None and record.node_id in members and record.last_round < register.round
 
 
 def _are_vouched_for(view: View, in_round: Sequence[Record]) -> bool:
-    """Whether each member without a record has told one of these that it lives. A tombstone counts for more."""
+    """Whether each member without a record has told a member ``in_round`` that it lives, and has left no tombstone."""
     if view.members is None:
         return False
     number = view.round
@@ -247,11 +255,11 @@ def _are_vouched_for(view: View, in_round: Sequence[Record]) -> bool:
 def _count_missing(view: View) -> tuple[int, int]:
     """Return how many members have no live record, and how many of these are known to be lost."""
     register = view.register
-    if register is None or not register.round_id:
+    if register is None or not register.round_id:  # no round has formed yet
         return 0, 0
 
     if view.members is None:
-        # Without the list of members, only the claims show who is one.
+        # The store has lost the list of members. Only claims show who is a member, so no tombstone can be counted.
         claimed_ids = [record.claim.round_id for record in view.records if record.claim is not None]
         absent = max(0, register.world - claimed_ids.count(register.round_id))
         withdrawn = 0
@@ -260,9 +268,11 @@ def _count_missing(view: View) -> tuple[int, int]:
         absent = len(gone)
         withdrawn = len(view.withdrawn.intersection(gone))
 
+    # The leader has reached the store for a whole TTL. A live member would have renewed its record in that time.
     if view.is_informed:
         return absent, absent
 
-    # This leader was cut off itself, so silence proves nothing. It believes only tombstones, and earlier leaders.
+    # The store may just have had an outage in which the records of live members expired. So a member counts as lost
+    # only if it has left a tombstone, or if the register counts it already.
     lost_before = min(register.lost, absent)
     return absent, max(withdrawn, lost_before)

@@ -19,12 +19,14 @@ _F = TypeVar("_F", bound=Form)
 
 
 def encode(value: object, form: type[Form], limit: int, what: str, **stored: object) -> bytes:
-    """Encode a dataclass in at most ``limit`` bytes. ``stored`` has the fields whose stored value is another one."""
+    """Encode the dataclass ``value`` in at most ``limit`` bytes. ``stored`` replaces fields of it, or adds some."""
+    # The dataclass has slots, so these name its fields. Each stored value also has the version of the format, ``v``.
     fields = {name: getattr(value, name) for name in type(value).__slots__}  # type: ignore[attr-defined]
     versioned = SimpleNamespace(v=VERSION, **(fields | stored))
 
     try:
-        checked = msgspec.convert(versioned, form, from_attributes=True)  # as each reader will check it
+        # Check the limits of the form as each reader will, so that a bad value fails here and not on all other nodes.
+        checked = msgspec.convert(versioned, form, from_attributes=True)
         data = msgspec.json.encode(checked)
     except (msgspec.MsgspecError, UnicodeEncodeError, OverflowError) as error:
         raise _unwritable_error(what, str(error)) from error
@@ -57,8 +59,10 @@ def read_form(data: bytes, form: type[_F], limit: int, what: str) -> _F:
     try:
         stored = msgspec.json.decode(data, type=form)
 
-        # Texts get into logs, so they must have nothing that a terminal would obey. Plain ASCII needs no such care.
-        if b"\\" in data or not data.isascii():
+        # Texts get into logs, so they must have no control characters. JSON has those as escapes or beyond ASCII, so
+        # most values can skip this slow step.
+        may_have_control_characters = b"\\" in data or not data.isascii()
+        if may_have_control_characters:
             printable = _make_printable(msgspec.to_builtins(stored))
             stored = msgspec.convert(printable, type=form)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -71,7 +75,7 @@ def convert(stored: Form, kind: type[_T], what: str) -> _T:
     """Turn a form into the dataclass of this ``kind``."""
     try:
         return msgspec.convert(stored, kind, from_attributes=True)
-    except msgspec.ValidationError as error:  # the one check that is not in a form: Rules
+    except msgspec.ValidationError as error:  # the form has checked all else, so only the class Rules can refuse
         raise RendezvousStateError(f"The {what} in the backend holds impossible rules: {error.__cause__}") from error
 
 
@@ -85,14 +89,15 @@ def _make_printable(value: Any) -> Any:
 
 
 def _explain_unreadable(data: bytes, error: Exception) -> str:
-    # The check of the signature leaves one of these if it fails: see mark_wrongly_signed().
+    """Say why ``data`` cannot be decoded, and what to do. With a *run key*, nodes sign each value that they store."""
+    # If a value's signature is wrong, mark_wrongly_signed() has replaced it with no bytes, or put this mark before it.
     if not data or data.startswith(WRONG_SIGNATURE):
         return (
             "it is empty, or not signed with the run key of this process. Set the RDZV_RUN_KEY of the run's nodes, "
             "or remove it if they have none."
         )
 
-    # A process with a key would have taken the signature off.
+    # A process with a key removes the signature before it decodes a value. So this process has no key.
     if is_signed(data):
         return "it is signed with a run key, and this process has none. Set the RDZV_RUN_KEY of the run's nodes."
 

@@ -22,7 +22,7 @@ from rdzv_engine.wire.forms import MAX_RECORD, RecordForm, ReportForm
 
 OWN_ATTRIBUTE = "rdzv"
 """Nodes of minor version 0 refuse a record with an unknown field. So later fields are stored in its ``attrs``: the
-minor version under this name, and each other field under this name, a full stop and its own."""
+minor version under the key ``rdzv``, and each other field under a key such as ``rdzv.tls``."""
 
 _FIELD_PREFIX = f"{OWN_ATTRIBUTE}."
 
@@ -39,7 +39,8 @@ _STORED_EVIDENCE = {
     Evidence.OUT_OF_MEMORY: (2, "memory"),
     Evidence.CARD_FAULT: (2, "card"),
 }
-"""The fields ``evidence`` and ``kind`` of a report. Nodes of minor version 3 refuse any other number."""
+"""The *evidence* says how strongly a worker's failure points to its own host. A report stores it in two fields: a
+number (``evidence``) and a word (``kind``). Nodes of minor version 3 know no words, and refuse any number above 2."""
 _READ_EVIDENCE = {stored: evidence for evidence, stored in _STORED_EVIDENCE.items()}
 
 _FAILURE_IN_WORDS = re.compile(
@@ -52,7 +53,10 @@ _FAILURE_IN_WORDS = re.compile(
 
 def encode_record(record: Record) -> bytes:
     """Encode a node's record."""
-    attrs = _without_own_attributes(record.attrs)  # a hook must not be able to set them
+    # The newer fields are stored as attributes: see OWN_ATTRIBUTE. A hook plugin must not be able to forge them.
+    attrs = _without_own_attributes(record.attrs)
+
+    # A field with its default value is not stored.
     if record.minor:
         attrs[OWN_ATTRIBUTE] = str(record.minor)
     if record.tls:
@@ -81,10 +85,11 @@ def decode_record(data: bytes) -> Record:
     """Decode a node's record."""
     record = codec.decode(data, RecordForm, Record, MAX_RECORD, "record of a node")
 
+    # The newer fields are stored as attributes: see OWN_ATTRIBUTE. Nodes of minor version 0 store none of them.
     stored_minor = record.attrs.get(OWN_ATTRIBUTE, "")
     minor = int(stored_minor) if stored_minor.isdecimal() else 0
 
-    # Apart from two flags, the later fields are those of the report.
+    # ``tls`` and ``lags`` are flags of the record, and true if they are there. All other fields belong to the report.
     attrs = record.attrs
     fields = {key.removeprefix(_FIELD_PREFIX): text for key, text in attrs.items() if key.startswith(_FIELD_PREFIX)}
     tls = fields.pop("tls", None) is not None
@@ -98,28 +103,31 @@ def decode_record(data: bytes) -> Record:
 
 def _decode_report(fields: Mapping[str, str]) -> Report:
     """Decode a report from the JSON of each field. One that cannot be read is empty: the node can do without it."""
+    # Each text is JSON already, so Raw puts it into one object as it is.
     data = msgspec.json.encode({name: msgspec.Raw(text) for name, text in fields.items()})
     try:
         stored = codec.read_form(data, ReportForm, MAX_RECORD, "report")
 
-        # A kind from a later release, which this node does not know, counts as its number alone.
-        without_kind = _READ_EVIDENCE[stored.evidence, ""]
-        stored.evidence = _READ_EVIDENCE.get((stored.evidence, stored.kind), without_kind)
+        # The evidence is stored as a number and a word: see _STORED_EVIDENCE. A later release may store a word that
+        # this node does not know. Then the number alone decides.
+        by_number_alone = _READ_EVIDENCE[stored.evidence, ""]
+        stored.evidence = _READ_EVIDENCE.get((stored.evidence, stored.kind), by_number_alone)
         return codec.convert(stored, Report, "report")
     except RendezvousStateError:
         return NO_REPORT
 
 
 def _complete_older_report(report: Report, minor: int) -> Report:
-    """Add what a node of this minor version cannot say about a failure, except in words."""
-    if minor >= Ability.REPORTS_ERROR_KIND:
+    """Fill in the evidence of a failure from its text, as far as a node of this minor version cannot store it."""
+    if minor >= Ability.REPORTS_ERROR_KIND:  # the node stores all of it
         return report
 
     failure = read_failure(report.failure)
-    if minor < Ability.REPORTS_EVIDENCE:
+    if minor < Ability.REPORTS_EVIDENCE:  # the node stores only the text
         return replace(report, evidence=failure.evidence, symptom=failure.symptom)
 
-    # The node has stored a number. Its words count only if they show a kind that it could not store.
+    # The node stores the number of the evidence, but not its kind. The number is more reliable than the text, so the
+    # text counts only if it shows an evidence that has a kind, such as a GPU fault.
     _, kind = _STORED_EVIDENCE[failure.evidence]
     return replace(report, evidence=failure.evidence) if kind else report
 
@@ -127,19 +135,21 @@ def _complete_older_report(report: Report, minor: int) -> Report:
 def read_failure(text: str) -> WorkerFailure:
     """Judge a failure that an older node, or a program, has described only in words."""
     found = _FAILURE_IN_WORDS.fullmatch(text)
-    if found is None:
+    if found is None:  # free text, as from a program
         return WorkerFailure(text=text, evidence=judge_words(text), symptom=text)
 
     error = found["error"]
-    if error is not None:
+    if error is not None:  # the text quotes the worker's exception in brackets
         return WorkerFailure(text=text, evidence=judge_words(error), symptom=error)
 
+    # The text only says how the process has ended.
     if found["signal"] == "ABRT":
         evidence = Evidence.ABORTED
-    elif found["signal"]:
+    elif found["signal"]:  # SIGTERM and SIGPIPE come from outside, and say nothing about the worker
         evidence = Evidence.UNEXPLAINED
     else:
-        evidence = judge_status(int(found["status"][:9]))  # int() refuses a very long number
+        digits = found["status"][:9]  # no real status is longer, and int() raises for thousands of digits
+        evidence = judge_status(int(digits))
     return WorkerFailure(text=text, evidence=evidence, symptom=text)
 
 

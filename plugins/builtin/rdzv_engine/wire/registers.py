@@ -18,11 +18,13 @@ from rdzv_engine.wire.reasons import decode_exclusion, decode_restart_kind, enco
 from rdzv_engine.wire.signatures import is_signed, without_signature
 
 _SHORTER_REASONS = (100, 20)
-"""If the register does not fit, the reasons in its lists are cut to so many bytes. Their kind is in the first 20."""
+"""If the register does not fit, the reasons in its lists are cut to so many bytes. The first 20 bytes must stay: they
+have the words from which readers learn the kind of a drain."""
 
 
 def encode_register(register: Register) -> bytes:
     """Encode the register. Long reasons are cut, and lose what is not printable, such as bytes of a file name."""
+    # The stored form has no field for the kind of a restart (``trouble``) or of a drain. Words in the reason say it.
     reason = _storable(encode_restart_reason(register.reason, register.trouble))
     closed = register.closed
     if closed is not None:
@@ -33,15 +35,17 @@ def encode_register(register: Register) -> bytes:
         stored = {"reason": reason, "closed": closed, "drained": drained, "ledger": ledger}
         return codec.encode(register, RegisterForm, MAX_REGISTER, "register", **stored)
 
-    # Full lists with long names may not fit. Try again with shorter reasons; only the last try may raise.
-    drained = full_drained
-    ledger = register.ledger
-    for size in _SHORTER_REASONS:
-        with suppress(RendezvousStateError):
-            return encode_with(drained, ledger)
+    def encode_with_shorter_reasons(size: int) -> bytes:
         drained = {name: shortened(text, size) for name, text in full_drained.items()}
-        ledger = _with_shorter_reasons(register.ledger, size)
-    return encode_with(drained, ledger)
+        return encode_with(drained, _with_shorter_reasons(register.ledger, size))
+
+    # Long lists of drains and failures may make the register too large. Then try again with ever shorter reasons.
+    short, shortest = _SHORTER_REASONS
+    with suppress(RendezvousStateError):
+        return encode_with(full_drained, register.ledger)
+    with suppress(RendezvousStateError):
+        return encode_with_shorter_reasons(short)
+    return encode_with_shorter_reasons(shortest)
 
 
 def _storable(reason: str) -> str:
@@ -59,7 +63,8 @@ def decode_register(data: bytes) -> Register:
     """Decode a register."""
     stored = codec.read_form(data, RegisterForm, MAX_REGISTER, "register")
 
-    # The kinds of the drains and of the restart are stored as words, so msgspec cannot convert them.
+    # The kinds of the drains and of the restart (``trouble``) are stored as words in their reasons. msgspec cannot
+    # convert these, so they are read here, left out of the conversion, and put in afterwards.
     drained = {name: decode_exclusion(reason) for name, reason in stored.drained.items()}
     stored.drained = {}
     trouble = None if stored.closed else decode_restart_kind(stored.reason)  # a closed run does not restart
@@ -68,6 +73,7 @@ def decode_register(data: bytes) -> Register:
     if drained or trouble:  # most registers have neither, and need no copy
         register = replace(register, drained=drained, trouble=trouble)
 
+    # A register names a round with a number, an id and members. Before the first round it has none of the three.
     parts_of_round = [register.round > 0, bool(register.round_id), register.world > 0]
     if any(parts_of_round) and not all(parts_of_round):
         raise RendezvousStateError(
