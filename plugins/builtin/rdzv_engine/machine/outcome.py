@@ -115,8 +115,7 @@ def _lost_without_replacement(register: Register, view: View, groups: NodeGroups
 
     # While other members still run, the round may yet survive: a member whose record has only expired may come back,
     # and a policy other than "always" may let the others go on without it.
-    have_all_lost_withdrawn = view.withdrawn.issuperset(view.gone)
-    is_round_doomed = policy.restart_on_node_loss == "always" and have_all_lost_withdrawn
+    is_round_doomed = policy.restart_on_node_loss == "always" and _have_all_gone_members_withdrawn(view)
     if groups.in_round and not is_round_doomed:
         return None
     if not _lacks_nodes(view, register.rules, groups, policy):  # a spare takes the place
@@ -126,6 +125,10 @@ def _lost_without_replacement(register: Register, view: View, groups: NodeGroups
     cause = "a node was stopped with Ctrl-C" if view.is_interrupted else view.describe_loss()
     reason = f"{cause}; with --max-restarts=0, a job of fixed size waits for no replacement"
     return End(outcome="failed", reason=reason, delay=_time_to_rule_out_relaunch(register.rules, groups))
+
+
+def _have_all_gone_members_withdrawn(view: View) -> bool:
+    return view.withdrawn.issuperset(view.gone)
 
 
 def _were_asked_to_leave(register: Register, view: View) -> bool:
