@@ -1,11 +1,12 @@
 """How well a node reaches the store: outages, retries, and whether it may declare others dead.
 
-An *outage* lasts until the store answers any call. It ends a node after ``store_outage_timeout``. A *trouble* begins
-with an outage, but lasts until the call that failed works again: a full store reads, and refuses writes. People hear
-of each trouble once, and then each minute.
+An *outage* begins with a failed call, and lasts until the store answers any call. It ends a node after
+``store_outage_timeout``. A *trouble* begins with an outage, but lasts until the call that failed works again. The two
+differ on a full store, which answers reads and refuses writes. The log reports each trouble once, and then each minute.
 
-A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, one in each
-*interval*. A *turn* is one pass of the session's loop.
+A *record* is the value that a node writes about itself. It expires after a TTL unless the node sends keep-alives, one
+in each *interval*. A *turn* is one pass of the session's loop. A node *lags* if its keep-alives are slow or often fail.
+It is *informed* if it has had contact for a whole TTL.
 """
 
 from __future__ import annotations
@@ -35,14 +36,21 @@ LAG = 0.25
 LONGEST_GAP = 1.5
 """Intervals without contact after which a node is no longer informed (rule 3)."""
 
+RISK_MARGIN = 1.5
+"""Intervals before its record expires, from which a node tells its peers that it lives without the store (rule 8)."""
+
 FORGOTTEN_AFTER = 2
-"""TTLs after which a failed call that was not needed again is no trouble any more. A leader tries again after one."""
+"""TTLs after which a trouble ends although its failed call was not made again. A leader would retry after one TTL."""
 
 _ROUTINE_CALLS = ("keep_alive", "get_state")
 """A turn without a failure has made these calls, or has not needed them."""
 
+_TIMED_CALLS = 9
+"""The store's usual delay is the median of so many calls."""
+
+_RATED_KEEP_ALIVES = 6
 _LAG_POINTS = 2
-"""A node lags if its last six keep-alives have so many points. See :meth:`Contact.time_keep_alive`."""
+"""A node lags if its last ``_RATED_KEEP_ALIVES`` keep-alives have so many points for being slow, in total."""
 
 
 class Contact:
@@ -71,16 +79,16 @@ class Contact:
         """When the last call failed."""
         self.kept_alive_at = -math.inf
         """When the last keep-alive was sent that has renewed this node's record."""
-        self.at_risk_after = rules.ttl - 1.5 * rules.interval
+        self.at_risk_after = rules.ttl - RISK_MARGIN * rules.interval
         """Seconds after that keep-alive from which the record may soon expire."""
         self._report_at = 0.0
         """When to report the trouble again."""
         self._kept_alive: deque[float] = deque()
-        """When the keep-alives of the last TTL were sent, without those before a break."""
-        self._call_seconds: deque[float] = deque(maxlen=9)
+        """When the keep-alives of the last TTL were sent. It is emptied when the store has no record of this node."""
+        self._call_seconds: deque[float] = deque(maxlen=_TIMED_CALLS)
         """How long the last calls took."""
-        self._lag_points: deque[int] = deque(maxlen=6)
-        """The points of the last keep-alives."""
+        self._lag_points: deque[int] = deque(maxlen=_RATED_KEEP_ALIVES)
+        """The points for lag of the last keep-alives."""
 
     @property
     def delay(self) -> float:
@@ -143,9 +151,9 @@ class Contact:
     def end_trouble(self, now: float) -> float | None:
         """Call it after a turn without a failure. Returns the length of the trouble that this ends, if it ends one."""
         if self.trouble_since is None or self.outage_since is not None:
-            return None
+            return None  # there is no trouble, or the store has not answered any call since
 
-        # The turn proves nothing about a call that it has not made: a full store may still refuse that one.
+        # The turn proves nothing about a call that it has not made: a full store may still refuse that call.
         is_untried = self.failed_call != "" and self.failed_call not in _ROUTINE_CALLS
         if is_untried and now < self.failed_at + FORGOTTEN_AFTER * self._rules.ttl:
             return None
@@ -173,7 +181,7 @@ class Contact:
     def kept_alive(self, sent: float, stretch: int = 1) -> None:
         """The store has renewed this node's record, for ``stretch`` times the run's TTL."""
         self.kept_alive_at = sent
-        self.at_risk_after = stretch * (self._rules.ttl - 1.5 * self._rules.interval)
+        self.at_risk_after = stretch * (self._rules.ttl - RISK_MARGIN * self._rules.interval)
 
         # Keep one keep-alive that is a TTL old or older: it shows that the contact has lasted for a whole TTL.
         self._kept_alive.append(sent)
@@ -181,16 +189,16 @@ class Contact:
             self._kept_alive.popleft()
 
     def time_keep_alive(self, sent: float, now: float) -> None:
-        """Give an answered keep-alive its points for lag (rule 11). Call this before :meth:`kept_alive`."""
+        """Rate an answered keep-alive, for :attr:`lags` (rule 11). Call this before :meth:`kept_alive`."""
         seconds = now - sent
         interval = self._rules.interval
         is_first = self.kept_alive_at == -math.inf
-        follows_failure = not is_first and self.failed_at > self.kept_alive_at
+        follows_failure = not is_first and self.failed_at > self.kept_alive_at  # a call has failed since the last one
 
         if seconds > interval:
-            points = _LAG_POINTS  # one of these is enough
+            points = _LAG_POINTS  # a single keep-alive this slow makes the node lag
         elif seconds > LAG * interval or follows_failure:
-            points = 1
+            points = 1  # the node lags only if this happens again
         else:
             points = 0
         self._lag_points.append(points)

@@ -1,11 +1,11 @@
 """Keeps members in their round that live, but cannot reach the store (rule 8).
 
-Such a member says so on its connection to rank 0, again and again. Rank 0 then names its rank in its own record, and
-the leader does not count it as lost. For rank 0 itself, the next ranks do that. An open connection alone proves
-nothing: the kernel keeps that of a frozen launcher open too.
+Such a member sends a *plea* on its direct connection to rank 0, again and again. Rank 0 then *vouches* for it: it lists
+the member's rank in its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off,
+the next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
 
-That message is a *plea*, and the node that names the rank *vouches* for the member. A *record* is the value that a
-node writes about itself. It expires unless the node sends keep-alives.
+A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *stage* says
+where this node is; ``stage.member_of`` has its round and rank, and is None if it is in no round.
 """
 
 from __future__ import annotations
@@ -35,20 +35,25 @@ class CutOffMembers:
         return self._settings.rules.interval / PLEAS_PER_INTERVAL
 
     def own_plea(self, stage: Stage, now: float) -> Plea | None:
-        """Return what this node says to its peers; None while its record is safe, or if it is not at work.
+        """Return the plea that this node must send now, or None.
 
         Another thread calls this, because the session may be waiting for the store.
         """
         assignment = stage.member_of
-        if assignment is None or stage.own_report.failure:
-            return None  # after a failure the round restarts, and a node without its store cannot join the next
+        if assignment is None:
+            return None
+        if stage.own_report.failure:
+            return None  # its workers have failed, so the round restarts; without the store it cannot join the next
 
-        silence = now - self._contact.kept_alive_at
+        # Plead from shortly before the record expires, until this node has given up on the store.
+        since_keep_alive = now - self._contact.kept_alive_at
         gives_up_after = self._settings.store_outage_timeout + self._settings.rules.ttl
-        if not self._contact.at_risk_after < silence < gives_up_after:
+        must_plead = self._contact.at_risk_after < since_keep_alive < gives_up_after
+        if not must_plead:
             return None
 
-        others = stage.own_report.vouches if assignment.rank == 0 else ()  # it cannot write their ranks itself
+        # Rank 0 cannot write its record now, so it also pleads for the members that it vouches for.
+        others = stage.own_report.vouches if assignment.rank == 0 else ()
         return Plea(assignment.round_id, (assignment.rank, *others))
 
     def take(self, message: PeerCutOff, now: float) -> None:
@@ -62,21 +67,21 @@ class CutOffMembers:
         self._heard.pop(node_id, None)
 
     def ranks(self, stage: Stage, now: float) -> tuple[int, ...]:
-        """Return the ranks of this node's round for which it vouches now."""
-        if not self._heard:
+        """Drop the pleas that have expired, and return the ranks for which this node vouches now."""
+        if not self._heard:  # the usual case
             return ()
         self._heard = {node_id: (plea, until) for node_id, (plea, until) in self._heard.items() if now < until}
 
         assignment = stage.member_of
         if assignment is None:
-            return ()
+            return ()  # only a member can vouch
 
         ranks: set[int] = set()
         for plea, _ in self._heard.values():
             if plea.round_id == assignment.round_id:  # in another round, the same rank is another node
                 ranks.update(plea.ranks)
-        return tuple(sorted(ranks)[:MOST_VOUCHED])
+        return tuple(sorted(ranks)[:MOST_VOUCHED])  # a record has no room for more
 
     def wake_at(self) -> float | None:
-        """When the next plea stops to hold."""
+        """When the next plea expires."""
         return min((until for _, until in self._heard.values()), default=None)

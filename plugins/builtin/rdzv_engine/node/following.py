@@ -1,15 +1,25 @@
 """What the register asks of a node: to take its rank in a round, to stay, to go back to the barrier, or to end.
 
-:func:`rdzv_engine.machine.follow.follow` says what the register means; each of its answers has a method here.
+:func:`rdzv_engine.machine.follow.follow` says what the register means for this node. It returns an ``Answer``, and
+:meth:`Follower._act` has a case for each kind. ``Steps[T]`` is a generator that yields calls of the store to the
+session's driver, and returns a ``T``.
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
   by compare-and-set. ``replica.stored`` is the one that this node has last read, ``replica.known`` the newest one of
   its own job, and ``register.bootstrap`` the address of rank 0's store.
 * A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. It may *claim*
   a round: it then names the round that the node is in.
-* A *page* is a part of the list of a round's members and their ranks.
+* A *page* is a part of the list of a round's members and their ranks. A node reads one page to find its rank.
 * A *life* is one job under a run id, from its first round to its end.
-* A node is *at the barrier* when it is ready for the next round.
+* A node is *at the barrier* when it is ready for the next round. It is a *spare* if a round runs without it. It is
+  *drained* if it must stay out of the next rounds.
+* The *stage* says where this node is. ``stage.join`` is set while a user waits for a round, ``stage.assignment`` once a
+  round gives this node a rank, and ``stage.member_of`` once the node has entered that round. ``stage.done`` says that
+  its workers have succeeded, and ``stage.last_round`` is the last round that it has left or given up.
+* The *news* is what this node tells its launcher. With ``news.waiting`` above 0, the workers must stop.
+  ``news.is_over`` says that the node's round was replaced, or that the run is closed.
+* A new node may find the register of another job. ``newcomer.is_stranger`` says that its command or settings keep it
+  out of that job. ``newcomer.may_be_next_job`` says that it has another command, and that the job may be dead.
 * A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A node's
   *own* notice says that this node must leave.
 """
@@ -132,10 +142,10 @@ class Follower:
         self._entered_round = 0
         """The last round that this node has entered as a member; 0 if there is none."""
         self._has_seen_loss = False
-        """That round has lost a member."""
+        """Whether ``_entered_round`` has lost a member."""
         self.workers = Workers(clock, reporter)
         self._fatal: RendezvousError | None = None
-        """Why this node can never connect to rank 0. The join fails when the others have been told."""
+        """Why this node can never connect to rank 0. It writes that into the register, and then fails its join."""
         self._paused_round_id = ""
         """The round whose pause was last added to the join timeout."""
         self.paused_until = 0.0
@@ -179,10 +189,10 @@ class Follower:
         if own_notice is None:
             return
 
-        if self.stage.join is not None:
+        if self.stage.join is not None:  # it waits for a round, and must not enter one
             self._drained(Drained(why=own_notice.reason))
         elif self._is_at_work and self.workers.are_out_of_time:
-            # The leader should have restarted the round by now. It may be away, or the store may be.
+            # The leader should have restarted the round by now, but it or the store may be away. So stop the workers.
             self.news = News(waiting=1, restart=Restart.REQUEST, reason=own_notice.reason)
 
     @property
@@ -193,21 +203,22 @@ class Follower:
         return not (self.stage.done or self.waiting or self.news.is_over)
 
     def excuse(self, leave: Leave) -> Steps[None]:
-        """Before a member leaves at a scheduler's request: keep a job without restarts from failing (rule 15).
+        """Mark the register as ``excused`` if this member leaves because of a preemption or a notice (rule 15).
 
-        Such a job fails when it loses a member, unless the register says ``excused``. Then it waits for a replacement.
+        That matters only for a job of fixed size that allows no restarts (``fails_at_loss``). Such a job fails when it
+        loses a member. With the mark, it waits for a replacement.
         """
         is_requested = leave.kind == "preempted" or self.workers.own_notice is not None
         if not is_requested:
             return
 
-        while True:  # another node may write first
+        while True:  # each write updates ``stored``, so the next pass finds the mark, or tries again
             register = self._replica.stored
             is_member = self._page.rank is not None
             if register is None or not register.fails_at_loss or not is_member:
-                return
+                return  # no job would fail because this node leaves
             if register.excused or register.closed is not None:
-                return
+                return  # the mark is there, or comes too late
             yield from self._replica.write(rewritten(register, random_id(self._chance), excused=True))
 
     def fail(self, error: RendezvousError) -> None:
@@ -238,7 +249,7 @@ class Follower:
         known = self._replica.known
         if assignment is None or known is None or known.round_id != assignment.round_id:
             return  # only the job's last round decides its outcome
-        if message.count >= assignment.world:
+        if message.count >= assignment.world:  # ``count`` members are known to have succeeded
             self.news = structs.replace(self.news, outcome=self.news.outcome or "success")
 
     @property
@@ -265,10 +276,10 @@ class Follower:
     def react(self) -> Steps[None]:
         """Follow the register until it asks for nothing more."""
         if self._fatal is not None:
-            yield from self._report_and_fail(self._fatal)
+            yield from self._report_and_fail(self._fatal)  # this node can never connect to rank 0
 
         for _ in range(MOST_REACTIONS):
-            yield from self._restorer.look_for_end()
+            yield from self._restorer.look_for_end()  # if our job's register is gone, the job may have ended
             self._note_register()
             self._compare_with_job()
             answer = self._interpret_register()
@@ -279,7 +290,11 @@ class Follower:
                 return
 
     def _compare_with_job(self) -> None:
-        """A new node may find a dead job in the register. If that job ends itself, it was alive, and is this node's."""
+        """Let a new node compare itself with the register's job, which may be dead.
+
+        If the job's own nodes then close the run, the job was alive. This node counts as one of its nodes, and ends
+        with it.
+        """
         if not self._replica.is_read:
             return
         has_ended_itself = self.newcomer.see(self._presence.identity, self._replica.stored)
@@ -292,11 +307,12 @@ class Follower:
             self.newcomer.note_membership(answer.assignment.life)
 
         if isinstance(answer, Republish):
-            return  # it is missing, or older than the known one
+            return  # the stored register is missing, or older than the known one
         if isinstance(answer, Mismatch) or self.newcomer.may_be_next_job:
-            return  # it may be that of another job
-        if self._restorer.recorded_end is None:  # else the history says that this node's job is over
-            self._replica.remember()
+            return  # the register has other settings or another command, so it may be that of another job
+        if self._restorer.recorded_end is not None:
+            return  # this node's job has ended, so a stored register is not its own
+        self._replica.remember()
 
     def react_without_store(self) -> None:
         """Follow a register that a peer has sent, as far as that needs no call: stop the workers, or end (rule 8)."""
@@ -304,12 +320,14 @@ class Follower:
         answer = self._interpret_register()
         self._replica.remember()
 
+        # Log it the first time that a peer's register stops the workers.
         must_restart = isinstance(answer, Stay) and answer.waiting
         must_stop = must_restart or isinstance(answer, Superseded | Ended)
         knew_already = self.waiting or self.news.is_over
         if must_stop and not knew_already:
             self._reporter.emit(NewsRelayed, addr=self._presence.identity.addr)
 
+        # The other answers need the store, and must wait until it is back.
         match answer:
             case Stay():
                 self._stay(answer)
@@ -343,7 +361,7 @@ class Follower:
         if register.round == self._entered_round:
             return bool(register.lost)
 
-        # A round says only whether the one just before it has lost a member.
+        # This node has missed the end of its round. The next round says whether it follows a loss; later ones do not.
         return register.follows_loss and register.round <= self._entered_round + 1
 
     def _interpret_register(self) -> Answer:
@@ -372,44 +390,44 @@ class Follower:
             self.stage = self.stage.becomes_needed(self._clock.monotonic())
 
         match answer:
-            case ReadPage():
+            case ReadPage():  # a new round has formed, and this node may be in it
                 return (yield from self._read_page(answer))
-            case Completed():
+            case Completed():  # it has a rank, and rank 0 has published its address
                 yield from self._connect(answer)
-            case Assigned():
+            case Assigned():  # it has a rank, but that address is not known yet
                 return (yield from self._assigned(answer))
-            case Wait():
+            case Wait():  # it has no rank
                 is_refused = yield from self._fail_if_refused(is_spare=answer.spare)
                 if not is_refused:
                     self._wait(answer)
-            case GiveUp():
+            case GiveUp():  # the new round cannot start
                 self._give_up(answer.round, answer.why)
                 return True
-            case Stay():
+            case Stay():  # it is a member of the current round
                 self._stay(answer)
-                yield from self._restorer.publish_pages_again()
-            case Superseded():
+                yield from self._restorer.publish_pages_again()  # only if the leader misses them
+            case Superseded():  # it is a member of a round that was replaced
                 self._superseded(answer)
                 yield from self._restorer.publish_pages_again()
             case Drained():
                 self._drained(answer)
-            case Ended():
+            case Ended():  # its job has ended
                 self._ended(answer)
-            case BeginAnew():
+            case BeginAnew():  # the last job had ended before this node came
                 self._begin_anew(answer)
-            case Republish():
+            case Republish():  # the store has lost the register, or has an older one than this node
                 yield from self._restorer.republish(answer)
                 return True
-            case Mismatch():
+            case Mismatch():  # the run has other settings than this node
                 self._reporter.note(answer.why)
                 yield from self._fail_if_refused()
         return False
 
     def wake_at(self) -> list[float | None]:
-        """When time alone changes what is to be done."""
+        """Return the times at which this node must act even if the register does not change. None is no time."""
         joining = self.stage.join
         if joining is None:
-            # A member waits for no time, except to stop its workers when its own notice ends.
+            # Outside a join, the only timer is the end of this node's own notice, at which it stops its workers.
             own_notice = self.workers.own_notice
             return [own_notice.deadline] if own_notice is not None and self._is_at_work else []
 
@@ -417,20 +435,21 @@ class Follower:
         assignment = self.stage.assignment
         if assignment is None:
             times.append(self._steady_at())
-        if joining.spare_since is None and self.stage.is_join_timed:  # a spare has no timeout
+        # A spare has no join timeout. Nor has a node with a rank, unless it has failed to connect before.
+        if joining.spare_since is None and self.stage.is_join_timed:
             times.append(joining.deadline)
 
-        check_at = self.newcomer.wake_at
+        check_at = self.newcomer.wake_at  # when a new node checks again whether the register's job lives
         if check_at is not None and check_at > self._clock.monotonic():
             times.append(check_at)
 
-        # A round that this node has not given up yet may lack the page, or the address of rank 0's store (rule 6).
+        # In a new round, this node may wait for its page or for rank 0's address. Neither wait is endless (rule 6).
         stored = self._replica.stored
         page = self._page
         if stored is not None and stored.closed is None and stored.round > self.stage.last_round:
             if page.state is PageState.MISSING:
                 times.append(page.retry_at)
-            elif assignment is not None and self.stage.address is None:
+            elif assignment is not None and self.stage.address is None:  # ``page.since``: when it first saw the round
                 times.append(page.since + self._settings.bootstrap_timeout)
         return times
 
@@ -450,57 +469,64 @@ class Follower:
         return is_refused
 
     def _wait(self, answer: Wait) -> None:
+        """This node has no rank: keep its join timeout right, and log why it waits."""
         now = self._clock.monotonic()
         joining = self.stage.join
         steady_at = self._steady_at()
 
-        if joining is not None and not self.newcomer.may_be_next_job:  # the pause of a dead job binds nobody
+        # If the register may be that of a dead job, its pause between rounds does not apply to this node.
+        if joining is not None and not self.newcomer.may_be_next_job:
             self._note_pause(joining, now)
-        if answer.spare and joining is not None and joining.spare_since is None:
+
+        is_new_spare = answer.spare and joining is not None and joining.spare_since is None
+        if is_new_spare:
             self._become_spare(now, steady_at)
 
         self._reporter.note(answer.why)
+        # This node has left its round, so a restart is no news. But a member that is lost only now is still logged.
         self._events.emit_restart(self._replica.stored, self.stage.report, is_news=False)
+
         if steady_at is not None and now >= steady_at:
-            self.stage = self.stage.becomes_steady()
+            self.stage = self.stage.becomes_steady()  # from now on, its record asks the running round to admit it
 
     def _become_spare(self, now: float, steady_at: float | None) -> None:
         self.stage = self.stage.becomes_spare(now)
         register = self._replica.stored
         assert register is not None
         if self.newcomer.is_stranger:
-            return  # it may not join this job, so it is no spare of it
+            return  # it may not join this job, so the log must not call it a spare
 
-        # With segments, a node is admitted only when its domain is complete. Nobody knows when that is (rule 5).
+        # With the option ``segment``, nodes are admitted only in complete groups, so the time is unknown (rule 5).
         admitted_in = None
         if steady_at is not None and not self._settings.policy.segment:
             admitted_in = steady_at - now
         self._reporter.emit(NodeSpare, round=register.round, admitted_in=admitted_in)
 
-        if self.newcomer.has_run is False:  # it has seen only rounds with another command
+        if self.newcomer.has_run is False:  # each round that it has seen ran another command; None: it has seen none
             self._reporter.emit(CommandDiffers, round=register.round)
 
     def _steady_at(self) -> float | None:
-        """Return when this new node becomes *steady*; None if that would change nothing.
+        """Return when this new node becomes *steady*, which makes a running round restart to admit it (rule 7).
 
-        Only a steady node restarts a running round. A pod that crashes again and again never gets so far (rule 7).
+        That takes ``scale_up_delay``, so a pod that crashes again and again restarts nothing. Returns None if the node
+        has no reason to become steady.
         """
         register = self._replica.stored
         stage = self.stage
         if register is None or register.closed or not register.round_id:
             return None  # no round runs
         if stage.join is None or stage.steady:
-            return None
+            return None  # it does not wait for a round, or is steady already
         if self.newcomer.is_stranger:
             return None  # it may not join this job
         if register.round_id == stage.last_round_id:
-            return None  # a member that is back at the barrier counts at once
+            return None  # it was a member of this round, so the round restarts for it without a delay
         if register.world >= self._settings.rules.max_nodes:
             return None  # the round is full
 
         may_be_on_page = self._page.state is not PageState.READ or self._page.rank is not None
         if register.round > stage.last_round and may_be_on_page:
-            return None  # it may be a member yet
+            return None  # it may have a rank in this round already
         return stage.join.since + self._settings.scale_up_delay
 
     def _note_pause(self, joining: Joining, now: float) -> None:
@@ -523,10 +549,11 @@ class Follower:
         self.stage = self.stage.comes_after(answer.life)
         self._reporter.emit(RunBeginsAnew, reason=answer.why)
 
-        # If this node has closed the old job, it writes that into the history, for a member that was only cut off.
+        # A member of the old job may only have been cut off from the store, and must learn of the end when it returns.
+        # So the node that has closed the old job writes that into the run's history.
         stored = self._replica.stored
         if stored is None or not stored.round:
-            return
+            return  # the old job had no round, and so no members
         end = stored.closed
         if end is not None and end.by == self._node_id:
             self._reporter.record(
@@ -545,10 +572,11 @@ class Follower:
 
         self._reporter.note(answer.why)
         page = yield from read_page(register, self._node_id)
-        if page is None:
+        if page is None:  # it has not arrived yet, or the store has lost it
             retry_at = now + PAGE_RETRY
             if is_retry:
-                retry_at = min(retry_at, lookup.since + PAGE_PATIENCE)  # then the node gives the round up
+                gives_up_at = lookup.since + PAGE_PATIENCE
+                retry_at = min(retry_at, gives_up_at)
             self._page = lookup.missing(retry_at)
             self._replica.read_soon()  # a newer round may have replaced this one
             return False
@@ -556,8 +584,8 @@ class Follower:
         rank = page.ranks.get(self._node_id) if page.round_id == register.round_id else None
         self._page = lookup.found(rank)
 
-        # A node must not connect to a round that has ended while its page was slow to come. Without the address of
-        # rank 0's store it does not connect yet, and a newer register comes by itself.
+        # If the page was slow to come, the round may have ended meanwhile. So read the register again before this node
+        # connects. If rank 0's address is still missing, the node waits for a newer register anyway.
         connects_next = rank is not None and register.bootstrap is not None
         if connects_next and self._clock.monotonic() - now > GRACE:
             yield from self._replica.read()
@@ -588,7 +616,7 @@ class Follower:
     def hosted(self, message: Hosted) -> None:
         """Rank 0's store is open, or could not be opened."""
         if self.stage.join is None:
-            return
+            return  # the join has ended meanwhile
         error = self._hosting.take(message)
         if error is not None:
             self.fail(_as_rendezvous_error(error))
@@ -601,7 +629,7 @@ class Follower:
         yield Connect(answer.assignment, answer.bootstrap)
 
     def connected(self, message: Connected) -> None:
-        """The store of the round is connected, or could not be."""
+        """The attempt to connect to rank 0's store has ended. Complete the join, or give the round up."""
         joining = self.stage.join
         assignment = self.stage.assignment
         address = self.stage.address
@@ -616,9 +644,10 @@ class Follower:
             self._give_up_unreachable(assignment.round, message.error)
             return
 
-        follows_loss = self._has_seen_loss
+        follows_loss = self._has_seen_loss  # _enter() resets it
         self._enter(assignment, joining)
-        joined = Joined(assignment, message.address or address, message.store, joining.was_spare, follows_loss)
+        worker_address = message.address or address  # workers meet in rank 0's store, unless the message names another
+        joined = Joined(assignment, worker_address, message.store, joining.was_spare, follows_loss)
         resolve(joining.promise, joined)
 
     def _enter(self, assignment: Assignment, joining: Joining) -> None:
@@ -644,12 +673,15 @@ class Follower:
         self._give_up(number, f"the TCPStore of round {number} could not be reached: {error}")
         self.stage = self.stage.cannot_connect(storable(str(error)))
 
-        # Some causes stay in each round, such as TLS on one side only.
+        # No later round can help with some causes, such as TLS on one side only.
         if isinstance(error, RendezvousStateError) or getattr(error, "permanent", False):
             self._fatal = _as_rendezvous_error(error)
 
     def _report_and_fail(self, error: RendezvousError) -> Steps[None]:
-        """Write the cause into the register: this node's record may be gone before the leader has read it."""
+        """Tell the others that this node can never connect to rank 0, and fail the join.
+
+        The cause goes into the register, because this node's record may be gone before the leader has read it.
+        """
         register = self._replica.stored
         if register is not None and register.round == self.stage.last_round:  # the round that it has just given up
             has_other_reason = register.must_restart or register.closed is not None
@@ -666,7 +698,7 @@ class Follower:
         self._hosting.forget()
 
         register = self._replica.stored
-        kind = register.trouble if register is not None and register.must_restart else None
+        kind = register.trouble if register is not None and register.must_restart else None  # such as a stall
         self.last_trouble = Trouble(why, kind)
         self._reporter.note(f"gives up round {number}: {why}")
         self._reporter.emit(RoundGivenUp, round=number, reason=why)
@@ -683,7 +715,8 @@ class Follower:
         self._events.emit_restart(register, self.stage.report, is_news=is_new_restart)
         self.workers.read_notice(register)
 
-        # When its own notice is over, this node stops its workers. A register without a restart must not undo that.
+        # When its own notice is over, obey_own_notice() sets news that stops the workers. Do not replace that with the
+        # news of a register that asks for no restart.
         stops_by_itself = not answer.waiting and not self.stage.done and self.workers.are_out_of_time
         if not stops_by_itself:
             self.news = News(
@@ -701,7 +734,7 @@ class Follower:
         self._reporter.note(answer.why)
 
     def _answer_rollcall(self) -> None:
-        """Claim the round if the leader has lost its pages (rule 13), or if a peer doubts that this node lives."""
+        """Claim the round if the leader has lost the pages (``rollcall``), or a peer has ``asked`` if we live."""
         stored = self._replica.stored
         if stored is not None and (stored.rollcall or self._node_id in stored.asked):
             self.claim()
@@ -711,7 +744,7 @@ class Follower:
         assignment = self.stage.assignment
         assert assignment is not None
 
-        # Each turn comes here until the workers have stopped. The first one sets both of these.
+        # This runs in each turn until the workers have stopped. Only the first run finds no claim, or nothing waiting.
         is_repeated = self.waiting != 0 and self.stage.claims
         if not is_repeated:
             self._reporter.emit(NodeSuperseded, round=assignment.round, reason=answer.why)
@@ -721,7 +754,7 @@ class Follower:
         outcome = self.news.outcome
         has_next_job_begun = stored is not None and stored.life != assignment.life
         if self.stage.done and has_next_job_begun and not outcome:
-            outcome = "ended"  # nobody remembers how
+            outcome = "ended"  # its own job is over, and the register no longer says with which outcome
         self.news = News(waiting=1, restart=Restart.LOSS, reason=answer.why, is_over=True, outcome=outcome)
         self._reporter.note(answer.why)
 
@@ -732,11 +765,11 @@ class Follower:
         self._reporter.emit(NodeDrained, reason=answer.why)
 
         kind: type[RendezvousError]
-        if self._settings.fail_when_drained:
+        if self._settings.fail_when_drained:  # the user wants a failure for any drain
             kind = RendezvousVetoError
-        elif answer.kind is DrainKind.FAILURES:
+        elif answer.kind is DrainKind.FAILURES:  # this host has made too many rounds fail
             kind = RendezvousDrainedError
-        else:
+        else:  # it was asked to leave, or is slow, so the launcher exits without an error
             kind = RendezvousGracefulExitError
         self.fail(kind(f"This node must stay out of run '{self._settings.run_id}': {answer.why}."))
 
@@ -753,12 +786,13 @@ class Follower:
         if self.news.closed is None:  # only the first time
             self._emit_run_closed(closed)
 
-        # After a success in their own round, workers may come to their end.
+        # A failure or a close by hand stops the workers. After any other end they may run on, if the job's last round
+        # was their own.
         is_left_behind = self._is_left_behind(assignment)
         has_running_workers = assignment is not None and not stage.done
         must_stop = has_running_workers and (closed.stops_workers or is_left_behind)
 
-        # A node must not report the success of another program as its own (rule 20).
+        # The job that has ended may have run another program. Its outcome is then not this node's (rule 20).
         outcome = self._outcome(closed, assignment)
         ran_other_program = self.newcomer.has_run is False and outcome == "success"
         is_other_job = self.newcomer.is_stranger or ran_other_program
@@ -779,7 +813,10 @@ class Follower:
         self._reporter.emit(RunClosed, by=closed.by, outcome=closed.outcome, reason=closed.reason, **which_job)
 
     def _is_left_behind(self, assignment: Assignment | None) -> bool:
-        """Whether the job may have gone on without this member. What its workers save would then replace the result."""
+        """Whether the job may have had a later round than this member's.
+
+        Its workers must then stop at once: a checkpoint of theirs would overwrite the job's result.
+        """
         known = self._replica.known
         if assignment is None or known is None:
             return False

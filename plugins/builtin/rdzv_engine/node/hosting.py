@@ -2,6 +2,9 @@
 
 The address goes into the *register*, the one value of a run that all nodes share, as its ``bootstrap``. The register
 is written by compare-and-set.
+
+``Steps[T]`` is a generator that yields orders to the session's driver, and returns a ``T``. The order ``Host`` opens
+the store in the background, and the message ``Hosted`` brings the result.
 """
 
 from __future__ import annotations
@@ -26,8 +29,9 @@ class Hosting:
         self._chance = chance
         self._reporter = reporter
         self._hosted: Hosted | None = None
-        """It has no address until it is open."""
+        """The store that this node has ordered last. It has no address until it is open."""
         self._versions: frozenset[int] = frozenset()
+        """The IP versions of the nodes' addresses, as last read."""
 
     def forget(self) -> None:
         """This node is back at the barrier."""
@@ -41,12 +45,12 @@ class Hosting:
         return message.error
 
     def host(self, assignment: Assignment) -> Steps[bool]:
-        """Take the next step. Returns True if that has published the address."""
+        """Order the round's store if that is still to do. Once it is open, publish its address and return True."""
         hosted = self._hosted
         if hosted is None or hosted.round_id != assignment.round_id:
             # Each round gets a new store: workers that find the keys of the last round would hang.
             versions = yield from self._ip_versions()
-            self._hosted = Hosted(assignment.round_id, None)
+            self._hosted = Hosted(assignment.round_id, address=None)
             yield Host(assignment, versions)
             return False
 
@@ -55,7 +59,7 @@ class Hosting:
         return (yield from self._publish_address(hosted.address))
 
     def _ip_versions(self) -> Steps[frozenset[int]]:
-        """The IP versions of the nodes, if they differ. It costs a call, so only after a failed connection."""
+        """Return the nodes' IP versions if they differ. They are read only after a member has failed to connect."""
         assert self._replica.stored is not None
         if self._replica.stored.trouble is Restart.UNREACHABLE:
             roster = yield from read_roster()

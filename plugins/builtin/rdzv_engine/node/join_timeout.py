@@ -1,8 +1,11 @@
 """Ends a join that has run out of time, unless a round has taken the node at the last moment (rule 9).
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. A leader
+  chooses members among the nodes that have one, until they *withdraw* it.
 * A *page* is a part of the list of a round's members and their ranks.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.node.waiting import WaitReports
 
 NAMED_WORLD = 256
-"""Members up to which a node that has run out of time reads who they were: each may do so, all at the same moment."""
+"""The largest round whose members a node reads for its error message. All nodes may time out at the same moment."""
 
 
 class JoinTimeout:
@@ -54,44 +57,46 @@ class JoinTimeout:
 
     def give_up(self) -> Steps[None]:
         """Look for a rank, withdraw, look once more, and only then give up."""
-        if self._follower.newcomer.is_kept_out:  # another job has the run, which says more than a timeout
+        if self._follower.newcomer.is_kept_out:  # another job has the run, which is a better error than a timeout
             raise self._follower.newcomer.refusal()
 
         view = yield from self._read_view_for_error()
         yield from self._renew_record()
 
-        # If this node has a rank, a withdrawal would make the others restart.
-        if (yield from self._find_assignment()):
+        # Look before withdrawing: if this node has a rank, a withdrawal would make the others restart.
+        has_rank = yield from self._find_assignment()
+        if has_rank:
             return
-        if self._presence.is_announced:
+        if self._presence.is_announced:  # the store has its record
             yield from self._withdraw()
 
-        # Only this look can be relied on: until the withdrawal, a leader could still choose this node.
-        if (yield from self._find_assignment()):
+        # Look again: until the withdrawal, a leader could still choose this node.
+        has_rank = yield from self._find_assignment()
+        if has_rank:
             return
 
         text = yield from self._waiting.explain_timeout(view)
-        text += self._contact.last_refusal + self._contact.slowness
+        text += self._contact.last_refusal + self._contact.slowness  # each is empty unless the store had that problem
         self._follower.fail(RendezvousTimeoutError(f"{text} {see('It waits')}"))
 
     def _read_view_for_error(self) -> Steps[View]:
         """Read which nodes are there. Skip the last round's members if their pages would delay a keep-alive."""
         register = self._replica.stored
-        calls = 2 + page_count(register.world) if register is not None else 0  # with the roster and the history
+        calls = 2 + page_count(register.world) if register is not None else 0  # 2: the lists of live and earlier nodes
         has_time = calls * self._contact.delay < self._presence.interval
         return (yield from read_view(register, largest=NAMED_WORLD if has_time else 0))
 
     def _find_assignment(self) -> Steps[bool]:
-        """Look whether a round lists this node by now; if so, give it the time to go into it."""
+        """Return whether a round lists this node by now. If so, extend the join, and begin to enter that round."""
         yield from self._replica.read()
         register = self._replica.stored
         stage = self._follower.stage
         if register is None or register.closed is not None or register.lost:
-            return False  # no round can start
+            return False  # there is no round, or it cannot start because it has lost a member
         if register.round <= stage.last_round:
             return False  # this node has left that round
-        if stage.report.attempts:
-            return False  # it could not connect to rank 0 before, so a new rank does not extend its time (rule 6)
+        if stage.report.attempts:  # in so many rounds in a row it could not connect to rank 0
+            return False  # if each new rank extended the join, it would never end (rule 6)
 
         page = yield from read_page(register, self._reporter.node_id)
         if page is None or self._reporter.node_id not in page.ranks:
@@ -104,6 +109,6 @@ class JoinTimeout:
         return True
 
     def _renew_record(self) -> Steps[None]:
-        """On a slow store the record must outlast the calls of this class, because the node may have a rank."""
+        """Send a keep-alive if one is due. This node may have a rank, so its record must not expire on a slow store."""
         if self._presence.is_announced:
             yield from self._maintain_record()

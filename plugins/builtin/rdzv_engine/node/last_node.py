@@ -1,8 +1,14 @@
-"""The last node of a run writes that all members have left: the register outlasts their tombstones (rule 9).
+"""The last node that leaves a run writes into the register that all members have left (rule 9).
 
-* The *register* is the one value of a run that all nodes share. It is written by compare-and-set.
+The register stays longer than the tombstones. Without that write, the next job could not tell whether the members have
+left, or are only cut off from the store.
+
+* The *register* is the one value of a run that all nodes share. It is written by compare-and-set. It counts the
+  members of the round (``world``), and those that are ``lost``.
 * A *tombstone* is the mark that a node leaves for one TTL when it withdraws.
 * A *page* is a part of the list of a round's members.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -22,26 +28,31 @@ LAST = "last-"
 
 
 def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: float) -> Steps[None]:
-    """Call it when this node has withdrawn from an open run."""
+    """After this node has withdrawn from an open run: if all members have withdrawn, write that they are lost.
+
+    ``keep`` is the number of seconds for which the store is to keep the register after that.
+    """
     live_nodes = yield from ask(CoordinationBackend.count)
     if live_nodes:
-        return
+        return  # this node is not the last
 
     yield from replica.read()
     register = replica.stored
     if register is None or register.closed is not None or register.lost == register.world:
         return  # the register already shows that no job runs
 
-    # Nodes that leave together all count nobody. With several pages, a write chooses the one node that reads them.
+    # If many nodes leave together, each of them gets here, and would read all pages. So in a round with several pages,
+    # they first compete for one write, and only the winner goes on.
     if page_count(register.world) > 1:
         marked = rewritten(register, LAST + random_id(chance))
         if register.write_id.startswith(LAST):
-            return  # another node was chosen
-        if not (yield from _write(marked, replica, presence, keep)):
+            return  # another node has won already
+        has_won = yield from _write(marked, replica, presence, keep)
+        if not has_won:
             return
         register = marked
 
-    # A member without a tombstone may only be cut off from the store.
+    # Count the members that have left a tombstone. A member without one may only be cut off from the store.
     view = yield from read_view(register)
     withdrawn_members = view.withdrawn.intersection(view.gone)
     if len(withdrawn_members) == register.world:
@@ -52,5 +63,5 @@ def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: flo
 def _write(register: Register, replica: Replica, presence: Presence, keep: float) -> Steps[bool]:
     is_written = yield from replica.write(register)
     if is_written:
-        yield from presence.withdraw(keep)  # this gives the register a time to live, since no keep-alive will
+        yield from presence.withdraw(keep)  # withdrawing again sets when the register expires; no keep-alive will
     return is_written

@@ -3,6 +3,7 @@
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
 * A *record* is the value that a node writes about itself. A *view* has the register and the records of all live nodes.
 * A *delay* is a time in which ranks wait or the job does not move, but which is no reason for a restart.
+* A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class LeaderEvents:
         self._emit = reporter.emit
 
         self._faults = RoundFaults(0, reporter)
+        """Reports the faults of one round. Round 0 stands for none."""
         self._faults_round_id = ""
         """The round that ``_faults`` is about."""
         self._has_warned_of_crowded_host = False
@@ -49,21 +51,21 @@ class LeaderEvents:
         self._delay_round: int | None = None
         """The round of the present delay; None if there is none."""
         self._delay_limit = math.inf
-        """After how many seconds that delay is reported; never, once it was."""
+        """After how many seconds the present delay is reported; infinite once it has been reported."""
         self._was_idle = False
         """At the last delay that this leader saw, no rank showed a sign of work."""
 
     def saw(self, view: View, now: float) -> None:
-        """Warn of slow nodes, of long waits and of too many launchers."""
+        """Before a decision: note the round's faults, and warn of slow nodes, long waits and too many launchers."""
         register = view.register
         if register is not None and register.closed is not None:
-            return  # old nodes may still be leaving
+            return  # no round runs, and the nodes of the old job may still be leaving, so counts would mislead
         self._warn_of_crowded_host(view)
         if register is None:
-            return
+            return  # no round has formed yet
 
         self._faults_of(register).saw(register, view, now)
-        if not register.must_restart:  # else the workers are being stopped anyway
+        if not register.must_restart:  # when the workers are being stopped anyway, their speed does not matter
             self._warn_of_stragglers(register.round, view)
             self._warn_of_delay(register.round, view)
 
@@ -76,26 +78,30 @@ class LeaderEvents:
                 self._emit(NodeSlow, round=number, host=view.hosts[node_id], reason=reason)
 
     def _warn_of_delay(self, number: int, view: View) -> None:
-        """Report a delay once, and again when nobody works any more."""
+        """Report a delay once, and again when no rank shows a sign of work any more."""
         delay = None
-        if view.reporting:  # usually no member has anything to report
+        if view.reporting:  # the members with something to report; usually there are none, which saves the search
+            # ``has_all_reports`` is False if a member that should be working has no record.
             delay = find_delay(view.live_members, number, has_all_reports=view.has_all_reports)
         if delay is None:
             self._delay_round = None
             return
 
-        # The reason is final only when all members have reported. They get as long again as the first one has waited.
-        if self._delay_round != number:
+        # The reason for a delay is certain only when all members have reported it (``is_complete``). Wait for that, but
+        # only until the delay is twice as long as when this leader first saw it.
+        is_new_delay = self._delay_round != number
+        if is_new_delay:
             self._delay_round = number
             self._delay_limit = 2 * delay.seconds
         is_reported = self._delay_limit == math.inf
-        is_due = not is_reported and (delay.is_complete or delay.seconds >= self._delay_limit)
+        is_wait_over = delay.is_complete or delay.seconds >= self._delay_limit
+        is_due = is_wait_over and not is_reported
 
         has_become_idle = delay.is_idle and not self._was_idle
         self._was_idle = delay.is_idle
         if is_due or has_become_idle:
             self._delay_limit = math.inf
-            host = delay.node.addr if delay.node is not None else ""
+            host = delay.node.addr if delay.node is not None else ""  # the host that the others wait for, if known
             self._emit(RanksWaiting, round=number, host=host, reason=delay.reason)
 
     def wrote(self, register: Register, view: View, member_ids: Sequence[str], now: float) -> None:
@@ -106,12 +112,14 @@ class LeaderEvents:
         else:
             faults = self._faults_of(before)
             is_closed = register.closed is not None
-            if is_closed or register.round != before.round:
+            has_round_ended = is_closed or register.round != before.round
+            if has_round_ended:
                 faults.end(before, view, self._settings.policy, is_closed=is_closed)
             else:
                 faults.wrote(before, register, view, now)
 
-            for name in register.drained.keys() - before.drained.keys():
+            newly_drained = register.drained.keys() - before.drained.keys()
+            for name in newly_drained:
                 self._emit(HostDrained, round=before.round, host=name, reason=register.drained[name].reason)
 
         if member_ids:
@@ -132,11 +140,12 @@ class LeaderEvents:
 
         launchers_by_host = Counter(record.addr for record in view.records)
         host, launchers = launchers_by_host.most_common(1)[0]
-        if launchers > 1 and not is_loopback(host):  # with a loopback address, all nodes must share one machine
+        if launchers > 1 and not is_loopback(host):  # a run on loopback is meant to have all nodes on one machine
             self._has_warned_of_crowded_host = True
             self._emit(HostCrowded, host=host, launchers=launchers, max_nodes=max_nodes)
 
     def _emit_new_round(self, register: Register, view: View, member_ids: Sequence[str], last: RoundFaults) -> None:
+        """Say which nodes have joined and left, and for how long the job stood still after the ``last`` round."""
         # In the first round of a job all members are new, whichever job had the run before.
         is_same_job = view.register is not None and view.register.life == register.life
         old_members = view.members if is_same_job and view.members else {}
@@ -153,10 +162,10 @@ class LeaderEvents:
             joined=view.hosts_of(joined),
             joined_ids=tuple(joined),
             left=tuple(sorted(view.hosts_of(left))),
-            addr=view.hosts.get(self._node_id, ""),
-            keep=self._settings.keep,
-            idle=round(last.idle_seconds, 3),
-            short=round(last.short_seconds, 3),
+            addr=view.hosts.get(self._node_id, ""),  # the leader's own host
+            keep=self._settings.keep,  # the seconds for which the register outlives the leader's last keep-alive
+            idle=round(last.idle_seconds, 3),  # since the last round had to end
+            short=round(last.short_seconds, 3),  # the part of that time with too few nodes
         )
 
     def _faults_of(self, register: Register) -> RoundFaults:

@@ -5,11 +5,16 @@ The rules are those of :func:`rdzv_engine.machine.decide.decide`.
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
   by compare-and-set.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-* The *roster* is the list of all live records. The store pushes its changes to the leader.
+* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. Its ``seq``
+  grows with each write, and its ``claim`` names the round that the node is in.
+* The *roster* is the list of all live records, and of the nodes that have *withdrawn* theirs. The store pushes its
+  changes to the leader. A member is *silent* if its record is gone without a withdrawal.
+* A *view* is all that a decision rests on: the register, the records, and the members of the present round.
 * A *page* is a part of the list of a round's members and their ranks. The pages are published before the register.
 * A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
   member as lost.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -70,7 +75,7 @@ class _Draft(Struct, frozen=True, kw_only=True):
         if decision.register is None or decision.member_ids != self.decided:
             return False
 
-        # The pages are stored under the round's id, and that also says facts about the round.
+        # A round's id also encodes facts, such as whether the members use TLS. The pages are stored under that id.
         return facts_of(decision.register.round_id) == facts_of(self.members.round_id)
 
 
@@ -94,19 +99,19 @@ class Tenure:
         self._read_seconds = (0.0, 0.0)
         """How long its last two reads of the roster took. The call that took the lease counts as the first."""
         self._roster_growth: tuple[int, float] | None = None
-        """From when this leader was not informed until the roster stops growing: its size, and when that last grew."""
+        """The roster's size, and when it last grew. None unless :meth:`_trusts_silence` waits for growth to end."""
 
         self._decoded: dict[str, tuple[bytes, Record | None]] = {}
         """By node id: the stored bytes and their record, so that only changed ones are decoded again."""
         self._records: tuple[Record, ...] | None = ()
-        """Those of the roster; None until they are needed."""
+        """The decoded records of the roster; None until they are needed."""
         self.hosts: dict[str, str] = {}
         """The address of every node seen, by id."""
         self._done_in: dict[str, str] = {}
         """The round in which each node has said that it is done. It may leave before the register lists it."""
 
         self.members = members
-        """The members of the round that the register names, if they could be read; else of one before."""
+        """The members of the register's round. While these cannot be read, it may hold those of an earlier round."""
         self._pages_round_id = ""
         """The round whose pages this leader has last tried to read."""
         self._pages_retry_at = 0.0
@@ -116,17 +121,20 @@ class Tenure:
         self._round = 0
         """The register's round when this leader last decided."""
         self.decision = Decision(timers=Timers(), why="")
-        """The last one."""
+        """The last decision, whose timers the next one continues."""
         self._late_decision: Decision | None = None
         """The last decision, if it was not written because its roster had become old."""
         self._draft: _Draft | None = None
         self.wake_at: float | None = None
         """When to decide again even if nothing has changed."""
 
-        # The session sets these three for the next decision. View explains them.
+        # The session sets these three for the next decision.
         self.may_be_next_job = False
+        """This node has another command than the register's job, which may be dead."""
         self.seen_job: Rules | None = None
+        """The settings of a job that this node has seen in the run, or may have missed, and has not seen end."""
         self.is_interrupted = False
+        """This node leaves because of Ctrl-C."""
 
         self._events = LeaderEvents(settings, reporter)
 
@@ -142,7 +150,7 @@ class Tenure:
 
     @property
     def sees_itself(self) -> bool:
-        """The roster shows this leader."""
+        """Whether the roster has this leader's own record. Before the first roster, that is assumed."""
         return self._roster is None or any(entry.node_id == self._node_id for entry in self._roster.records)
 
     @property
@@ -173,11 +181,12 @@ class Tenure:
         """Read what has changed in the roster; returns True if anything has."""
         known_version = self._roster.version if self._roster is not None else None
         sent = self._clock.monotonic()
-        changes = yield from ask(CoordinationBackend.roster, known_version, 0.0)
+        changes = yield from ask(CoordinationBackend.roster, known_version, 0.0)  # 0.0: do not wait for a change
         self._roster_read_at = sent
-        self._read_seconds = (self._read_seconds[1], self._clock.monotonic() - sent)
+        _, previous_seconds = self._read_seconds
+        self._read_seconds = (previous_seconds, self._clock.monotonic() - sent)
 
-        if changes is None:
+        if changes is None:  # the known roster is still current
             self._roster_at = sent
             return False
 
@@ -191,7 +200,7 @@ class Tenure:
 
         Args:
             replica: The register.
-            is_informed: Whether this node may take silence for death.
+            is_informed: Whether this node may count silent members as lost.
             leaving: Decide as if this node had already withdrawn.
 
         Returns:
@@ -208,7 +217,7 @@ class Tenure:
             self._continue_in_next_turn()
             return ()
 
-        for _ in range(MOST_DECISIONS):
+        for _ in range(MOST_DECISIONS):  # it decides again whenever a new read shows that the roster has changed
             now = self._clock.monotonic()
             trusts_silence = self._trusts_silence(now, is_informed=is_informed)
             view = self._view(register, is_informed=trusts_silence, leaving=leaving)
@@ -219,8 +228,9 @@ class Tenure:
                 return ()
 
             if self._needs_newer_roster(decision, view, now):
+                # After one read, stop when the time is up: more reads on a slow store would delay the keep-alive.
                 has_read_roster = self._roster_read_at >= began
-                if has_read_roster and now > began + STALE:  # more slow reads would delay the keep-alive
+                if has_read_roster and now > began + STALE:
                     self._continue_in_next_turn()
                     return ()
                 has_changed = yield from self.refresh()
@@ -233,8 +243,10 @@ class Tenure:
 
     def _needs_newer_roster(self, decision: Decision, view: View, now: float) -> bool:
         """Whether to read the roster again before the decision is written (rule 3)."""
-        # A push may have waited while this process was stopped. So only a read may leave a silent member out.
-        omits_silent_member = bool(decision.member_ids) and not view.withdrawn.issuperset(view.gone)
+        # A pushed roster may be older than it seems, if this process was paused while the push waited. So a round
+        # without a silent member needs a roster that this leader has just read itself.
+        forms_round = bool(decision.member_ids)
+        omits_silent_member = forms_round and any(node_id not in view.withdrawn for node_id in view.gone)
         age = now - self._roster_read_at if omits_silent_member else self.roster_age
         return age > FRESH_ENOUGH + self.delay
 
@@ -245,6 +257,7 @@ class Tenure:
     # --- the records -------------------------------------------------------------------------------------
 
     def _decode_roster(self) -> tuple[Record, ...]:
+        """Return the readable records. Decode only those whose bytes have changed."""
         entries = self._roster.records if self._roster is not None else ()
         decoded: dict[str, tuple[bytes, Record | None]] = {}
         for entry in entries:
@@ -258,14 +271,15 @@ class Tenure:
         return tuple([record for _, record in decoded.values() if record is not None])
 
     def _take_record(self, node_id: str, data: bytes, previous: Record | None) -> Record | None:
-        """Return the newer of a node's two records, and note what must be known after the node has gone."""
+        """Decode a node's record and return it, or ``previous`` if that is newer. Note what must outlast the record."""
         record = self._decode_record(node_id, data)
         if record is None:
             return None
         if previous is not None and record.seq < previous.seq:
-            record = previous  # the store has fallen back to an older one (rule 13)
+            record = previous  # the store has lost data, and shows an older record again (rule 13)
 
         self.hosts[node_id] = record.addr
+        # Its workers have succeeded in the round that it claims. If it leaves now, it must not count as lost.
         if record.done and record.claim is not None:
             self._done_in[node_id] = record.claim.round_id
         return record
@@ -294,9 +308,9 @@ class Tenure:
         if register is None or not register.round_id or register.closed is not None:
             return True  # no round runs
         if self._ranks_in(register):
-            return True
+            return True  # the members are known already
 
-        if self._pages_round_id != register.round_id:
+        if self._pages_round_id != register.round_id:  # the first try for this round
             self._pages_round_id = register.round_id
             self._pages_retry_at = 0.0
             self._pages = []
@@ -307,7 +321,7 @@ class Tenure:
         while len(self._pages) < count:
             page = yield from read_page_at(register, len(self._pages))
             if page is None:
-                break
+                break  # it is missing, so the members stay unknown until the next try
             self._pages.append(page)
             if len(self._pages) < count and self._clock.monotonic() > until:
                 return False
@@ -350,12 +364,16 @@ class Tenure:
         if size > largest:
             grew_at = now
 
+        # A leader that is not informed only watches the size. Records may still expire, so the size may also shrink.
         if not is_informed:
-            self._roster_growth = (size, grew_at)  # records may still expire, so growth counts from the present size
+            self._roster_growth = (size, grew_at)
             return False
-        if now - grew_at > 2 * self._settings.rules.interval:
+
+        has_stopped_growing = now - grew_at > 2 * self._settings.rules.interval
+        if has_stopped_growing:
             self._roster_growth = None
             return True
+
         self._roster_growth = (max(size, largest), grew_at)
         return False
 
@@ -369,13 +387,14 @@ class Tenure:
             is_informed = False  # the store has lost our record, and may have lost those of others
 
         round_id = register.round_id if register is not None else ""
+        finished = frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id)
         return View(
             register=register,
             records=records,
             withdrawn=withdrawn,
             members=self._ranks_in(register),
             hosts=self.hosts,
-            seen_done=frozenset(node_id for node_id, done_in in self._done_in.items() if done_in == round_id),
+            seen_done=finished,
             is_informed=is_informed,
             may_be_next_job=self.may_be_next_job,
             seen_job=self.seen_job,
@@ -404,7 +423,10 @@ class Tenure:
         return decision
 
     def _review_late_decision(self, decision: Decision) -> None:
-        """Keep the pages of a late decision if the new one has the same members. Report it if the new one differs."""
+        """Compare a new decision with the last one, if that was not written because its roster had become old.
+
+        The pages that were published for it are used again if they still fit. If it is overturned, the log says so.
+        """
         if self._draft is not None and not self._draft.fits(decision):
             self._draft = None
 
@@ -422,11 +444,12 @@ class Tenure:
         register = decision.register
         assert register is not None
 
-        # The pages come first, so that each node that reads the register finds them.
+        # A decision with members forms a round. Its pages come first, so that each node that reads the register finds
+        # them. They are there already if an earlier decision has left a draft.
         if decision.member_ids and self._draft is None:
             self._draft = yield from self._publish(register.round_id, decision.member_ids, view)
 
-        # That may have taken long. The next decision keeps the pages if it has the same members.
+        # Publishing may have taken so long that the roster is too old to write from. Then decide again (rule 3).
         if self.roster_age > STALE + self.delay:
             self._reporter.note(f"as leader checks a decision again: its roster is {self.roster_age:.1f} s old")
             self._late_decision = decision
@@ -434,10 +457,10 @@ class Tenure:
             return ()
 
         draft = self._draft
-        self._draft = None  # a round id is written at most once
+        self._draft = None  # even if the write fails, because no round id may be written twice
         audience = None
         if draft is not None:
-            register = replace(register, round_id=draft.members.round_id)  # an earlier decision may have published
+            register = replace(register, round_id=draft.members.round_id)  # the id under which the pages are stored
             audience = draft.audience
 
         is_written = yield from replica.write(register, audience)
@@ -451,7 +474,7 @@ class Tenure:
             member_ids = draft.member_ids
         self._events.wrote(register, view, member_ids, self._clock.monotonic())
 
-        # The hints have given the ranks only if no hook has changed the order.
+        # With placement "hint", each node asks for a rank. Two equal wishes matter only if no hook has set the order.
         is_placed_by_hints = self._settings.policy.placement == "hint" and member_ids == decision.member_ids
         if member_ids and is_placed_by_hints:
             self._events.warn_of_shared_hints(register.round, view, member_ids)
@@ -463,6 +486,7 @@ class Tenure:
         members = Page(round_id=round_id, ranks={node_id: rank for rank, node_id in enumerate(member_ids)})
         pages = yield from publish(members, self._settings.keep)
 
+        # The audience tells the store to wake rank 0 first, and which nodes read which page.
         audience = Audience(first=member_ids[0], group=round_id, readers=[list(page.ranks) for page in pages])
         return _Draft(decided=decided, member_ids=member_ids, members=members, audience=audience)
 

@@ -2,9 +2,13 @@
 
 * The leader has a *lease* in the store. The first node that sends a keep-alive while the lease is free takes it.
 * A *tenure* is what a node knows and does while it holds the lease.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. The *replica* is
+  this node's copy of it; ``replica.changes`` counts how often that has changed.
+* The *roster* is the list of all live nodes, which only the leader watches.
 * A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
   member as lost. A node *lags* if its keep-alives are slow, or often fail.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -38,10 +42,11 @@ class Lease:
         self._members: Page | None = None
         """What the last tenure knew of a round's members."""
         self.hosts: dict[str, str] = {}
-        """The addresses of the nodes that this one has last withdrawn, by id. A new leader names them."""
+        """By id, the hosts of the dead nodes that this node has just withdrawn. If it becomes leader, it names them."""
         self._declines_until = 0.0
+        """Until then, this node does not want the lease."""
         self._faster_since: dict[str, float] = {}
-        """While this node leads and lags: since when it has seen each of the nodes that do not."""
+        """While this node leads and lags: the nodes that do not lag, and since when it has seen that of each."""
         self._was_outvoted = False
         """Most nodes had other settings when this node last led, and there was no register yet."""
         self._has_news = False
@@ -49,7 +54,7 @@ class Lease:
         self._decided_on = -1
         """``Replica.changes`` at the last decision."""
         self._pause_until = 0.0
-        """Until then, news alone does not wake the leader."""
+        """Until then, a change of the register or the roster does not wake the leader."""
 
     @property
     def members(self) -> Page | None:
@@ -57,7 +62,7 @@ class Lease:
         return self.tenure.members if self.tenure is not None else self._members
 
     def forget_members(self) -> None:
-        """They were published once more, and are not needed again."""
+        """Drop the members that this node has kept from its last tenure."""
         self._members = None
 
     @property
@@ -66,26 +71,28 @@ class Lease:
         return self._clock.monotonic() >= self._declines_until
 
     def decline(self, why: str) -> None:
-        """Let others lead for one TTL. A refused decision is tried again before ``store_outage_timeout`` is over."""
+        """Let others lead for one TTL, but so that this node can try again before ``store_outage_timeout`` ends it."""
         seconds = min(self._settings.rules.ttl, self._settings.store_outage_timeout)
         self._declines_until = self._clock.monotonic() + seconds
         self._reporter.note(f"does not lead for {seconds:g} s: {why}")
 
     def give_way_if_slow(self, addr: str, contact: Contact) -> None:
-        """Before a keep-alive: let a faster node lead if this one cannot stay informed. If all are slow, stay."""
+        """Before a keep-alive: give the lease up if this leader is too slow to stay informed, and another is faster."""
         rules = self._settings.rules
         now = self._clock.monotonic()
         if self.tenure is None or not contact.lags:
             self._faster_since = {}
             return
 
-        faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}
+        faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
-        # If the store has become slow for all, the others need this time to find that out, and to say so.
+        # If the store has become slow for all nodes, the others need a TTL and an interval to notice and report that.
+        # Only a node that has not lagged for so long is really faster.
         faster_since = min(self._faster_since.values(), default=now)
         has_faster_node = now >= faster_since + rules.ttl + rules.interval
-        if has_faster_node and not contact.is_informed(now) and self.is_wanted:
+        should_give_way = has_faster_node and not contact.is_informed(now)
+        if should_give_way and self.is_wanted:  # if the lease is not wanted, it has given way already
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
             self._reporter.emit(LeaderGaveWay, addr=addr)
 
@@ -154,9 +161,10 @@ class Lease:
             self.decline(f"a decision could not be written: {error.message}")  # another node may be able to
             raise
         if member_ids:
-            self._decided_on = replica.changes  # its own new round is no news, and rank 0 may need this process
+            # The leader's own new round needs no further decision. That would only delay this node's own join.
+            self._decided_on = replica.changes
 
-        # In a storm of joins, a pause as long as this decision lets the next one see more of them.
+        # Pause for as long as this decision took. When many nodes join at once, the next one then sees more of them.
         ended = self._clock.monotonic()
         self._pause_until = ended + (ended - began)
 
@@ -167,7 +175,7 @@ class Lease:
         """If most nodes have another ``--nnodes``, let one of them lead: under this node, no round might ever form.
 
         Raises:
-            RendezvousStateError: It was the same when this node last led, so giving way has not helped.
+            RendezvousStateError: This node was also outvoted when it last led, so giving way has not helped.
         """
         was_outvoted = self._was_outvoted
         self._was_outvoted = tenure.decision.outvoted

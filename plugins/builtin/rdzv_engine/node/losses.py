@@ -1,13 +1,16 @@
 """Withdraws the records of nodes that have died, so that nobody waits for their TTL (rule 8).
 
-A closed connection or a free lock file proves a death. A silent connection is only a suspicion: this node then asks
-the other through the register. In any doubt it does nothing, and the TTL decides.
+Launchers keep direct connections to each other. A closed connection proves a death, and so does a free lock file on
+this host. A silent connection is only a suspicion: this node then asks the silent member, through the register, whether
+it lives. In any doubt it does nothing, and the TTL decides.
 
 * The *register* is the one value of a run that all nodes share. It is written by compare-and-set. Its list ``asked``
-  has the ids of the members that must show at once that they live.
+  has the ids of the members that must show at once that they live, at most ``MOST_NAMES``.
 * A *record* is the value that a node writes about itself. It expires after a TTL, unless the node sends keep-alives.
   A member answers by writing its record again, so that the record's ``seq`` grows.
 * The *roster* is the list of all live records.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ ANSWER_PATIENCE = 1.4
 """Seconds that a silent member has to answer, or to connect again."""
 
 ANSWER_CALLS = 4
-"""It has at least the time of so many calls: it may have to end a keep-alive, read the register, and write."""
+"""A silent member gets at least the time of so many calls: it may have to end a keep-alive, read, and write."""
 
 OWN_CALLS = 2
 """It takes so many calls to ask, and as many to check the answer."""
@@ -49,7 +52,7 @@ LEADER_CALLS = 6
 """A leader, even a new one, writes a loss within the time of so many calls."""
 
 CALLS_IN_A_TTL = 20
-"""On a store that allows fewer, nobody is asked: the TTL is faster."""
+"""If the store is too slow for so many calls in one TTL, nobody is asked: the record would expire sooner."""
 
 PROMPT = 0.5
 """Seconds within which this node must ask, and again check the answer, besides the time for its calls. If it is
@@ -63,9 +66,9 @@ class _Question(Struct, frozen=True, kw_only=True):
     """This node has asked a silent member whether it lives."""
 
     seq: int
-    """Of the member's record when it was asked."""
+    """The ``seq`` of the member's record when it was asked."""
     due: float
-    """When to check the answer."""
+    """When to take the next step: to check the answer, or to withdraw the member."""
     earliest: float
     """When the member may be withdrawn."""
     unanswered: Record | None = None
@@ -87,27 +90,33 @@ class Losses:
     ) -> None:
         self._ttl = settings.rules.ttl
         self._poll_delay = settings.poll_delay
+        """How much later a member may see a question, if it polls the store and gets no pushes."""
         self._replica = replica
+        """Reads and writes the register."""
         self._contact = contact
+        """Knows when a call of the store last failed, and its ``delay``: the seconds that a call takes."""
         self._clock = clock
         self._chance = chance
         self._reporter = reporter
         self._has_looked_on_this_host = False
 
         self._dead: set[str] = set()
-        """Still to be withdrawn."""
+        """The nodes that are known to be dead, and are still to be withdrawn."""
         self._withdrawing = ""
         """The node whose withdrawal is under way, or has failed."""
         self._retry_at = 0.0
+        """When to try again to withdraw the dead nodes."""
 
         self._silent: dict[str, float] = {}
-        """Still to be asked, and since when."""
+        """The silent members that are still to be asked, and since when each is silent."""
         self._postponed: set[str] = set()
-        """The register had no room for them. They are asked next if others were dead: a whole rack may be dark."""
+        """Silent members that did not fit into ``asked``. They are asked next if some of the asked ones were dead."""
         self._questions: dict[str, _Question] = {}
+        """The members that were asked, and have neither answered nor been withdrawn yet."""
         self._listed: set[str] = set()
-        """The ids that this node has written into the register, and must remove from it."""
+        """The ids that this node has written into ``asked``, and must remove from it."""
         self._unlist_at = 0.0
+        """No id is removed before this time."""
         self._read_times: list[float] = []
         """When to read the register, in case this node is asked itself."""
 
@@ -117,18 +126,20 @@ class Losses:
         match message:
             case PeerDied(node_id):
                 self._dead.add(node_id)
-            case PeerSilent(node_id, reports=must_ask):  # only the first ranks ask
+            case PeerSilent(node_id, reports=must_ask):
+                # The other end sees the same silence, and may ask whether this node lives. So watch the register.
                 if not self._read_times:
                     self._read_times = [now + delay for delay in self._read_delays()]
+                # Only the lowest ranks must ask, and they ask each member once.
                 if must_ask and node_id not in self._questions:
                     self._silent[node_id] = now
-            case PeerHeard(node_id):
+            case PeerHeard(node_id):  # the connection works again
                 self._silent.pop(node_id, None)
                 self._postponed.discard(node_id)
                 self._questions.pop(node_id, None)
 
     def _read_delays(self) -> list[float]:
-        """On a slow store, the question comes after the usual reads. Add one for it, unless the TTL is over by then."""
+        """Return ``READ_DELAYS``. On a slow store a question comes later, so add one more read within the TTL."""
         last = self._time_for_own_calls + 1.0  # the other end may have noticed the silence a second later
         if READ_DELAYS[-1] < last < self._ttl:
             return [*READ_DELAYS, last]
@@ -137,10 +148,11 @@ class Losses:
     @property
     def _time_for_own_calls(self) -> float:
         """Seconds that a node may need to ask, or to check the answer."""
-        return (OWN_CALLS + 2) * self._contact.delay  # also a keep-alive, and a write that loses a race
+        spare_calls = 2  # a keep-alive may be due, and a write may lose a race
+        return (OWN_CALLS + spare_calls) * self._contact.delay
 
     def look_on_this_host(self) -> Steps[None]:
-        """Before this node first announces itself: withdraw the earlier launchers of this host."""
+        """Before this node first announces itself: withdraw the launchers that have died on this host."""
         if not self._has_looked_on_this_host:
             self._dead |= yield from FindDead().ask()
             self._has_looked_on_this_host = True
@@ -181,12 +193,15 @@ class Losses:
             yield from self._ask_silent()
         withdrawn = yield from self._settle_due_questions(now)
 
+        # Take the ids out of the register whose questions are settled.
         settled = self._needlessly_listed
         if settled and self._clock.monotonic() >= self._unlist_at:
             yield from self._write_asked(remove=settled)
             self._listed -= settled
+
+        # Postponed members are asked only when an open question ends with a death. That cannot happen any more.
         if not self._questions:
-            self._postponed.clear()  # nobody is left whose death would get them asked
+            self._postponed.clear()
         return withdrawn
 
     def _withdraw_dead(self) -> Steps[None]:
@@ -195,7 +210,7 @@ class Losses:
             return
         self._retry_at = now + DEAD_RETRY
 
-        with suppress(RendezvousError):  # an error only delays it
+        with suppress(RendezvousError):  # after an error, ``_dead`` stays as it is, and is tried again
             roster = yield from read_roster()
             for record in readable_records(roster):
                 if record.node_id in self._dead:
@@ -208,32 +223,35 @@ class Losses:
         self._silent = {}
         since = min(silent.values())
         if not self._is_reliable(since):
-            return
+            return  # the silence may come from this node's own trouble
         if CALLS_IN_A_TTL * self._contact.delay > self._ttl:
-            return
+            return  # on so slow a store, asking is no faster than the TTL
 
         roster = yield from read_roster()
         records = list(readable_records(roster))
         seqs = {record.node_id: record.seq for record in records if record.node_id in silent}
 
+        # Postpone the members that do not fit into the register's list.
         room = MOST_NAMES - len(self._asked)
         for node_id in list(seqs)[room:]:
             self._postponed.add(node_id)
             del seqs[node_id]
         if not seqs:
-            return
+            return  # none of them has a record any more, or the list is full
         if not all_have_ability(records, Ability.ACCEPTS_NEW_FIELDS):
-            return  # a node of an older release could not read a register with that list
+            return  # a node of an older release could not read a register that has ``asked``
 
         self._listed |= seqs.keys()
         is_written = yield from self._write_asked(add=seqs)
-        if is_written and self._is_reliable(since):
+        if is_written and self._is_reliable(since):  # checked again, because the calls may have taken long
             self._await_answers(seqs, silent_since=max(silent.values()))
 
     def _await_answers(self, seqs: dict[str, int], silent_since: float) -> None:
-        # ANSWER_PATIENCE includes this node's own calls, to ask and to check. The member's own time comes first.
+        """Note a question for each member that was just asked. ``seqs`` has the ``seq`` of each one's record."""
         delay = self._contact.delay
-        patience = max(ANSWER_PATIENCE - 2 * OWN_CALLS * delay, ANSWER_CALLS * delay) + self._poll_delay
+        time_to_ask_and_check = 2 * OWN_CALLS * delay  # this counts towards ANSWER_PATIENCE
+        least_time_to_answer = ANSWER_CALLS * delay
+        patience = max(ANSWER_PATIENCE - time_to_ask_and_check, least_time_to_answer) + self._poll_delay
         due = self._clock.monotonic() + patience
         earliest = silent_since + ANSWER_PATIENCE
 
@@ -244,17 +262,17 @@ class Losses:
     def _settle_due_questions(self, now: float) -> Steps[list[Record]]:
         """Take the next step for each question that is due. Return the members that this has withdrawn.
 
-        A question is due twice: first its answer is checked, and in a later turn its member is withdrawn. So a
-        connection that is made meanwhile counts.
+        A question is due twice: first its answer is checked, and in a later turn of the session its member is
+        withdrawn. In between, :meth:`take` can still drop the question if the connection works again.
         """
         due = {node_id: question for node_id, question in self._questions.items() if now >= question.due}
         dead: list[Record] = []
         unchecked: dict[str, _Question] = {}
         for node_id, question in due.items():
             del self._questions[node_id]
-            if question.unanswered is None:
+            if question.unanswered is None:  # due for the first time
                 unchecked[node_id] = question
-            elif self._is_reliable(question.due):
+            elif self._is_reliable(question.due):  # otherwise the question is dropped, and the TTL decides
                 dead.append(question.unanswered)
 
         if dead:
@@ -268,14 +286,14 @@ class Losses:
             yield from self._withdraw(record, HostSilent)
 
         now = self._clock.monotonic()
-        if self._postponed:  # they may have lost power together with these
+        if self._postponed:  # ask them now: they may have lost power together with these members
             self._silent |= dict.fromkeys(self._postponed, now)
             self._postponed.clear()
-        else:  # the leader's write of the loss goes before this node's write of the list
+        else:  # the leader is about to write the loss, and a write that clears ``asked`` must not get in its way
             self._unlist_at = now + LEADER_CALLS * self._contact.delay
 
     def _check_answers(self, questions: dict[str, _Question]) -> Steps[None]:
-        """Put back the questions that have no answer, so that their members are withdrawn."""
+        """Put the questions without an answer back into ``_questions``, so that their members are withdrawn next."""
         roster = yield from read_roster()
         yield from self._replica.read()
         asked = self._asked
@@ -297,7 +315,7 @@ class Losses:
         return self._replica.stored.asked if self._replica.stored is not None else ()
 
     def _is_reliable(self, due: float) -> bool:
-        """This node is on time, and the store has neither failed it nor lost data within a TTL."""
+        """Whether this node may judge others: it is not late for ``due``, and had no store trouble within a TTL."""
         now = self._clock.monotonic()
         is_on_time = now - due <= PROMPT + self._time_for_own_calls
         last_trouble = max(self._contact.failed_at, self._replica.lost_at)
@@ -308,20 +326,23 @@ class Losses:
         while True:  # another node may write first
             register = self._replica.stored
             if register is None or register.closed is not None:
-                return False
+                return False  # no job runs, so nobody would answer
 
             asked = tuple(sorted({*register.asked, *add} - {*remove}))
             if len(asked) > MOST_NAMES:
-                return False
-            # A question is written even if the list stays the same, since a member answers each write once.
-            if asked == register.asked and not add:
+                return False  # another node has filled the list meanwhile
+
+            # Ids to add are written even if they are listed already, because a member answers only a new write.
+            is_write_needed = bool(add) or asked != register.asked
+            if not is_write_needed:
                 return False
 
-            if (yield from self._replica.write(rewritten(register, random_id(self._chance), asked=asked))):
+            is_written = yield from self._replica.write(rewritten(register, random_id(self._chance), asked=asked))
+            if is_written:
                 return True
 
     def _withdraw(self, record: Record, event: type[LauncherDied | HostSilent]) -> Steps[None]:
-        if record.node_id != self._withdrawing:  # else the store has refused the last attempt
+        if record.node_id != self._withdrawing:  # a retry after a failed call does not repeat the event
             self._reporter.emit(event, dead=record.node_id, addr=record.addr)
         self._withdrawing = record.node_id
         yield from ask(CoordinationBackend.withdraw, record.node_id, record.seq, self._ttl)

@@ -1,11 +1,16 @@
-"""A node that has not been a member yet, beside the job that it finds in its run (rules 10 and 20).
+"""A node that has not been a member yet, and the job that it finds in its run (rules 10 and 20).
 
-Only a live node can keep it out. A record does not show that its node lives: that of a killed one stays for a TTL.
+A job with another command or other settings keeps the node out, but only if that job lives. A record does not prove
+that: the record of a killed node stays for a TTL.
 
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. It counts the
+  members of the round (``world``), and those that are ``lost``.
 * A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
 * A *life* is one job under a run id, from its first round to its end.
 * The *rules* are the settings that all nodes of a job must share: ``--nnodes`` and the keep-alive options.
+* A *spare* is a node that waits while a round runs without it.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ EXPIRY_DELAY = 1.0
 """Seconds within which a backend notices that a record has expired."""
 
 LARGE_WORLD = 256
-"""Beside a job with more members, newcomers leave two TTLs to the leader before each of them reads all records."""
+"""If the job has more members, new nodes give the leader two TTLs to decide before each of them reads all records."""
 
 
 class Newcomer:
@@ -44,43 +49,46 @@ class Newcomer:
         """What the register's job was started with."""
         self._job_rules = settings.rules
         self._relation = Relation.SAME
-        """What this node is to that job."""
+        """How this node's command compares with that job's."""
 
         self._first_round_id: str | None = None
-        """The open round that the register named when this node came; empty if there was none."""
+        """The open round that the register named when this node came; empty if there was none, None before a look."""
         self._job_node_ids: frozenset[str] = frozenset()
         """The nodes of the job that had a record at the last check."""
         self._check_at: float | None = None
+        """When to check the records again; None while no check is needed."""
         self._is_job_alive = False
-        """This node has seen proof of that."""
+        """This node has seen proof that the job lives."""
         self._own_life = ""
         """The life in which this node has got a rank. It is no newcomer there."""
 
         self.may_be_next_job = False
         """This node has another command than the job, and has not seen the job live."""
         self.seen_job: Rules | None = None
-        """The rules of the last register that it has seen, if that was open; its own if it may have missed one."""
+        """The rules of the last register that this node has seen, if that was open. If the register then goes missing,
+        this node as leader gives that job time to write it again."""
         self.is_stranger = False
         """This node may not join the job, as long as that has nodes."""
         self.has_run: bool | None = None
-        """Whether a round may have done this node's own work; None until it has seen one."""
+        """False if each round that this node has seen ran another command; None until it has seen a round."""
 
     def note_start_in_outage(self) -> None:
-        """The store may return empty. A first round with another run key would then end a job that is still away."""
+        """The store may come back empty, while a job with another run key still reconnects. Assume such a job."""
         if self._settings.has_run_key:
             self.seen_job = self._settings.rules
 
     def see(self, own: Record, register: Register | None) -> bool:
-        """Take in the register. Returns True if the job has just proved to live by ending itself."""
+        """Compare this node with the register's job. Returns True if that job has just closed the run, and so lived."""
         if register is not None:
             self.seen_job = register.rules if register.closed is None else None
             if register.life == self._own_life:
-                return False
+                return False  # this node is a member of the job, so there is nothing to compare
 
         if register is not None and register.closed is None:
             self._see_open_job(own, register)
             return False
 
+        # The run is empty or closed, so there is no job to watch any more.
         has_ended_itself = register is not None and self._has_job_ended_itself(register)
         self.may_be_next_job = False
         self._first_round_id = ""
@@ -131,13 +139,16 @@ class Newcomer:
 
         relation = compare(self._own, self._job)
         self._relation = relation
-        if not self.has_run:
+        if not self.has_run:  # once a round has run this node's command, that stays true
             self.has_run = relation is Relation.SAME
 
-        # A LOOSE node may take a free place, since some jobs give each node its own arguments. It may not wait for one.
-        is_unwanted = not relation.may_join or (is_spare and relation is Relation.LOOSE)
-        has_members = register.lost < register.world  # a job without members keeps no command out
-        self.is_stranger = register.rules != self._settings.rules or (has_members and is_unwanted)
+        # Some jobs give each node its own arguments. A node whose command may differ only in this way is LOOSE: it may
+        # take a free place in a round, but may not wait as a spare.
+        is_loose_spare = is_spare and relation is Relation.LOOSE
+        has_wrong_command = not relation.may_join or is_loose_spare
+        has_members = register.lost < register.world  # if all members are lost, any command may take the run
+        has_wrong_rules = register.rules != self._settings.rules
+        self.is_stranger = has_wrong_rules or (has_members and has_wrong_command)
 
         # Reading all records is costly. It is needed only while this node's fate depends on whether the job lives.
         depends_on_job = self.is_stranger or (has_members and self.may_be_next_job)
@@ -154,11 +165,11 @@ class Newcomer:
 
     @property
     def is_kept_out(self) -> bool:
-        """Records keep this node out, whether their nodes live or not."""
+        """Whether this node is a stranger to a job that has records. The nodes of these may be dead."""
         return self.is_stranger and bool(self._job_node_ids)
 
     def _check_whether_job_lives(self, register: Register) -> Steps[None]:
-        """Read the job's records once in each TTL. One that outlasts a TTL has been renewed, so its node lives."""
+        """Read the job's records once in each TTL. A record that is found twice has been renewed, so the job lives."""
         now = self._clock.monotonic()
         ttl = register.rules.ttl
         if self._check_at is None:  # the first check
@@ -175,10 +186,10 @@ class Newcomer:
 
         earlier = self._job_node_ids
         self._job_node_ids = frozenset(record.node_id for record in nodes_of_job(view, self._settings.rules))
-        self._is_job_alive = not self._job_node_ids.isdisjoint(earlier)
+        self._is_job_alive = not self._job_node_ids.isdisjoint(earlier)  # a node was found at both checks
         self._check_at = self._clock.monotonic() + ttl + EXPIRY_DELAY
 
-        if self.is_kept_out and not earlier:  # say only once why this node waits
+        if self.is_kept_out and not earlier:  # say why this node waits, at the first check that finds records
             difference = "other settings" if self._has_other_rules else "a different command or master address"
             self._reporter.emit(OtherJobFound, difference=difference, patience=ttl + EXPIRY_DELAY)
 
@@ -190,6 +201,7 @@ class Newcomer:
         return RendezvousStateError(visible(text))
 
     def _explain_refusal(self) -> str:
+        """Return the message for the most specific difference that is known."""
         run = self._settings.run_id
         own = self._own
         job = self._job
@@ -206,8 +218,8 @@ class Newcomer:
                 "node's program has not run. Give each job its own --rdzv-id, or RDZV_RUN_ID with RDZV_OVERRIDE."
             )
 
-        if self._relation is Relation.OTHER_COMMAND:
-            may_be_same_program = job.program in ("", own.program)
+        if self._relation is Relation.OTHER_COMMAND:  # it was started for this job, but would run something else
+            may_be_same_program = job.program in ("", own.program)  # empty: the job's program is unknown
             ours = "it with different arguments" if may_be_same_program else own.program
             return (
                 f"All members of run '{run}' run {job.program or 'their program'}, and this node would run {ours}. "
@@ -216,7 +228,7 @@ class Newcomer:
                 "job needs its own RDZV_RUN_ID."
             )
 
-        if own.port and job.port:  # both were started with RDZV_OVERRIDE, so their masters are known
+        if own.port and job.port:  # the master's address and port are known only for launches with RDZV_OVERRIDE
             return (
                 f"Run '{run}' belongs to another job, with the master {job.master}. This command has {own.master}. If "
                 "these are two jobs, give each its own RDZV_RUN_ID. If this is one job, give all its nodes the same "

@@ -3,7 +3,9 @@
 * A *record* is the value that a node writes about itself. The *roster* is the list of all live records.
 * A *page* is a part of the list of a round's members and their ranks.
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* The *history* has the events of a run. A *life* is one job in it, from its first round to its end.
+* The *history* has the events of a run, as JSON. A *life* is one job in it, from its first round to its end.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def read_page(register: Register, node_id: str) -> Steps[Page | None]:
 
 def read_roster() -> Steps[Roster]:
     """Read all records."""
-    roster = yield from ask(CoordinationBackend.roster, None, 0.0)
+    roster = yield from ask(CoordinationBackend.roster, None, 0.0)  # from no known version, and without waiting
     assert roster is not None  # only a wait for a change ends without one
     return roster
 
@@ -76,13 +78,13 @@ def read_hosts() -> Steps[dict[str, str]]:
     """Read from the history the addresses of earlier members, by id. A node that is gone has no record any more."""
     try:
         entries = yield from ask(CoordinationBackend.history)
-    except RendezvousError:  # the addresses are only for people
+    except RendezvousError:  # the addresses are only for messages, so their lack must not fail the caller
         return {}
 
-    # Each RoundDecided names its leader, and the nodes that have joined.
+    # The event of a new round has the id and address of its leader, and those of the nodes that have joined.
     hosts: dict[str, str] = {}
     for entry in entries:
-        with suppress(*_OTHER_ENTRY):
+        with suppress(*_OTHER_ENTRY):  # skip the other events
             decided = json.loads(entry)
             hosts[decided["node_id"]] = decided["addr"]
             hosts.update(zip(decided["joined_ids"], decided["joined"], strict=True))
@@ -94,13 +96,16 @@ def read_end(life: str) -> Steps[Closed | None]:
     try:
         entries = yield from ask(CoordinationBackend.history)
     except RendezvousError as error:
-        if isinstance(error, RendezvousConnectionError) and not error.permanent:
+        is_temporary = isinstance(error, RendezvousConnectionError) and not error.permanent
+        if is_temporary:
             raise  # a retry may find the end, and without it this node would run the job again
-        yield from ask(CoordinationBackend.get_state)  # if the store refuses this too, it is an outage
+
+        # Go on without the history only if the store refuses just that. If it refuses all calls, this read raises.
+        yield from ask(CoordinationBackend.get_state)
         return None
 
     for entry in reversed(entries):
-        with suppress(*_OTHER_ENTRY):
+        with suppress(*_OTHER_ENTRY):  # skip damaged entries
             event = json.loads(entry)
             if event["event"] == "run_closed" and event["life"] == life:
                 return Closed(
@@ -117,7 +122,7 @@ def _printable(value: object, longest: int = _LONGEST_TEXT) -> str:
 
 
 def read_view(register: Register | None, largest: float = math.inf) -> Steps[View]:
-    """Read what a leader would see; returns a :class:`View`, without members if the round has more than ``largest``."""
+    """Read what a leader would see: the records, and the round's members unless they are more than ``largest``."""
     roster = yield from read_roster()
     members = None
     if register is not None and register.round_id and register.world <= largest:
@@ -125,10 +130,10 @@ def read_view(register: Register | None, largest: float = math.inf) -> Steps[Vie
 
     records = tuple(readable_records(roster))
     view = View(register=register, records=records, withdrawn=roster.withdrawn, members=members)
-    if not view.gone:
+    if not view.gone:  # each member has a record, which has its host
         return view
 
-    hosts = yield from read_hosts()  # of the members that have no record any more
+    hosts = yield from read_hosts()
     return replace(view, hosts=hosts)
 
 

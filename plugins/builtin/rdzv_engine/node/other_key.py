@@ -1,13 +1,17 @@
-"""A new node beside a register with another run key, or with a key on one side only (rule 10).
+"""What a new node does if the run has a register with another run key, or only one side has a key (rule 10).
 
-The node withdraws its record, as do the others of its job. So each record that stays belongs to the other job. The
-register is not authentic, so it only says how long to wait: whoever can forge it can delete it too.
+The node withdraws its record, as do the others of its job. So each record that stays belongs to the other job. This
+node cannot verify that job's register, and takes from it only how long to wait. That is safe: whoever can forge the
+register can delete it too.
 
 * A *run key* signs what a job stores.
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set.
+  by compare-and-set. It counts the members of the round (``world``), and those that are ``lost``.
 * A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-* A *life* is one job under a run id, from its first round to its end.
+* A *life* is one job under a run id, from its first round to its end. ``register.after`` names the life before.
+* A *look* is one read of the register and the records.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ class OtherKey:
         self._reporter = reporter
 
         self._since = clock.monotonic()
+        """When this wait began."""
         self._occupied_since: float | None = None
         """Since when each look has found an open run with records of another key."""
         self._theirs: Register | None = None
@@ -64,16 +69,16 @@ class OtherKey:
         """
         asked_at = self._clock.monotonic()
         found = yield from ask(CoordinationBackend.get_state)
-        if found is None:
+        if found is None:  # the register has expired, or the store has lost it
             before = self._theirs
             self._theirs = None
             return self._stays_empty(before, deadline)
 
         data, token = found
-        theirs = peek_register(data)
+        theirs = peek_register(data)  # it decodes only a register with another run key
         self._theirs = theirs
         if theirs is None:
-            return True  # the register has no other key any more
+            return True  # the register has this node's key now
 
         has_records, has_other_key_records = yield from _look_at_records()
         now = self._clock.monotonic()
@@ -81,28 +86,34 @@ class OtherKey:
         free_at = self._free_at(theirs)
         if not has_records and now >= free_at:
             yield from ask(CoordinationBackend.set_state, encode_register(self._closed_in_place_of(theirs)), token)
-            return False  # the next look shows who has written
+            return False  # another node may have written first, which the next look shows
 
-        # Records that outlast their TTL have been renewed, so the job lives. The nodes of a closed one are leaving.
-        expiry = _expiry(theirs)
-        if not has_other_key_records or theirs.closed is not None:
+        # Records beside a closed register do not count: their nodes are leaving.
+        is_occupied = has_other_key_records and theirs.closed is None
+        if not is_occupied:
             self._occupied_since = None
         elif not self._occupied_since:
             self._occupied_since = now
-        is_alive = asked_at >= (self._occupied_since or now) + expiry
+
+        # Records that outlast their TTL have been renewed, so the other job lives.
+        expiry = _expiry(theirs)
+        occupied_since = self._occupied_since or now
+        is_alive = asked_at >= occupied_since + expiry
         if is_alive or now >= deadline:
             raise RendezvousStateError(self._refusal(has_nodes=has_other_key_records))
 
         if not self._has_warned:
             self._has_warned = True
-            self._reporter.emit(OtherJobFound, difference="another run key", patience=max(expiry, free_at - now))
+            longest_wait = max(expiry, free_at - now)
+            self._reporter.emit(OtherJobFound, difference="another run key", patience=longest_wait)
 
+        # Look again after the pause, but no later than when the records can have expired, or the join times out.
         pause = PAUSE * max(1, theirs.world // MEMBERS_PER_PAUSE)
         self.look_at = min(now + min(pause, expiry), deadline)
         return False
 
     def _hold_after_outage(self, theirs: Register, now: float) -> None:
-        """A look that comes very late shows an outage. Their records may have expired in it, although they live."""
+        """If this look is very late, the store was away. Live nodes then need time to write their records again."""
         is_late = now - self.look_at > theirs.rules.ttl - theirs.rules.interval
         if theirs.closed is None and is_late:
             self._holds_until = now + _expiry(theirs)
@@ -115,7 +126,7 @@ class OtherKey:
         return max(self._holds_until, self._since + wait)
 
     def _stays_empty(self, before: Register | None, deadline: float) -> bool:
-        """The store has no register. Return whether that has lasted long enough to join."""
+        """The store has no register. Return whether this node may join; ``before`` is the register of the last look."""
         now = self._clock.monotonic()
 
         # If the store has lost the register of a live job, its nodes need time to write it again (rule 13).
@@ -129,6 +140,7 @@ class OtherKey:
         return not is_held
 
     def _closed_in_place_of(self, theirs: Register) -> Register:
+        """Return a closed register with this node's key, after which its job can begin as after any other end."""
         reason = "it had another run key, and no node was left"
         closed = Closed(by=self._reporter.node_id, outcome="ended", reason=reason, at=self._clock.wall())
         return Register(
@@ -136,7 +148,8 @@ class OtherKey:
             revision=1,
             write_id=random_id(self._chance),
             rules=self._settings.rules,
-            after=theirs.life if theirs.closed else "",  # without it, their nodes may still take the run back
+            # If their job has ended, say so. If it has not, its nodes may return and write their register again.
+            after=theirs.life if theirs.closed else "",
             closed=closed,
         )
 
@@ -160,7 +173,7 @@ def _look_at_records() -> Steps[tuple[bool, bool]]:
     """Return whether the run has any record, and whether one is known to have another key."""
     try:
         roster = yield from read_roster()
-    except RendezvousStateError:  # most records have another key
+    except RendezvousStateError:  # the backend raises this if most records have another key
         return True, True
 
     readable = list(readable_records(roster))

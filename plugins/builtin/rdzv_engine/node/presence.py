@@ -1,9 +1,12 @@
 """A node's record in the store: announced when it has changed, kept alive, and withdrawn.
 
 * A *record* is the value that a node writes about itself. It expires after a TTL, unless the node sends keep-alives.
-  Its ``seq`` grows with each write.
+  Its ``seq`` grows with each write. To *announce* is to write it.
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
+* The *stage* says where this node is: idle, waiting for a round, or in one. The record is built from it.
 * A node whose keep-alives are slow *stretches* its TTL and its keep-alive interval: it multiplies both by one factor.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -50,10 +53,11 @@ class Presence:
         self._built = self.identity
         """The record that was built last."""
         self._built_from: object = None
+        """The values from which it was built."""
         self._stored: Record | None = None
         """The record that the store holds, without its ``seq``; None if it holds none, or an old one."""
         self._stored_seq: int | None = None
-        """That of the record which the store holds; None if that is not certain."""
+        """The ``seq`` of the record that the store holds; None if that is not certain."""
         self._answered_write_id = ""
         """The last write of the register that asked whether this node lives."""
         self.is_announced = False
@@ -62,15 +66,15 @@ class Presence:
         self.keep_alive_at = 0.0
         """When the next keep-alive is due."""
         self._last_sent = 0.0
-        """When the last one was sent."""
+        """When the last keep-alive was sent."""
         self._last_seconds = 0.0
-        """How long that took."""
+        """How long the last keep-alive took."""
         self._wanted_by = math.inf
-        """When the next one is needed for another reason than the TTL."""
+        """When the next keep-alive is needed for another reason than the TTL, such as to take a free lease."""
         self._last_stretch = 1
         """The factor for the TTL that the last keep-alive has set."""
         self._next_stretch = 1
-        """The same for the next one."""
+        """The factor that the next keep-alive will set."""
 
     @property
     def _ttl(self) -> float:
@@ -101,9 +105,11 @@ class Presence:
         self.identity = replace(self.identity, addr=(yield from Locate().ask()))
 
     def _record_of(self, stage: Stage) -> Record:
+        """Return the record for this stage: the node's identity, and what the leader must know of its state."""
+        # The record names this node's round only when the stage asks for it. That is its "claim".
         claimed = stage.assignment if stage.claims else None
 
-        # Each turn of the session asks twice, and comparing is much cheaper than building.
+        # Each pass of the session's loop calls this twice. Comparing the inputs is much cheaper than building a record.
         facts = (self.identity, stage.last_round, claimed, stage.steady, stage.after, stage.done, stage.report)
         if facts != self._built_from:
             self._built_from = facts
@@ -134,13 +140,13 @@ class Presence:
             self._stored = None  # so the record is outdated
 
     def announce(self, stage: Stage, *, lead: bool) -> Steps[KeepAliveAnswer]:
-        """Write the record."""
+        """Write the record. With ``lead``, also take or renew the leader's lease."""
         self._seq += 1
         record = self._record_of(stage)
         sent = self._clock.monotonic()
         data = encode_record(replace(record, seq=self._seq))
 
-        self.is_announced = True  # also if the answer is lost
+        self.is_announced = True  # before the call, because the write may arrive even if its answer is lost
         try:
             answer = yield from ask(CoordinationBackend.announce, record.node_id, self._seq, data, self._ttl, lead=lead)
         except RendezvousConnectionError as error:
@@ -161,7 +167,7 @@ class Presence:
         return self._stored_seq is not None
 
     def keep_alive(self, group: str, *, lead: bool) -> Steps[KeepAliveAnswer]:
-        """Renew the record."""
+        """Renew the record. ``group`` is the id of the current round, whose list of members the store keeps too."""
         sent = self._clock.monotonic()
         seq = self._seq if self._stored_seq is None else self._stored_seq  # the store may have refused the newest
         keep = max(self._settings.keep, 2 * self._ttl)  # the run's keys must outlast a stretched record too
@@ -182,10 +188,12 @@ class Presence:
         self._last_sent = sent
         self._last_seconds = self._clock.monotonic() - sent
         self._wanted_by = math.inf
-        if not answer.leads and answer.lease_remaining > 0:
-            self.keep_alive_soon(answer.lease_remaining + 0.01)  # the leader's lease may be free just after that
 
-        if not answer.known:
+        # If the leader has died, its lease is free when it runs out. Try to take it just after that.
+        if not answer.leads and answer.lease_remaining > 0:
+            self.keep_alive_soon(answer.lease_remaining + 0.01)
+
+        if not answer.known:  # the store does not have this record
             self._stored = None
             self._stored_seq = None
 
@@ -195,7 +203,7 @@ class Presence:
         self.keep_alive_at = min(self.keep_alive_at, self._wanted_by)
 
     def keep_alive_after(self, calls: int) -> float:
-        """Return until when so many urgent calls may go before the next keep-alive. The record outlasts them."""
+        """Return how late the next keep-alive may be, so that so many urgent calls can go first."""
         interval = self._last_stretch * self._settings.rules.interval
         ttl = self._last_stretch * self._settings.rules.ttl
         call_seconds = self._last_seconds

@@ -4,6 +4,9 @@
   by compare-and-set. Its *token* identifies one write. The store *pushes* each new register to the nodes.
 * A *life* is one job under a run id, from its first round to its end. ``register.after`` names the life before.
 * A *run key* signs what a job stores. A node cannot trust a register with another key than its own.
+* A close *by hand* is one by ``set_closed()``.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from rdzv_engine.node.orders import StateSeen, Steps, ask
 from rdzv_engine.wire import decode_register, encode_register, peek_register
 
 GRACE = 0.2
-"""Seconds that a pushed register may lag behind the token that a keep-alive reported before it is read."""
+"""Seconds for which a node waits for the push of a register that it has heard of, before it reads that itself."""
 
 REMEMBERED_ROUNDS = 100
 """For so many rounds, a node notices if the store has another round under the same number."""
@@ -32,7 +35,7 @@ class Replica:
         self.stored: Register | None = None
         """As last read, or as a peer has told it during an outage; None if the store held none."""
         self.known: Register | None = None
-        """The newest one that this node has acted on. None for a node that has never seen the run open."""
+        """The newest register of this node's own job that it has acted on; None if it has never seen the run open."""
         self.token: object = None
         self.is_read = False
         """``stored`` and ``token`` come from the store; False until the first look, and after :meth:`believe_peers`."""
@@ -41,7 +44,7 @@ class Replica:
         self.is_taken = False
         """A job with another run key has followed this node's job in the run. That is final."""
         self.read_at: float | None = None
-        """When to read it; None if a push will do."""
+        """When to read the register; None if no read is needed, because the store pushes each change."""
         self.changes = 0
         """Grows whenever ``stored`` changes."""
         self.changed_at = 0.0
@@ -51,7 +54,7 @@ class Replica:
         self._round_ids: dict[tuple[str, int], str] = {}
         """The last rounds that this node has seen, by life and number."""
         self._from_peers: Register | None = None
-        """The newest one that peers have sent since the last read."""
+        """The newest register that peers have sent since the last read."""
 
     def read_soon(self, delay: float = 0.0) -> None:
         """Read within ``delay`` seconds."""
@@ -60,7 +63,7 @@ class Replica:
 
     @property
     def is_due(self) -> bool:
-        """It is to be read now."""
+        """Whether the register is to be read now."""
         return self.read_at is not None and self._clock.monotonic() >= self.read_at
 
     def read(self) -> Steps[None]:
@@ -78,12 +81,12 @@ class Replica:
             raise RendezvousStateError("A job with another run key has taken the run id.")
 
         state = encode_register(register)
-        if audience is None:
+        if audience is None:  # only a new round has one: it tells the store which nodes to wake first
             answer = yield from ask(CoordinationBackend.set_state, state, self.token)
         else:
             answer = yield from ask(CoordinationBackend.set_state_for, state, self.token, audience)
 
-        # The answer has what the store holds now, also if another node has written first.
+        # The answer has what the store holds now, also if another node has written first. None means an empty store.
         data, token, is_written = answer if answer is not None else (None, None, False)
         self.adopt(data, token)
         return is_written
@@ -95,25 +98,26 @@ class Replica:
             self._note_missing(None)
             return
 
-        theirs = peek_register(data)  # None, unless it has another run key
+        theirs = peek_register(data)  # it decodes only a register with another run key, and returns None for ours
         self.has_other_key = theirs is not None
         if self.is_read and token == self.token:
-            return  # nothing new; a read that is due for a newer one stays due
+            return  # nothing new; ``read_at`` stays, because this node may have heard of a newer register
 
+        # The usual case is our own key. A new node that finds another key comes here too: decoding then raises, and its
+        # session waits for the other job to end.
         if theirs is None or self.known is None:
-            # With another run key, this raises. The session of a new node then waits for the other job to end.
             self._take(decode_register(data), token)
             return
 
         # This node has a job, and finds the register of a job with another run key (rule 10).
-        has_job_ended_or_begun = bool(theirs.round_id or theirs.after)
-        is_previous_job = theirs.life == self.known.after
-        if has_job_ended_or_begun and not is_previous_job:
+        is_replacement_final = bool(theirs.round_id or theirs.after)  # their job has begun, or ours had ended
+        is_previous_job = theirs.life == self.known.after  # the store has lost data, and shows the job before ours
+        if is_replacement_final and not is_previous_job:
             self.is_taken = True
             self.token = token
             self.changes += 1
         else:
-            self._note_missing(token)  # nobody has replaced this node's job, so it writes its own register again
+            self._note_missing(token)  # so this node writes its own register again
 
     def _note_missing(self, token: object) -> None:
         """The store has no register that this node can use."""
@@ -140,12 +144,16 @@ class Replica:
         self.changes += 1
 
     def _check_for_failover(self, register: Register) -> None:
-        """Forget the known rounds if the store has formed others in their place: they were on an old primary."""
+        """Notice a failover of the store, and then adopt its register even if ``known`` seems newer.
+
+        The sign is a round that has the number of one that this node has seen, but another id. The node saw its round
+        on the old primary, and the others have gone on without that round (rule 13).
+        """
         known = self.known
         key = (register.life, register.round)
         has_other_round = key in self._round_ids and self._round_ids[key] != register.round_id
         is_same_life = known is not None and known.life == register.life
-        is_final = known is not None and known.is_closed_by_hand  # nothing replaces a close by hand (rule 13)
+        is_final = known is not None and known.is_closed_by_hand  # not even a failover undoes that
         if has_other_round and is_same_life and not is_final:
             self.known = register
             self.lost_at = self._clock.monotonic()
@@ -159,9 +167,9 @@ class Replica:
     def saw(self, seen: StateSeen) -> None:
         """Take in a pushed register."""
         if self.is_read and seen.token == self.token:
-            return
-        if peek_register(seen.data):
-            self.read_soon()  # it has another run key, which adopt() deals with
+            return  # this node has it already
+        if peek_register(seen.data):  # it has another run key
+            self.read_soon()  # so that adopt() deals with it
             return
 
         register = decode_register(seen.data)
@@ -171,7 +179,7 @@ class Replica:
             self._take(register, seen.token)
 
     def hear(self, register: Register) -> None:
-        """A peer has sent its register. If that is news, ask the store: while it answers, only it counts (rule 8)."""
+        """A peer has sent its register. If that is newer, keep it for an outage, and read the store's own (rule 8)."""
         if not self._is_news(register):
             return
         if self._from_peers is None or self._from_peers.precedes(register):
@@ -193,7 +201,7 @@ class Replica:
         if self.known is None or not self.known.precedes(register):
             return False
 
-        # It may equal the stored one: the store has pushed it, and went away before this node could act on it.
+        # A register that equals ``stored`` is news too if the store went away before this node could act on it.
         stored = self.stored
         return stored is None or stored == register or stored.precedes(register)
 
@@ -202,27 +210,28 @@ class Replica:
         if token != self.token:
             self.read_soon(GRACE)  # unless a push comes first
         elif token is None:
-            # The store has no register, and a read would say no more. A node that has known one still reads.
+            # The store is empty, so a new node needs no read. A node that knows a register reads to confirm the loss.
             self.is_read = True
             if self.known is None:
                 self.read_at = None
 
     def remember(self, *, own: bool = False) -> None:
-        """Set ``known`` to the register as last read, unless that is of another life of the run than this node.
+        """Set ``known`` to the register as last read, if that belongs to this node's job.
 
-        A node is of the life that it finds open, or that it closes itself (``own``), and of no later one.
+        A node belongs to the first job that it finds open, and to no later one. With ``own``, a closed register counts
+        too: the caller knows that it is the end of this node's job.
         """
         stored = self.stored
         known = self.known
         if stored is None or stored is known:
             return
 
-        if known is None:
+        if known is None:  # a new node
             belongs = own or stored.closed is None
         elif stored.life == known.life:
             belongs = True
         else:
-            # If this node's life has not ended, the store has lost it, and the node goes on in the other one.
+            # Another job has the run. If this node's job has not ended, the store has lost it: go on in the other.
             has_own_life_ended = known.closed is not None or stored.after == known.life
             belongs = not has_own_life_ended
 

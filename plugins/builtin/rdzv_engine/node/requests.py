@@ -1,7 +1,10 @@
 """What users wait for, besides a round: to close the run, and to know whether it is closed.
 
 The *register* is the one value of a run that all nodes share. It says whether the run is closed, and is written by
-compare-and-set. A close *by hand* is one by ``set_closed()``; ``shutdown()`` closes only the node's own round.
+compare-and-set. A close *by hand* is one by ``set_closed()``. A close with ``only_own`` comes from ``shutdown()``, and
+applies only to the round that this node is in. A ``Look`` asks whether the run is closed.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -37,8 +40,11 @@ class Requests:
     ) -> None:
         self._settings = settings
         self._replica = replica
+        """Reads and writes the register."""
         self._presence = presence
+        """Writes the record by which this node shows that it lives, and withdraws it."""
         self._follower = follower
+        """Acts on the register, and knows the round that this node is in."""
         self._clock = clock
         self._chance = chance
         self._reporter = reporter
@@ -84,16 +90,18 @@ class Requests:
             # Any end satisfies shutdown(). A close by hand replaces another end, because only it keeps new nodes out.
             closed = register.closed if register is not None else None
             if closed is not None and (close.only_own or closed.by_hand):
-                yield from self._follower.react()  # before this node goes, it tells its own watchers too
+                yield from self._follower.react()  # so that this node emits the end before the caller goes on
                 resolve(close.promise, True)
                 return
 
             # The next pass finds the run closed, or tries again.
             is_written = yield from self._replica.write(self._closed_register(register, close))
             if is_written:
-                self._replica.remember(own=True)
+                self._replica.remember(own=True)  # this end counts as that of this node's own job
                 self.has_closed = True
-                if not self._presence.is_announced:  # no keep-alive will give the register a time to live
+
+                # A withdrawal sets when the closed register expires. A node with a record does that when it leaves.
+                if not self._presence.is_announced:
                     yield from self._presence.withdraw(self._settings.closed_ttl)
 
     def _owns(self, register: Register | None) -> bool:

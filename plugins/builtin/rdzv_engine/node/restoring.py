@@ -1,9 +1,14 @@
 """What a node does when the store lacks something that the node knows (rule 13).
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-  ``replica.stored`` is the one that this node has last read, and ``replica.known`` the newest one of its own job.
+  ``replica.stored`` is the one that this node has last read, and ``replica.known`` the newest one of its own job. Its
+  ``revision`` grows with each write.
 * A *page* is a part of the list of a round's members. A leader that misses one sets ``rollcall`` in the register.
+  ``lease.members`` is the whole list, which only a node that leads or once led has.
 * The *history* has the events of a run. A *life* is one job in it, from its first round to its end.
+* A *run key* signs what a job stores.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ from rdzv_engine.node.settings import SessionSettings
 TAKEN = Closed(
     by="another node", outcome="failed", reason="a job with another run key has taken the run id", at="an unknown time"
 )
-"""The end of such a job, if nothing else says how it has ended."""
+"""The end of a job whose run id was taken in this way, if neither its register nor the history has its real end."""
 
 
 class Restorer:
@@ -45,38 +50,43 @@ class Restorer:
         """``Replica.changes`` when this node last looked for its end in the history."""
 
     def look_for_end(self) -> Steps[None]:
-        """A missing register is no proof that data was lost: the history outlasts a closed one (rule 10)."""
+        """If the register of this node's job is gone, look in the history whether the job has ended (rule 10).
+
+        A closed register expires. A node that took that for lost data would write its register, and run the job again.
+        """
         replica = self._replica
         known = replica.known
         if known is None or self.recorded_end is not None:
-            return
+            return  # this node has no job yet, or knows its end already
         if self._history_read_for == replica.changes:
             return  # one read for each change of the register is enough
 
-        if replica.is_taken:  # a job with another run key has the run, so this one is over in any case
+        if replica.is_taken:  # a job with another run key has the run, so this node's job is over in any case
             end = known.closed
             if end is None:
                 end = yield from read_end(known.life)
             self.recorded_end = end or TAKEN
-        elif may_have_missed_end(replica.stored, known):
+        elif may_have_missed_end(replica.stored, known):  # the store has no register, or that of another job
             self.recorded_end = yield from read_end(known.life)
             self._history_read_for = replica.changes
 
     def publish_pages_again(self) -> Steps[None]:
         """Publish the pages once more if the leader misses them and this node, which once led, holds them."""
         register = self._replica.stored
-        if register is None or not register.rollcall or self._lease.tenure is not None:
+        if register is None or not register.rollcall:
             return
+        if self._lease.tenure is not None:
+            return  # this node is the leader that misses them
         members = self._lease.members
         if members is None or members.round_id != register.round_id:
-            return
+            return  # it does not have the members of this round
 
         yield from publish(members, self._settings.keep)
         self._lease.forget_members()  # only once: rollcall stays set until the round ends
         self._reporter.note(f"published the members of round {register.round} again, as the former leader")
 
     def republish(self, answer: Republish) -> Steps[None]:
-        """Write the newest register that this node knows."""
+        """Write the newest register that this node knows. ``answer.why`` says, for the log, what the store has lost."""
         known = self._replica.known
         assert known is not None
 
@@ -93,5 +103,6 @@ class Restorer:
             revision = max(revision, stored.revision + 1)
 
         register = replace(known, revision=revision, write_id=random_id(self._chance))
-        if (yield from self._replica.write(register)):
+        is_written = yield from self._replica.write(register)
+        if is_written:  # the event names the revision that was restored, even if it was written with a higher number
             self._reporter.emit(RegisterRepublished, revision=known.revision)

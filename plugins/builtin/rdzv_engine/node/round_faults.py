@@ -2,9 +2,11 @@
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
 * A *record* is the value that a node writes about itself. Its *report* is the part about the node's round and workers.
-* A *view* has the register and the records of all live nodes. ``view.gone`` are the members without a record.
+* A *view* has the register and the records of all live nodes. ``view.gone`` are the members without a record, and
+  ``view.withdrawn`` the nodes that have left on purpose or are known to be dead. ``view.reporting`` are the live
+  members that have a report on this round, and ``view.members`` is None if the list of members cannot be read.
 * A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A member
-  that must leave soon gives one.
+  that must leave soon gives one. A *leaver* is such a member, or one that is *drained*: kept out of the next rounds.
 * A leader is *informed* if it has been in contact with the store for a whole TTL.
 """
 
@@ -24,7 +26,7 @@ from rdzv_engine.node.reporter import Reporter
 
 
 class RoundFaults:
-    """Reports the faults of the round with this number, also those that come while it ends for another one."""
+    """Reports the faults of the round with this number, also those that come while the round is ending already."""
 
     def __init__(self, number: int, reporter: Reporter) -> None:
         self.number = number
@@ -34,24 +36,26 @@ class RoundFaults:
         self._reported: set[str] = set()
         """The ids of the members that were reported as lost, or as leaving."""
         self._leavers: dict[str, str] = {}
-        """The reasons of the other members that have given notice, by id."""
+        """By id, why each leaver leaves."""
         self._drained_by_hand: set[str] = set()
-        """The ids of those among them that a person has drained."""
+        """The ids of the leavers that a person has drained."""
         self._has_reported_notice = False
         self._crash: tuple[str, str] | None = None
-        """Host and reason of an error of the workers' own. Their node may be lost before the round is over."""
+        """Host and reason of a failure of workers. It is kept because their node may be lost before the round ends."""
 
         self._counted_until: float | None = None
+        """When the two sums below were last updated; None while the round need not end."""
         self._is_short = False
-        """At that time, there were too few nodes for the next round."""
+        """At that update, there were too few nodes for the next round."""
         self.idle_seconds = 0.0
-        """Since this leader first saw that the round must end."""
+        """The time since this leader first saw that the round must end."""
         self.short_seconds = 0.0
-        """The part of these during which there were too few nodes."""
+        """The part of that time during which there were too few nodes."""
 
     def saw(self, register: Register, view: View, now: float) -> None:
         """Take in a register of this round, and the nodes."""
-        if not self._has_seen_members and view.members is not None:
+        is_first_list_of_members = not self._has_seen_members and view.members is not None
+        if is_first_list_of_members:
             self._has_seen_members = True
             self._skip_earlier_losses(register, view)
         self._count_idle_time(register, view, now)
@@ -64,19 +68,22 @@ class RoundFaults:
                 self._emit_leavers(view)
 
     def _skip_earlier_losses(self, register: Register, view: View) -> None:
-        """Do not repeat what an earlier leader has reported. That one also knew which members had given notice."""
-        are_all_counted = register.lost >= len(view.gone)
-        has_notice_ended = register.notice is not None and register.must_restart
+        """Mark the members that are gone as reported, if an earlier leader has dealt with them."""
+        are_all_counted = register.lost >= len(view.gone)  # that leader has written their loss
+        has_notice_ended = register.notice is not None and register.must_restart  # they may be leavers, and not lost
         if are_all_counted or has_notice_ended:
             self._reported.update(view.gone)
 
     def _note_reports(self, view: View) -> None:
         """Keep what the members report, because their records may be gone when the round ends."""
         reporting = view.reporting
+
+        # From OWN_ERROR upwards, a worker has raised an error of its own, and has not just lost or awaited a peer.
         if any(record.report.failure and record.report.evidence >= Evidence.OWN_ERROR for record in reporting):
             cause = failure_cause(view.unfinished, self.number)
             if cause is not None:
-                host = cause.host if cause.is_card_fault else ""  # other errors may follow from the loss of a peer
+                # Name the host only for a fault of its GPU. Any other error may still follow from the loss of a peer.
+                host = cause.host if cause.is_card_fault else ""
                 self._crash = (host, cause.reason)
 
         for record in reporting:
@@ -91,37 +98,47 @@ class RoundFaults:
             unnamed = register.lost if view.members is None else 0  # without the list of members, only a number
             self._emit_lost(register, view, view.gone, unnamed=unnamed)
 
-        # New nodes restart the round at once, or after a notice. A notice for which no member leaves is theirs.
+        if before.must_restart:
+            return  # the round was ending already, so new nodes are not the reason
+
+        # New nodes restart a healthy round at once, or after a notice. If no member leaves, a notice must be for them.
         restarts_for_new_nodes = register.planned and register.restart_kind is Restart.ADMISSION
         is_new_notice = register.notice is not None and before.notice is None
         gives_notice_for_new_nodes = is_new_notice and not self._leavers
-        if (restarts_for_new_nodes or gives_notice_for_new_nodes) and not before.must_restart:
+        if restarts_for_new_nodes or gives_notice_for_new_nodes:
             self._emit(NodesWaiting, round=self.number, waiting=len(view.records) - len(view.live_members))
 
     def end(self, before: Register, view: View, policy: Policy, *, is_closed: bool) -> None:
-        """The next round has formed, or the run is closed. So all members have added their evidence."""
-        # A leader that is not informed may close the run. It cannot know then that silent members are lost (rule 3).
+        """The next round has formed, or the run is closed: report the lost members, and why the round has ended."""
+        # A leader may close the run without being informed. Members that are only silent may then still live (rule 3).
         lost = view.gone
         if is_closed and not view.is_informed:
             lost = tuple(node_id for node_id in lost if node_id in view.withdrawn)
         self._emit_lost(before, view, lost)
+        self._emit_stall_or_failure(before, view, policy)
 
+    def _emit_stall_or_failure(self, before: Register, view: View, policy: Policy) -> None:
+        """Emit at most one event, from the best source that is left. A stall goes before a failure."""
+        # The stall that the members' reports show. If no member reports anything, there is none to look for.
         stall = stall_cause(view.live_members, self.number) if view.reporting else None
+        # The leader's final judgement of the stall or failure. There is none after a loss or a notice.
         cause = _explained_cause(before, view, policy)
-        if stall is not None and cause is not None:
-            self._emit_stall(view, cause.host, cause.reason)
-        elif stall is not None:
-            self._emit_stall(view, "", stall.reason)  # no host is blamed
-        elif before.restart_kind is Restart.STALL:
-            self._emit_stall(view, "", before.reason)  # the reports of the stall are gone
-        elif cause is not None:
+
+        if stall is not None and cause is not None:  # the cause is that stall, and says which host is to blame
+            self._emit_stall(view, host=cause.host, reason=cause.reason)
+        elif stall is not None:  # after a loss or a notice, no host is blamed
+            self._emit_stall(view, host="", reason=stall.reason)
+        elif before.restart_kind is Restart.STALL:  # the reports are gone, and only the register tells of the stall
+            self._emit_stall(view, host="", reason=before.reason)
+        elif cause is not None:  # without a stall, the cause is a failure of workers
             self._emit(NodeFailed, round=self.number, host=cause.host, reason=cause.reason)
-        elif self._crash is not None:
+        elif self._crash is not None:  # a failure that was reported earlier in the round
             host, reason = self._crash
             self._emit(NodeFailed, round=self.number, host=host, reason=reason)
 
     def _count_idle_time(self, register: Register, view: View, now: float) -> None:
-        if not register.must_restart:  # a silent member may have come back
+        """Add the time since the last call to ``idle_seconds``, and to ``short_seconds`` if nodes were lacking."""
+        if not register.must_restart:  # start from zero: a restart is called off if a silent member comes back
             self._counted_until = None
             self.idle_seconds = 0.0
             self.short_seconds = 0.0
@@ -154,6 +171,7 @@ class RoundFaults:
         self._emit_notice(by_hand, view, by_hand=True)
 
     def _emit_notice(self, node_ids: list[str], view: View, *, by_hand: bool) -> None:
+        """Report these leavers in one event, with the reason of the first."""
         if not node_ids:
             return
         self._reported.update(node_ids)
@@ -168,7 +186,7 @@ class RoundFaults:
         )
 
     def _emit_lost(self, register: Register, view: View, gone: tuple[str, ...], unnamed: int = 0) -> None:
-        """Report the members that are gone, each once. Those that have given notice, or are drained, are not lost."""
+        """Report the members that are gone, each once. Leavers are not lost. Without ids, report ``unnamed`` many."""
         self._emit_leavers(view)
 
         new = [node_id for node_id in gone if node_id not in self._reported]
@@ -188,9 +206,9 @@ def _explained_cause(register: Register, view: View, policy: Policy) -> Cause | 
     """Return the cause of the round's end. If its host could be drained, but the list is full, the reason says so."""
     cause = cause_of_end(view, policy)
     if cause is None or cause.node is None or not policy.max_node_failures:
-        return cause
+        return cause  # no host is blamed, or this job does not drain hosts for failures
     if room_to_drain(register, view) is not None:
-        return cause
+        return cause  # the list has room
 
     remark = f"no host can be drained, because {MOST_NAMES} are kept out already (see `rdzv drain --undo`)"
     return replace(cause, reason=f"{cause.reason}; {remark}")

@@ -1,16 +1,23 @@
 """One node's part in a run: the loop that announces it, follows the register and, when it leads, decides.
 
-Users and watchers only change what is *wanted* or *known*. Each turn of the loop then does what is due, in one order:
-say who this node is and that it lives, read what may have changed, follow it, do what users asked for, lead. A call
-that fails is due again after a moment, so there is no half-done state. Nothing here blocks, sleeps, or knows a thread.
+The *inbox* brings requests of users, and news from the threads that watch the store and the other nodes. A message only
+changes this node's state. Each *turn* of the loop then does what is due, in this order: write or renew the record, read
+the register, follow it, answer the users, lead. A call that fails is due again after a moment, so there is no half-done
+state. Nothing here blocks, sleeps, or knows a thread.
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. Its *token* identifies one write.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
+  by compare-and-set. Its *token* identifies one write, and the store *pushes* each write to the nodes.
+  ``replica.stored`` is the register as last read, and ``replica.known`` the newest one of this node's own job.
+* A *record* is the value that a node writes about itself: the node *announces* it, and *withdraws* it. It expires after
+  a TTL, unless the node sends keep-alives. A record that *claims* a round says that its node is in that round.
 * The *roster* is the list of all live records.
 * A *life* is one job under a run id, from its first round to its end.
-* A *tenure* is what a node knows and does while it holds the leader's lease.
-* An *order* is what the loop yields to its driver, such as a call of the backend (the *store*), or a sleep.
+* A *tenure* is what a node knows and does while it holds the leader's lease. ``lease.tenure`` is None on other nodes.
+* The *stage* says where this node is. ``stage.join`` is set while a user waits for a round, ``stage.assignment`` once a
+  round gives this node a rank, and ``stage.member_of`` once the node has entered that round.
+* A *run key* signs what a job stores. A node cannot use a register that has another key.
+* An *order* is what the loop yields to the *driver* that runs it, such as a call of the backend (the *store*), or a
+  sleep. ``Steps[T]`` is a generator that yields orders, is sent their answers, and returns a ``T``.
 
 Each fact has one owner, and only the owner changes it:
 
@@ -95,6 +102,9 @@ from rdzv_engine.node.waiting import WaitReports
 CONNECTING = 1.0
 """Seconds for which a keep-alive may wait while a node connects to rank 0's store."""
 
+OLDEST_ROSTER = 2.5
+"""Intervals. A leader reads the roster at least every two intervals, so an older roster means that its reads fail."""
+
 
 class Session:
     """One node in one run. Put messages into ``inbox``; drive :meth:`run`."""
@@ -138,7 +148,7 @@ class Session:
             reporter=self.reporter,
         )
         self.leaving: Leave | None = None
-        """The request that this node leaves, if there is one."""
+        """Set once a user, or the end of the process, has asked this node to leave the run."""
         self.leave_by = 0.0
         """When this node stops trying to withdraw."""
         self.has_withdrawn = False
@@ -167,12 +177,12 @@ class Session:
         self._other_key: OtherKey | None = None
         """Set while this node waits for a job with another run key to end."""
         self._was_accepted = False
-        """A whole turn has succeeded with this node's record in the store. So its settings are right, and a later
-        refusal is an outage: a password is being changed, or a proxy reloads."""
+        """A whole turn has succeeded with this node's record in the store. So the node's settings are right. If the
+        store refuses it later, as while a password is changed, that counts only as an outage."""
         self._failed_call = ""
         """The name of the last call that has raised an error."""
         self._refused_record: RendezvousConnectionError | None = None
-        """Why the store has not taken this member's new record in this turn. The turn goes on with the old one."""
+        """The error with which the store has refused this member's new record in this turn. The old record stays."""
         self._unreported_since: float | None = None
         """Since when the store refuses a record that the leader needs."""
         self._is_over = False
@@ -187,7 +197,7 @@ class Session:
             try:
                 self._take_messages()
                 self._act_on_news_from_peers()
-                if self._clock.monotonic() >= self.contact.retry_at:
+                if self._clock.monotonic() >= self.contact.retry_at:  # the pause after a failed call is over
                     yield from self._probe()
                     self._refused_record = None
                     yield from self._track_calls(self._turn())
@@ -206,17 +216,19 @@ class Session:
 
     def _act_on_news_from_peers(self) -> None:
         """Use what other members have sent on their direct connections. It needs no call of the store (rule 8)."""
-        # While the store answers, only its register counts.
+        # A register from a peer counts only during an outage. While the store answers, the node reads its own copy.
         if self.contact.outage_since is not None and self.replica.believe_peers():
             self.follower.react_without_store()
 
+        # Tell the leader which members live but cannot reach the store, so that it does not count them as lost.
         cut_off_ranks = self.cut_off_members.ranks(self.follower.stage, self._clock.monotonic())
         self.follower.vouch(cut_off_ranks)
 
     def _probe(self) -> Steps[None]:
-        """In a long outage, read first: a keep-alive might renew the lease of a node that hears nothing (rule 11).
+        """In a long outage, try a read before the turn. If the read fails, no keep-alive is sent (rule 11).
 
-        The answer does not end the outage, because the store may still refuse all writes.
+        A keep-alive might arrive although its answer does not. It would then renew the lease of a leader that sees
+        nothing. An answered read does not end the outage, because the store may still refuse all writes.
         """
         if self.leaving is None and self.contact.is_unanswered(self._clock.monotonic()):
             self._failed_call = "get_state"
@@ -233,8 +245,8 @@ class Session:
             if not is_wait_over:
                 return
 
-        # A "steady" record asks a running round to admit its node. If the run is closed, end the join before the
-        # record says that, or the next life would restart to admit this node.
+        # A new node that has waited long enough is "steady": its record then asks the running round to admit it. If the
+        # run is closed, end the join before that record is written. Otherwise the next job would restart for this node.
         if self.follower.stage.steady and self._is_closed:
             yield from self.follower.react()
         yield from self._maintain_record()
@@ -242,6 +254,8 @@ class Session:
         if self.replica.is_due:
             yield from self.replica.read()
         yield from self.follower.react()
+
+        # A job with another run key has taken over the run id, so this node must not lead there.
         if self.replica.is_taken and self.lease.is_wanted:
             self.lease.decline("another job has the run")
 
@@ -249,11 +263,11 @@ class Session:
         yield from self._end_join_if_timed_out()
         yield from self._lead_if_due()
 
-        if self.losses.has_work:
+        if self.losses.has_work:  # another node has died, or has gone silent
             yield from self._withdraw_dead_nodes()
-        self.presence.answer_if_asked(self.replica.stored)
+        self.presence.answer_if_asked(self.replica.stored)  # a peer may have asked whether this node lives
 
-        # The report may need calls. On a slow store, a log line must not delay a new record.
+        # Log what this node waits for. That may need calls, so a record that has yet to be written goes first.
         if not self.presence.is_outdated(self.follower.stage):
             yield from self._waiting.report()
 
@@ -266,12 +280,12 @@ class Session:
     def _withdraw_dead_nodes(self) -> Steps[None]:
         dead = yield from self.losses.act()
         if dead and self.lease.tenure is None:
-            # One of them may have led. A keep-alive then takes the lease, and the new leader names their hosts.
+            # The leader may be among the dead. Then a keep-alive takes its lease, and this node must name their hosts.
             self.lease.hosts = {record.node_id: record.addr for record in dead}
             self.presence.keep_alive_soon()
 
     def _end_turn(self) -> None:
-        """After a turn without an exception: raise the error that it has put off, or report that the store is back."""
+        """After a turn without an exception: raise a refusal of the record, or report that the store is back."""
         self._faulty_since = None
         if self._refused_record is not None:
             self._failed_call = "announce"
@@ -279,6 +293,7 @@ class Session:
 
         if self.presence.is_announced:
             self._was_accepted = True
+
         self._forget_unreported()
 
         seconds = self.contact.end_trouble(self._clock.monotonic())
@@ -302,7 +317,7 @@ class Session:
             sent = self._clock.monotonic()
             if self._is_too_late_for(order, sent):
                 error = RendezvousConnectionError("Timed out while leaving the run.")
-                continue
+                continue  # the order is not passed on, and ``steps`` gets this error as its answer
 
             try:
                 answer = yield order
@@ -315,7 +330,7 @@ class Session:
                     self._note_answer(order.name, sent)
 
     def _is_too_late_for(self, order: Order, now: float) -> bool:
-        """When the time to leave is over, a node only withdraws: without that, the others would wait for its TTL."""
+        """Once ``leave_by`` has passed, only ``withdraw`` may be called. It spares the others a wait of one TTL."""
         if self.leaving is None or now <= self.leave_by:
             return False
         return isinstance(order, Call) and order.name != "withdraw"
@@ -326,7 +341,9 @@ class Session:
             return
 
         self.replica.read_soon()  # this node may have missed a push
-        if self._unreported_since is None:  # else the store still refuses a record that the leader needs
+
+        # Cancel the error for the user, unless the store still refuses a record that the leader needs.
+        if self._unreported_since is None:
             self.failure = None
 
     def _sleep(self) -> Steps[None]:
@@ -334,14 +351,15 @@ class Session:
         sleep = Sleep(self._wake_at())
         yield sleep
 
-        # Entering a round needs no turn if the register has no news for its members. So the user returns sooner.
+        # If the only message is that this node has connected to rank 0, handle it without a turn, so that the user
+        # returns from the join sooner. A turn is needed only if the register has news for the members.
         has_only_connected = len(self.inbox) == 1 and isinstance(self.inbox[0], Connected)
         if has_only_connected:
             self._take_messages()
             register = self.replica.stored
             is_member = self.follower.stage.member_of is not None
             if is_member and register is not None and register.is_quiet:
-                yield sleep
+                yield sleep  # sleep on until the same time
 
     def _wake_at(self) -> float | None:
         """Return when the next turn is due; None if only a message can make it due."""
@@ -349,9 +367,9 @@ class Session:
         if now < self.contact.retry_at:
             return self.contact.retry_at  # the pause after a failed call
         if self._other_key is not None and self.leaving is None:
-            return self._other_key.look_at  # during that wait, a turn does nothing else
+            return self._other_key.look_at  # while it waits for a job with another key to end, nothing else is due
         if self.presence.is_outdated(self.follower.stage) or self._must_give_up_lease:
-            return now  # found out in this turn; the next one begins with it
+            return now  # a new record or a keep-alive must be sent at once
 
         times = [
             self._waiting.report_at,
@@ -394,16 +412,17 @@ class Session:
                 case Finish():
                     self.follower.finish(message)
                 case Nudge():
-                    # A leader may have gone; or the register was lost. A keep-alive finds out either.
+                    # The store has woken us without a new register: the leader may have gone, or the register is lost.
+                    # A keep-alive shows which. The short random delay keeps all nodes from calling at the same moment.
                     self.presence.keep_alive_soon(self._chance.random() * GRACE)
                 case RosterSeen():
                     self._take_roster(message)
                 case PeerDied() | PeerSilent() | PeerHeard():
                     self.losses.take(message)
-                    self.cut_off_members.forget(message.node_id)
+                    self.cut_off_members.forget(message.node_id)  # what it said before this change is out of date
                 case PeerCutOff():
                     self.cut_off_members.take(message, now)
-                case PeerTold():
+                case PeerTold():  # a peer has sent its copy of the register
                     self.replica.hear(message.register)
                 case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved():
                     self.follower.report(message)
@@ -413,15 +432,16 @@ class Session:
     def _take_join(self, join: Join) -> None:
         self.follower.join(join)
         self.contact.begin_join()
-        if self.presence.identity.addr:  # else the event follows when the address is known
+        if self.presence.identity.addr:  # at the first join, _announce() finds the address and emits the event
             self._emit_joining()
 
     def _take_leave(self, leave: Leave, now: float) -> None:
-        # An interrupt counts as a stop of the job, unless the job had ended or was failing before it.
+        # Leaving as "interrupted" (Ctrl-C) says that a person has stopped the job. That is wrong if the job had ended
+        # or was failing already, so the node then leaves with the default kind.
         news = self.follower.news
         was_ending = news.closed is not None or news.is_failing
         if leave.kind == "interrupted" and was_ending:
-            leave = Leave(leave.reason, leave.timeout)
+            leave = Leave(leave.reason, leave.timeout, kind="other")
 
         # The first request gives the reason, and the last one the deadline.
         if self.leaving is None:
@@ -444,7 +464,7 @@ class Session:
     def _maintain_record(self) -> Steps[None]:
         """Announce, renew or withdraw this node's record, whichever is due."""
         if self.presence.is_outdated(self.follower.stage):
-            if self.follower.stage.is_idle:
+            if self.follower.stage.is_idle:  # it is in no round, and waits for none
                 yield from self._withdraw()
             else:
                 yield from self._try_to_announce()
@@ -456,24 +476,28 @@ class Session:
         self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
 
         # The record says whether this node's calls are slow, so that a slow leader can find a faster node (rule 11).
-        if self.contact.lags != self.presence.identity.lags:
+        has_speed_changed = self.contact.lags != self.presence.identity.lags
+        if has_speed_changed:
             self.follower.claim()  # each record that a member writes during a round names that round
-            if (yield from self._try_to_announce()):
-                return  # a new record renews this node too
+            is_written = yield from self._try_to_announce()
+            if is_written:
+                return  # a new record counts as a keep-alive
         yield from self._keep_alive()
 
     def _try_to_announce(self) -> Steps[bool]:
-        """Write the new record. Return False if a member must go on with its old one, as on a full store.
+        """Write the new record. Return False if the store refuses it and this member goes on with its old record.
 
-        A store that may be stale refuses the keep-alive too. That ends each turn before a read, so it is an outage.
+        A full store refuses new records, but still renews old ones. If the store refuses that keep-alive too, the turn
+        ends with an error, and the node is in an ordinary outage.
         """
         if self._refused_record is not None:
-            return False  # one try in each turn
+            return False  # it was refused earlier in this turn, and the next turn tries again
 
         try:
             yield from self._announce()
         except RendezvousConnectionError as error:
-            # Only a member has running workers to protect, and only a record that the store has can be renewed.
+            # A node that is no member has no workers to protect. And if the store may not have the old record any more,
+            # there is nothing to renew. In both cases the turn fails.
             if self.follower.stage.member_of is None or not self.presence.can_keep_old_record:
                 raise
             self._refused_record = error
@@ -485,28 +509,33 @@ class Session:
     def _keep_alive_at(self) -> float:
         """When to send the next keep-alive.
 
-        On a slow store one is always due. So the calls that lead into a round go first, as far as the TTL allows.
+        On a slow store a keep-alive is always due, and would delay each call of a join. So a joining node puts it off
+        until after its next few calls, as far as the TTL allows.
         """
         stage = self.follower.stage
         presence = self.presence
         if stage.join is None:
             return presence.keep_alive_at
         if stage.assignment is None and self.lease.is_due(self.replica):
-            return presence.keep_alive_after(calls=2)  # a leader reads the roster, and writes the round
+            return presence.keep_alive_after(calls=2)  # as leader, it is about to read the roster and write the round
 
-        # A node that does not lead may read the register, the page that has its rank, and the register again.
-        usual = presence.keep_alive_after(calls=3) if self.lease.tenure is None else presence.keep_alive_at
+        if self.lease.tenure is None:
+            usual = presence.keep_alive_after(calls=3)  # it reads the register, its rank, and the register again
+        else:
+            usual = presence.keep_alive_at  # a leader has written the round, and need not read it
         if stage.assignment is None:
             return usual
 
-        # The address of rank 0's store is known. A keep-alive would keep the user waiting once the node is connected.
+        # Rank 0 has published its address, so this node is connecting. A keep-alive under way would delay the end of
+        # the join. So it waits until the connection should be made, but leaves the time for one call within the TTL.
         register = self.replica.stored
         if register is not None and register.bootstrap is not None:
             connected_by = self.replica.changed_at + self.contact.delay + CONNECTING
-            return max(usual, min(presence.keep_alive_after(calls=1), connected_by))
+            after_connecting = min(presence.keep_alive_after(calls=1), connected_by)
+            return max(usual, after_connecting)
 
         if stage.assignment.rank == 0:
-            return presence.keep_alive_after(calls=1)  # all members wait until it writes that address
+            return presence.keep_alive_after(calls=1)  # first it publishes its address, for which all members wait
         return usual
 
     @property
@@ -521,20 +550,21 @@ class Session:
         if not self.presence.identity.addr:  # the first record of this node
             yield from self.presence.locate()
             self._emit_joining()
-        yield from self.losses.look_on_this_host()
+        yield from self.losses.look_on_this_host()  # the records of launchers that died here must go first
 
         self.presence.note_lag(lags=self.contact.lags)
         sent = self._clock.monotonic()
         answer = yield from self.presence.announce(self.follower.stage, lead=self.lease.is_wanted)
         if not answer.known:
-            # The store has a newer withdrawal of this node. Without a pause, the retries would flood it.
+            # The store has ignored the record, because it has a newer withdrawal of this node. The record stays due, so
+            # a short pause must keep the retries from flooding the store.
             self.contact.retry_within(2 * GRACE, sent)
         yield from self._apply_answer(answer, sent)
 
     def _keep_alive(self) -> Steps[None]:
-        # A leader reads the roster every two intervals. If that has failed, it must not keep the lease (rule 11).
+        # A leader that cannot read the roster must not keep the lease (rule 11).
         tenure = self.lease.tenure
-        if tenure is not None and tenure.roster_age > 2.5 * self.presence.interval + tenure.delay:
+        if tenure is not None and tenure.roster_age > OLDEST_ROSTER * self.presence.interval + tenure.delay:
             self.lease.decline("its roster is old")
 
         stored = self.replica.stored
@@ -543,7 +573,8 @@ class Session:
         answer = yield from self.presence.keep_alive(round_id, lead=self.lease.is_wanted)
 
         if not answer.known:
-            # The record has expired, or was lost. Without a claim of its round, this node would look new (rule 2).
+            # The record has expired, or the store has lost it. The next record must claim this node's round, or the
+            # leader would take a running member for a new node (rule 2).
             self.reporter.note("the backend does not know this node any more; announcing again")
             self.contact.forget_keep_alives()
             self.follower.claim()
@@ -552,7 +583,7 @@ class Session:
 
     def _apply_answer(self, answer: KeepAliveAnswer, sent: float) -> Steps[None]:
         """Learn what every answer says: whether the store knows this node, who leads, and the register's token."""
-        if answer.known:
+        if answer.known:  # the store has renewed the record
             self.contact.time_keep_alive(sent, self._clock.monotonic())
             self.contact.kept_alive(sent, self.presence.stretch)
         self.replica.compare(answer.token)
@@ -572,7 +603,7 @@ class Session:
         known = self.replica.known
         stored = self.replica.stored
 
-        # Only a node of the closed job sets it. One that was refused must not keep the run closed for longer (rule 10).
+        # Only a node of the closed job sets this time. A node that was refused must not keep the run closed (rule 10).
         if known is None or known.closed is None:
             return None
         if stored is not None and stored.life != known.life:
@@ -581,7 +612,7 @@ class Session:
 
     def _leave(self, leave: Leave) -> Steps[None]:
         """Withdraw, and end the loop."""
-        yield from self.follower.excuse(leave)
+        yield from self.follower.excuse(leave)  # so that a preemption does not fail a job that allows no restarts
         if self.lease.tenure is not None and self.replica.is_read:
             yield from self._resign(self.lease.tenure, leave)
 
@@ -591,7 +622,7 @@ class Session:
 
             # If this was the last node of an open run, no leader is left to write that all members have gone.
             if self.replica.known is not None and not self._is_closed:
-                with suppress(RendezvousError):
+                with suppress(RendezvousError):  # this node has withdrawn already, so an error must not stop it
                     yield from note_if_last(self.replica, self.presence, self._chance, self._settings.keep)
 
         self.reporter.emit(NodeLeft, reason=leave.reason, kind=leave.kind)
@@ -605,13 +636,14 @@ class Session:
     # --- leading -----------------------------------------------------------------------------------------
 
     def _is_informed(self) -> bool:
-        """This node may take silence for death: for a TTL it has had contact, and no data was lost (rule 3)."""
+        """Whether this node may count silent members as lost: for a TTL it had contact, and lost no data (rule 3)."""
         now = self._clock.monotonic()
         return self.contact.is_informed(now) and now - self.replica.lost_at > self._settings.rules.ttl
 
     def _lead_if_due(self) -> Steps[None]:
+        # A keep-alive that is due goes first: on a slow store, the record could expire during the decision.
         if self.lease.is_due(self.replica) and self._clock.monotonic() >= self._keep_alive_at:
-            yield from self._maintain_record()  # on a slow store, the record would not outlast the decision
+            yield from self._maintain_record()
         if self.lease.is_due(self.replica):  # that keep-alive may have lost the lease
             yield from self._lead()
 
@@ -621,20 +653,24 @@ class Session:
         tenure = self.lease.tenure
         if tenure is not None:
             if tenure.roster_age > self._settings.rules.interval + tenure.delay:
-                yield from tenure.refresh()  # a push may have been lost
+                yield from tenure.refresh()  # no push has come for an interval, and one may have been lost
+
+            # The register may be that of a dead job. The decision needs what this node has found out about that job.
             tenure.may_be_next_job = self.follower.newcomer.may_be_next_job
             tenure.seen_job = self.follower.newcomer.seen_job
 
         member_ids = yield from self.lease.decide(self.replica, is_informed=self._is_informed())
         has_formed_round = bool(member_ids)
         has_closed_run = self._is_closed and self.replica.stored is not before
+        was_closed = before is not None and before.closed is not None
 
         if self.reporter.node_id in member_ids:
             self.follower.set_own_rank(member_ids.index(self.reporter.node_id))
-        if has_formed_round and before is not None and before.closed is not None:
-            self.presence.keep_alive_soon()  # the register still has the time to live of the job that had ended
+        if has_formed_round and was_closed:
+            # The new job's register still has the expiry time of the closed one, until a keep-alive renews it.
+            self.presence.keep_alive_soon()
         if has_formed_round or has_closed_run:
-            yield from self.follower.react()  # a leader waits for no push of its own write
+            yield from self.follower.react()  # at once, without waiting for the store to push this write back
 
     def _resign(self, tenure: Tenure, leave: Leave) -> Steps[None]:
         """Decide once more, without this node, so that the others need not wait for a new leader (rule 9)."""
@@ -646,7 +682,7 @@ class Session:
 
         yield from self.lease.resign(self.replica, is_informed=self._is_informed())
         if self._is_closed:
-            yield from self.follower.react()  # its last decision may belong in the history
+            yield from self.follower.react()  # this emits the end of the job, so that the history has it
 
     # --- a register with another run key -------------------------------------------------------------------
 
@@ -666,14 +702,15 @@ class Session:
     def _wait_for_other_key(self, other_key: OtherKey) -> Steps[bool]:
         """Check, if that is due, whether the job with another run key has gone. Return whether the wait is over."""
         if self.presence.is_announced:
-            yield from self._withdraw()  # so each record that stays belongs to the other job
+            yield from self._withdraw()  # all new nodes do so, so that any record that stays is the other job's
 
         joining = self.follower.stage.join
-        if joining is not None:  # else nobody waits any more
+        if joining is not None:  # if the join has ended meanwhile, so has the wait
             if self._clock.monotonic() < other_key.look_at:
                 return False
             try:
-                if not (yield from other_key.is_free(joining.deadline)):
+                is_free = yield from other_key.is_free(joining.deadline)
+                if not is_free:
                     return False
             except RendezvousStateError as error:  # the other job lives, or the join has timed out
                 self._fail_all(error)
@@ -689,9 +726,11 @@ class Session:
         now = self._clock.monotonic()
         contact = self.contact
 
-        # The same call has failed again, and another was answered in between. A full store reads, but refuses writes.
+        # The store may refuse only one kind of call: a full store reads, but does not write. That shows when the same
+        # call fails again although another call was answered in between, which has reset ``outage_since``.
         is_repeated = self._failed_call == contact.failed_call or error is self._refused_record
-        answers_other_calls = is_repeated and contact.outage_since is None and contact.has_succeeded
+        was_last_call_answered = contact.outage_since is None and contact.has_succeeded
+        answers_other_calls = is_repeated and was_last_call_answered
 
         if contact.trouble_since is None:  # the first failure
             self.reporter.note(f"the backend does not answer: {error.message}")
@@ -703,7 +742,7 @@ class Session:
         if contact.has_succeeded:
             option = "store_outage_timeout"
             timeout = self._settings.store_outage_timeout
-        else:
+        else:  # the store has never answered this node
             option = "connect_timeout"
             timeout = self._settings.connect_timeout
             self.follower.newcomer.note_start_in_outage()
@@ -711,8 +750,10 @@ class Session:
         is_final = self._is_final(error)
 
         if must_warn:
-            # If no join and no report depends on the refused call, the node will not give up. So it names no time.
-            is_harmless = answers_other_calls and self.follower.stage.join is None and self._unreported_since is None
+            # The warning says when the node gives up, or 0 for no such time. The node never gives up if the store
+            # refuses only a call that neither a join nor the leader needs.
+            is_call_needed = self.follower.stage.join is not None or self._unreported_since is not None
+            is_harmless = answers_other_calls and not is_call_needed
             time_left = 0.0 if is_final or is_harmless else timeout - outage
             self._emit_store_lost(error, time_left, is_partial=answers_other_calls)
 
@@ -720,17 +761,20 @@ class Session:
             self._fail_all(error)
         if outage > timeout:
             self._give_up_on_store(outage, option, is_refused=error.permanent or answers_other_calls)
+
+        # A leaving node stops trying to withdraw if the store refuses it for good, or has never answered it.
         if self.leaving is not None and (is_final or not contact.has_succeeded):
-            self._is_over = True  # the store refuses this node, or has never heard of it
+            self._is_over = True
 
     def _is_final(self, error: RendezvousConnectionError) -> bool:
         """Whether this error ends the node at once. Once a job runs, each refusal is only an outage (rule 13)."""
         if not error.permanent:
-            return False
+            return False  # a retry may help
         if not self._was_accepted:
             return True  # such as a wrong password at the start
 
-        # The store refuses this very request, such as a value that is too large. No job is lost before the first round.
+        # ``is_final``: the store refuses just this request, as for a value that is too large. That ends the node only
+        # before the first round, when there is no running job to lose.
         return error.is_final and not self._has_had_round
 
     @property
@@ -738,11 +782,12 @@ class Session:
         return self.replica.known is not None and bool(self.replica.known.round_id)
 
     def _count_outage_from(self, error: RendezvousConnectionError, now: float) -> float:
-        """Return when the outage began. In two cases, an answer to another call has not ended it."""
+        """Return when the outage began. Any answered call ends an outage, except in the two cases below."""
         assert self.contact.outage_since is not None
         times = [self.contact.outage_since]
 
-        # The leader does not learn that this node's workers have ended or hang. They would hold their GPUs for ever.
+        # This node's workers have ended or hang, and the store does not take the record that tells the leader. Without
+        # a timeout, the node would hold its GPUs for ever.
         if self.follower.stage.needs_leader and self.presence.is_outdated(self.follower.stage):
             if not self._unreported_since:
                 self._unreported_since = now
@@ -750,7 +795,7 @@ class Session:
         else:
             self._forget_unreported()
 
-        # A missing permission keeps the first round from forming, and no job is lost yet.
+        # The store refuses one call for good, as for a missing permission, so the first round would never form.
         if error.permanent and not self._has_had_round:
             times.append(self.contact.failed_call_since)
         return min(times)
@@ -793,7 +838,7 @@ class Session:
         if self.leaving is not None and not self.presence.is_announced:
             self._is_over = True  # nothing is left to withdraw
 
-        # The next turn would meet the same data, unless it only withdraws.
+        # The next turn would meet the same data, so it need not come soon. But a leaving node should withdraw at once.
         pause = SLOWEST_RETRY if self.leaving is None else FIRST_RETRY
         self.contact.retry_within(pause, self._clock.monotonic())
 
@@ -803,7 +848,7 @@ class Session:
         outage_since = self.contact.outage_since
         self.follower.obey_own_notice()
 
-        # While the store answers, a turn ends these waits, and can say more about the cause.
+        # While the store answers, a turn ends overdue joins and requests with a better message. In an outage it cannot.
         if outage_since is not None:
             joining = self.follower.stage.join
             if joining is not None and now >= joining.due(now):
@@ -825,7 +870,7 @@ class Session:
         self.requests.fail(error)
 
     def handle_fault(self, error: BaseException, package: str = "rdzv_core") -> None:
-        """Fail all pending calls after a bug in a package's code. :meth:`run` may be started again after a while.
+        """Fail all pending calls after a bug in ``package``: ours, or a plugin. The driver may call :meth:`run` again.
 
         Running workers are left alone, and the node keeps its record if it can. It stops leading; and if no turn has
         succeeded for a TTL, it ends, so that the others can do without it.

@@ -59,15 +59,15 @@ class Stage(Struct, frozen=True, kw_only=True):
     """The highest round that this node has left, or given up."""
     last_round_id: str = ""
     claims: bool = False
-    """The record names the rank, since the store, or the leader, does not know of it."""
+    """The record names this node's round. Otherwise the leader infers it from the list of the round's members."""
     steady: bool = False
-    """This newcomer has been at the barrier for ``scale_up_delay``."""
+    """This new node has been at the barrier for ``scale_up_delay``, so a running round may restart to admit it."""
     after: str = ""
     """The life of the run that had ended when this node came."""
     done: bool = False
     """The workers have succeeded."""
     report: Report = NO_REPORT
-    """About this round or the last one. It stays when the node enters the next: clearing it would cost a write."""
+    """About this round or the last one. It is not cleared for the next round, because that would cost a write."""
 
     @property
     def is_idle(self) -> bool:
@@ -87,13 +87,13 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     @property
     def needs_leader(self) -> bool:
-        """The workers of this member have ended or may hang, so it waits for what the leader makes of its report."""
+        """The workers of this member have ended or may hang, or it has failed a check. The leader must decide."""
         report = self.own_report
         return self.done or any((report.failure, report.stall, report.standstill, report.unfit))
 
     @property
     def is_join_timed(self) -> bool:
-        """The join timeout applies. With a rank it is ``bootstrap_timeout``, unless connecting has failed before."""
+        """Whether the join timeout applies. With a rank it does not, unless connecting to rank 0 has failed before."""
         return self.join is not None and (self.assignment is None or self.report.attempts > 0)
 
     def joins(self, join: Joining) -> Stage:
@@ -123,9 +123,10 @@ class Stage(Struct, frozen=True, kw_only=True):
         return replace(self, steady=True)
 
     def comes_after(self, life: str) -> Stage:
-        """This node found that life of the run ended, and waits for the next one. Rounds that it only saw are void."""
+        """This node found that life of the run ended, and waits for the next one, whose rounds count from 1 again."""
         has_had_rank = bool(self.last_round_id)
-        return replace(self, after=life, last_round=self.last_round if has_had_rank else 0)
+        last_round = self.last_round if has_had_rank else 0  # forget a round that it gave up without being in it
+        return replace(self, after=life, last_round=last_round)
 
     def gets_assignment(self, assignment: Assignment, address: Bootstrap | None = None) -> Stage:
         """A round lists this node, and the address of its store is known or not yet."""
@@ -151,7 +152,7 @@ class Stage(Struct, frozen=True, kw_only=True):
         return replace(self, assignment=None, address=None, claims=False)
 
     def gives_up(self, number: int) -> Stage:
-        """Back at the barrier, and this round is not entered any more."""
+        """Back at the barrier. This node will not enter the round with this number again."""
         round_id = self.assignment.round_id if self.assignment is not None else self.last_round_id
         return replace(self.loses_assignment(), last_round=max(self.last_round, number), last_round_id=round_id)
 
@@ -161,7 +162,7 @@ class Stage(Struct, frozen=True, kw_only=True):
         return replace(self, report=report)
 
     def reports(self, report: Report) -> Stage:
-        """This member has something new to say about its round. Like each write during a round, it needs a claim."""
+        """This member has something new to report. Each record that is written during a round also claims it."""
         assignment = self.member_of
         if assignment is None or report == self.own_report:
             return self

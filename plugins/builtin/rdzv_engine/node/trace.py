@@ -1,4 +1,7 @@
-"""The last messages and calls of a node, for the report of a fault."""
+"""The last events in the loop of a node, for the report of an internal error.
+
+A *message* is what the loop takes from its inbox. An *order* is what it asks its driver to do, such as a call.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,9 @@ from rdzv_engine.node.orders import Call, Connected, Hosted, Message, Order, Ros
 LENGTH = 1000
 """How many lines are kept."""
 
+_LONGEST_STATE = 400
+"""How many bytes of the run's shared state a line keeps."""
+
 
 class Trace:
     """Keeps short texts, and not the messages: these hold stores and whole rosters."""
@@ -18,18 +24,18 @@ class Trace:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._cells: deque[object] = deque(maxlen=3 * LENGTH)
-        """Time, kind and text of each line. A tuple per line would start the garbage collector in mid-round."""
+        """Time, kind and text of each line, in a row. A tuple for each line would trigger the garbage collector."""
 
     def add(self, what: Message | Order | Exception) -> None:
-        """Note a message that came, an order that was given, or the error that answered it."""
+        """Note a message, an order, or the error that answered an order. Of most kinds, only the name is kept."""
         text: str | bytes = ""
         if type(what) is Call:
             text = what.name
-        elif type(what) is StateSeen:
-            text = what.data[:400]
-        elif type(what) is Connected or type(what) is Hosted:
+        elif type(what) is StateSeen:  # the store has pushed the run's shared state
+            text = what.data[:_LONGEST_STATE]
+        elif type(what) is Connected or type(what) is Hosted:  # the result of connecting to, or opening, rank 0's store
             text = f"{what.round_id} {what.error}" if what.error else what.round_id
-        elif type(what) is RosterSeen:
+        elif type(what) is RosterSeen:  # the store has pushed the list of nodes
             text = f"{len(what.roster.records)} live, {len(what.roster.withdrawn)} withdrawn"
         elif isinstance(what, Exception):
             text = str(what)

@@ -1,8 +1,12 @@
 """Tells people what a node waits for, and why its time has run out.
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. Only the leader watches all of them.
+* A *record* is the value that a node writes about itself. Only the leader watches all of them. ``lease.tenure`` is what
+  the leader knows, and is None on other nodes.
+* The *stage* says where this node is. ``stage.join`` is set while it waits for a round.
 * The *last call* is the wait for more nodes once a round has its minimum.
+
+``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ FIRST_REPORT = 1.0
 
 
 class WaitReports:
-    """Only looks at the other parts of a session."""
+    """Emits events about a node's waits. It changes nothing in the other parts of the session."""
 
     def __init__(
         self,
@@ -58,6 +62,7 @@ class WaitReports:
         """When :meth:`report` has something to say."""
         self._had_loss = False
         self._was_last_call = False
+        """What the last call of :meth:`report` found, so that a change is noticed."""
 
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, again after a loss or in the last call, and each minute."""
@@ -68,19 +73,20 @@ class WaitReports:
         if not self._is_waiting:
             self.report_at = None
             return
-        if self.report_at is None or has_news:
+        if self.report_at is None or has_news:  # the wait has just begun, or its reason has changed
             self.report_at = now + FIRST_REPORT
             return
         if now < self.report_at:
             return
 
-        # The log has explained the pause between two rounds already. A lost member is worth a line even then.
+        # After failed rounds, the leader makes a pause that the log has explained already. Say nothing until it is
+        # over, unless a member is lost.
         if now < self._follower.paused_until and not self._has_loss:
             self.report_at = self._follower.paused_until + FIRST_REPORT
             return
 
         self.report_at = now + REMINDER
-        if stage.join is None:
+        if stage.join is None:  # its workers have finished, and it waits for those of the others
             yield from self._report_finish()
         else:
             yield from self._report_round(time_left=stage.join.due(now) - now)
@@ -95,6 +101,7 @@ class WaitReports:
         is_new_last_call = is_last_call and not self._was_last_call
         self._was_last_call = is_last_call
 
+        # For a last call, a report that is due soon anyway is not put off.
         is_report_far_off = self.report_at is not None and self.report_at > now + FIRST_REPORT
         return is_new_loss or (is_new_last_call and is_report_far_off)
 
@@ -125,10 +132,11 @@ class WaitReports:
 
         register = self._replica.stored
         if register is not None and register.round > 0 and register.closed is None:
-            return False  # a later round may wait for the old members instead
+            return False  # a job runs, so the next round may be waiting for its old members instead
 
+        # With the option ``segment``, only complete groups of nodes count, so their number says too little.
         rules = self._settings.rules
-        return rules.min_nodes < rules.max_nodes and not self._settings.policy.segment  # only whole segments count
+        return rules.min_nodes < rules.max_nodes and not self._settings.policy.segment
 
     def _last_call(self, node_count: int) -> float | None:
         """Return the most seconds for which the run waits for more nodes once it has enough; None if that is unknown.
@@ -144,14 +152,15 @@ class WaitReports:
         return self._settings.policy.last_call if has_room and self._may_guess_last_call else None
 
     def _report_round(self, time_left: float) -> Steps[None]:
+        """Say which nodes are there for the next round, and for how long this node still waits."""
         rules = self._settings.rules
         records = self._lease.tenure.records if self._lease.tenure is not None else ()
-        present, others = split_by_nnodes(records, rules)
+        present, others = split_by_nnodes(records, rules)  # the others have another --nnodes, and do not count
 
-        # Only the leader has the records. The other nodes ask the store for their number.
+        # Only the leader has the records. In a small run, the other nodes ask the store for their number.
         node_count = len(present)
         if not records and rules.max_nodes <= COUNTED_WORLD:
-            with suppress(RendezvousError):  # the session's next call will show an outage
+            with suppress(RendezvousError):  # the number is only for the log; the session's next call shows an outage
                 node_count = yield from ask(CoordinationBackend.count)
 
         self._reporter.emit(
@@ -169,20 +178,23 @@ class WaitReports:
         """Name the members that have not finished. In a large round, the register alone says their ranks."""
         register = self._replica.stored
         if register is None:
-            return
+            return  # the store has lost it, so the members are unknown
         finished = register.finished_ranks
         names = {rank: f"rank {rank}" for rank in range(register.world) if rank not in finished}
 
-        # The records add the hosts, and know of a finish before the register does.
+        # In a small round, read the records too. They have the hosts, and show a finish before the register does.
         if register.world <= COUNTED_WORLD:
             with suppress(RendezvousError):  # the ranks alone will do
                 view = yield from read_view(register)
                 ranks = view.members or {}
                 for record in view.live_members:
                     rank = ranks[record.node_id]
-                    names[rank] = "" if record.done else f"{record.addr} (rank {rank})"
+                    if record.done:
+                        names.pop(rank, None)
+                    else:
+                        names[rank] = f"{record.addr} (rank {rank})"
 
-        awaited = some([name for name in names.values() if name], NAMED)
+        awaited = some(list(names.values()), NAMED)  # it names the first few, and counts the rest
         if awaited:
             self._reporter.emit(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
 
@@ -202,22 +214,23 @@ class WaitReports:
             return ""
 
         run_id = self._settings.run_id
-        other_runs = [run for run in runs or () if run != run_id]
+        other_runs = [run for run in runs or () if run != run_id]  # None: this backend cannot list its runs
         similar = [visible(run) for run in get_close_matches(run_id, other_runs)]
         return f" This backend also has runs with a similar id: {', '.join(similar)}." if similar else ""
 
     def _timeout_text(self, view: View) -> str:
+        """Say which round did not complete, and the most likely cause."""
         settings = self._settings
         stage = self._follower.stage
         assert stage.join is not None
         stored_round = view.register.round if view.register is not None else 0
-        number = max(stage.last_round, stored_round) + 1
+        number = max(stage.last_round, stored_round) + 1  # the round after the last one that this node knows of
         waited = self._clock.monotonic() - stage.join.since
 
-        trouble = self._follower.last_trouble
-        if stage.report.attempts:  # this node could not connect to rank 0
+        trouble = self._follower.last_trouble  # why its last round could not start, or had to restart
+        if stage.report.attempts:  # this node has tried to connect to rank 0, and failed
             cause = stage.report.unreachable
-        elif trouble.kind is Restart.UNREACHABLE:  # another member could not
+        elif trouble.kind is Restart.UNREACHABLE:  # another member could not connect to rank 0
             cause = f"{trouble.text}."
         else:
             cause = describe_missing_nodes(view, settings.rules, settings.policy.segment)

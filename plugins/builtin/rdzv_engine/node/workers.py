@@ -4,8 +4,10 @@
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
 * A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *soft*
   one lasts longer while they save; a *hard* one does not.
+* The *stage* says where this node is. ``stage.own_report`` is the report that its record has, or is about to get.
 * A *stall* says that the workers report no progress. A *standstill* says that their counts of collectives do not move.
-* A *position* describes the workers of a standstill that are at one place: whether they wait or work, and their counts.
+* A *position* describes the workers of a standstill that are at one place in the code: whether they wait or work, and
+  how many collectives they have ``begun`` in each process group. They are *mute* if these counts are unknown.
 """
 
 from __future__ import annotations
@@ -82,8 +84,9 @@ class Workers:
         self.own_notice: Deadline | None = None
         """This node leaves the run."""
         self._began = 0.0
+        """When this node entered its round."""
         self._unwritten: Report | None = None
-        """How far the workers got. It is written with the next join, which saves a call."""
+        """A report on the end of the workers that is not urgent. The next join writes it, which saves a call."""
 
     @property
     def are_out_of_time(self) -> bool:
@@ -91,7 +94,7 @@ class Workers:
         return self.own_notice is not None and self._clock.monotonic() >= self.own_notice.deadline
 
     def begin(self, at: float) -> None:
-        """This node enters a round. Times count from when rank 0's address came: all members read that at once."""
+        """This node enters a round. ``at`` is when rank 0's address came, which is the same moment on all members."""
         self._began = at
 
     def end(self, stage: Stage) -> Stage:
@@ -108,8 +111,9 @@ class Workers:
         now = self._clock.monotonic()
         report = self._unwritten or stage.own_report
 
-        if isinstance(news, Notice):
-            own_notice = Deadline(storable(news.reason), now + news.seconds + GRACE)  # the leader's restart comes first
+        if isinstance(news, Notice):  # this node must leave
+            # At the deadline this node stops its workers itself. The short GRACE lets the leader's restart come first.
+            own_notice = Deadline(storable(news.reason), now + news.seconds + GRACE)
             if self.own_notice is not None and self.own_notice.deadline <= own_notice.deadline:
                 return stage  # a second notice can only shorten the time
             self.own_notice = own_notice
@@ -118,7 +122,7 @@ class Workers:
             report = _updated(report, news, lasted=now - self._began, restart=restart)
 
         if isinstance(news, WorkersEnded) and not _is_urgent(report, stage.own_report):
-            self._unwritten = report  # the next join writes it, which saves a call
+            self._unwritten = report
             return stage
         self._unwritten = None
         return stage.reports(report)
@@ -126,7 +130,7 @@ class Workers:
     def read_notice(self, register: Register | None) -> None:
         """Take the notice from the register of this node's round.
 
-        A second one may shorten the time. A hard one replaces a soft one, even if it ends later.
+        A later notice replaces the present one if it ends sooner, or if it is hard and the present one is soft.
         """
         if register is None or register.notice is None:
             return
@@ -134,7 +138,8 @@ class Workers:
         notice = register.notice
         deadline = self._clock.monotonic() + notice.seconds
         becomes_hard = self.is_notice_soft and not notice.soft
-        if self.notice is None or becomes_hard or deadline < self.notice.deadline:
+        ends_sooner = self.notice is not None and deadline < self.notice.deadline
+        if self.notice is None or becomes_hard or ends_sooner:
             self.notice = Deadline(notice.reason, deadline)
             self.is_notice_soft = notice.soft
             self._reporter.emit(NoticeReceived, round=register.round, patience=notice.seconds, reason=notice.reason)
@@ -155,42 +160,46 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
         case WorkersEnded():
             return _with_end(report, news, lasted=lasted, restart=restart)
 
-        # Once the round must restart, the leader needs only the evidence: where the workers are, and their last counts.
         case WorkersStalled(stall, silent, just_ended):
             has_stacks = stall is not None and bool(stall.places)
             if restart is not None and not has_stacks:
-                return report
-            stall = _storable_stall(stall) if stall is not None else None
+                return report  # the round restarts already, so the leader needs only the stacks, to find the cause
+            stall = _storable_stall(stall) if stall is not None else None  # None: the workers progress again
             return replace(report, stall=stall, silent=silent, just_ended=just_ended, lasted=lasted)
+
         case WorkersCounted(standstill, is_last):
             if restart is not None and not is_last:
-                return report
+                return report  # likewise, it needs only the last counts before the workers are stopped
             standstill = _storable_standstill(standstill) if standstill is not None else None
             return replace(report, standstill=standstill)
 
-        case WorkersPaced(seconds):
+        case WorkersPaced(seconds):  # their time for a step, by which the leader finds slow nodes
             is_plausible = 0 < seconds < LONGEST_TIME
-            return replace(report, pace=round(seconds, 6) if is_plausible else 0.0)
+            return replace(report, pace=round(seconds, 6) if is_plausible else 0.0)  # 0 means unknown
+
         case WorkersSaved():
             return _with_save(report, news)
-        case CheckFailed(reason):
+
+        case CheckFailed(reason):  # a health check keeps this node out of the next round
             first_reason = report.unfit or storable(reason) or "?"  # an empty text would mean that no check has failed
             return replace(report, unfit=first_reason, stopped=True)
 
 
 def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Restart | None) -> Report:
-    if not report.failure and report.stall is None:  # else it keeps the time of the first trouble
+    """Add how the workers have ended: when, at which step, and with which failure."""
+    if not report.failure and report.stall is None:  # after an earlier failure or stall, ``lasted`` keeps that time
         report = replace(report, lasted=lasted)
 
-    # Workers that fail after the member was told to restart are not the cause, unless a failure is the reason.
-    # The leader always needs a failure for which no restart is left: it decides whether the job fails (rule 15).
+    # Workers that fail after they were told to restart are not the cause, unless the restart is for a failure.
+    # A ``final`` failure has no restart left. It is always reported: it decides whether the job fails (rule 15).
     may_be_cause = restart in (None, Restart.FAILURE)
     if news.failure is not None and (news.final or may_be_cause):
         report = _with_failure(report, news.failure, final=news.final)
-        report = replace(report, allowed=_storable_count(news.allowed))
+        report = replace(report, allowed=_storable_count(news.allowed))  # the launcher's --max-restarts
 
     step = None if news.step is None else _storable_count(news.step)
-    return replace(report, step=step, advanced=news.advanced, stopped=news.stopped or report.stopped)
+    stopped = news.stopped or report.stopped  # once all workers have stopped, later news does not undo that
+    return replace(report, step=step, advanced=news.advanced, stopped=stopped)
 
 
 def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:
@@ -203,10 +212,10 @@ def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Rep
 
 
 def _with_save(report: Report, news: WorkersSaved) -> Report:
-    """The message says one of three things: the time is over or not, the workers want notices, or they have saved."""
-    if isinstance(news.out_of_time, bool):
+    """Add one of the three things that a ``WorkersSaved`` can say."""
+    if isinstance(news.out_of_time, bool):  # whether the time of a soft notice is over on this node
         return replace(report, out_of_time=news.out_of_time)
-    if news.would_within:
+    if news.would_within:  # the workers want notices, and so many seconds to save
         return replace(report, time_to_save=min(news.would_within, LONGEST_TIME))
     return replace(report, saved=True)
 
@@ -238,25 +247,35 @@ def _storable_stall(stall: Stall) -> Stall:
     )
 
 
-def _storable_standstill(standstill: Standstill) -> Standstill:
-    """Keep the positions that say most, as far as they fit into a record."""
-    # The verdict on a hang depends on whether any worker works, and whether any waits (rule 17).
-    by_kind: dict[tuple[bool, bool], list[Position]] = {}
-    for position in _merged_positions(map(_storable_position, standstill.positions)):
-        may_wait = position.is_blocked or (position.mute and not position.works)  # mute: its counts are unknown
-        by_kind.setdefault((position.works, may_wait), []).append(position)
+class _Kind(NamedTuple):
+    """The two facts about a position on which the leader's verdict on a hang depends (rule 17)."""
 
-    # So the first of each kind always stays, if need be with fewer counts.
+    works: bool
+    may_wait: bool
+
+
+def _storable_standstill(standstill: Standstill) -> Standstill:
+    """Keep the most important positions, as far as they fit into a record."""
+    by_kind: dict[_Kind, list[Position]] = {}
+    for position in _merged_positions(map(_storable_position, standstill.positions)):
+        is_mute_and_idle = position.mute and not position.works
+        kind = _Kind(works=position.works, may_wait=position.is_blocked or is_mute_and_idle)
+        by_kind.setdefault(kind, []).append(position)
+
+    # The verdict must not change, so the first position of each kind always stays, if need be with fewer counts.
     kept = [positions[0] for positions in by_kind.values()]
     while not _fit_into_record(kept):
         kept = [_without_last_group(position) for position in kept]
 
-    # The others fill the room that is left. Those that neither work nor wait come first: they are the suspects.
+    # The other positions fill the room that is left. False sorts first, so those that neither work nor wait come first:
+    # they are the likely cause of a hang.
     for kind in sorted(by_kind):
         for position in by_kind[kind][1:]:
             if _fit_into_record([*kept, position]):
                 kept.append(position)
-    return replace(standstill, seconds=round(max(0.0, standstill.seconds), 1), positions=tuple(kept))
+
+    seconds = round(max(0.0, standstill.seconds), 1)
+    return replace(standstill, seconds=seconds, positions=tuple(kept))
 
 
 def _storable_position(position: Position) -> Position:
@@ -277,9 +296,9 @@ def _without_last_group(position: Position) -> Position:
 
 
 def _merged_positions(positions: Iterable[Position]) -> list[Position]:
-    """Add up the workers that wait in the same place, and the others if their counts are equal too."""
+    """Merge the positions that differ only in their ranks. For workers that wait, the counts may differ too."""
     by_key: dict[object, Position] = {}
-    for position in sorted(positions, key=_most_telling_first):
+    for position in sorted(positions, key=_most_telling_first):  # a merged position keeps the rank of its first part
         counts = None if position.waits else tuple(position.begun.items())
         key = (
             position.where,
@@ -298,7 +317,8 @@ def _merged_positions(positions: Iterable[Position]) -> list[Position]:
 
 def _most_telling_first(position: Position) -> tuple[bool, bool, int]:
     """Sort key: a process in an odd state, such as stopped, comes first. One whose counts are unknown comes last."""
-    return not position.state, position.mute, position.rank
+    has_normal_state = not position.state
+    return has_normal_state, position.mute, position.rank
 
 
 def _added(first: Position, second: Position) -> Position:
