@@ -40,7 +40,7 @@ OPTIONS = [
     Row("kube_context=other", token, "token-of-other"),
     Row("kube_context=other", token, "token-of-other", given="service_account=account"),
     Row("read_timeout=41", "backend.api.patience.timeout", 41),
-    Row("read_timeout=42", "_patience", 42),
+    Row("read_timeout=42", "_first_read_timeout", 42),
     Row("domain_label=rack", lambda handler: see(handler, NODE).domain, "rack-7"),
     Row("domain_label=rack", lambda handler: see(handler, DELETED_POD).domain, "rack-7"),
     Row("leave_taints=spot,repair", lambda handler: see(handler, NODE).notice is not None, True),

@@ -1,4 +1,12 @@
-"""The rendezvous of rdzv-core on the API server of Kubernetes.
+"""The rendezvous of rdzv-core on the API server of Kubernetes. All its data is in Lease objects.
+
+- Start at ``handler``, which creates the handler with its ``options``, and at ``backend``, which is the backend.
+- ``run``, ``nodes``, ``pages`` and ``history`` each read and write one kind of Lease.
+- ``lease`` is the stored format, ``leases`` makes the requests, and ``ages`` says when a Lease was written.
+- ``api`` is the HTTP client, and ``objects`` has the types of its answers.
+- ``watch`` is one watch. With it, ``mirror`` follows Leases, and ``lookout`` follows the pod and its Node.
+- ``target`` finds the server. ``credentials``, ``kubeconfig`` and ``login_program`` log in.
+- ``pod`` finds out which pod this is, and ``examination`` has the checks of ``rdzv doctor``.
 
 torch imports this package in every launcher, whatever its backend. So it imports the rest when it is first used.
 """

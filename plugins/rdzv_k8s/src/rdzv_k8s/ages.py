@@ -6,6 +6,7 @@ import threading
 from collections import OrderedDict
 from datetime import datetime
 from math import inf
+from typing import TypeAlias
 
 from .objects import Object
 
@@ -13,16 +14,21 @@ _MEMORY = 900.0
 """Seconds to remember an object that is not seen again."""
 
 
-def least_age(found: Object, server_time: datetime, own_time: float) -> float:
-    """Return how many seconds ago an object was written, at least: for a client that has not seen it happen.
+_Sighting: TypeAlias = tuple[object, float, float]
+"""An object's version, when that was written, and when it was last seen."""
+_NEVER_SEEN: _Sighting = (object(), -inf, -inf)
 
-    The server's clock tells. But several servers may have different clocks, so those of writer and reader must agree.
-    """
+
+def least_age(found: Object, server_time: datetime, own_time: float) -> float:
+    """Return how many seconds ago an object was written, at least. This is for a client that did not see the write."""
     writes = [write.time.timestamp() for write in found.metadata.managed_fields if write.time]
     if not writes or found.spec.renew_time is None:
         return 0.0
-    by_server = server_time.timestamp() - max(writes) - 1  # both are cut to whole seconds
-    return max(0.0, min(by_server, own_time - found.spec.renew_time.timestamp()))
+
+    # Several servers may have different clocks, and so may writer and reader. One wrong clock must expire nothing.
+    by_servers = server_time.timestamp() - max(writes) - 1  # both are cut to whole seconds
+    by_clients = own_time - found.spec.renew_time.timestamp()
+    return max(0.0, min(by_servers, by_clients))
 
 
 class Sightings:
@@ -30,16 +36,22 @@ class Sightings:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._seen: OrderedDict[str, tuple[object, float, float]] = OrderedDict()
-        """By name: the version, when it was written, and when it was last seen."""
+        self._seen: OrderedDict[str, _Sighting] = OrderedDict()
+        """By name. The object that was seen last is at the end."""
 
     def written_at(self, name: str, version: object, age: float, now: float) -> float:
         """Note that this version is seen ``now``. Return the latest time at which it can have been written."""
         with self._lock:
-            known, written, last_seen = self._seen.pop(name, (self, now, -inf))
-            if known != version:
-                written = max(now - age, last_seen)
+            known_version, written, last_seen = self._seen.pop(name, _NEVER_SEEN)
+            if known_version != version:
+                written = max(now - age, last_seen)  # at ``last_seen``, the object still had the old version
             self._seen[name] = version, written, now
-            while next(iter(self._seen.values()))[2] < now - _MEMORY:
-                self._seen.popitem(last=False)
+            self._forget_before(now - _MEMORY)
             return written
+
+    def _forget_before(self, time: float) -> None:
+        while True:
+            _, _, last_seen = next(iter(self._seen.values()))
+            if last_seen >= time:
+                return
+            self._seen.popitem(last=False)

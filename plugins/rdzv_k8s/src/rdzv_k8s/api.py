@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from datetime import datetime
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from time import monotonic
 from typing import TypeVar
 
@@ -25,6 +26,9 @@ T = TypeVar("T")
 METHODS = {"get": "GET", "list": "GET", "watch": "GET", "create": "POST", "patch": "PATCH", "delete": "DELETE"}
 """The verbs that the Role must allow for Leases, with their HTTP methods."""
 
+_LONGEST_REASON = 500
+"""The most characters of the server's message in an error."""
+_SHORTEST_PAUSE = 1
 _LONGEST_PAUSE = 60
 """The most seconds of a ``Retry-After`` that count."""
 _ATTEMPTS = 20
@@ -65,10 +69,13 @@ class Api:
 
     def __init__(self, target: Target, timeout: float) -> None:
         self.target = target
-        self.patience = patience = Patience(timeout, is_balanced=True)
+        patience = Patience(timeout, is_balanced=True)
+        self.patience = patience
         self.requests = 0
         self.closed = threading.Event()
-        address, credentials = target.endpoint.addresses[0], target.credentials
+
+        address = target.endpoint.addresses[0]
+        credentials = target.credentials
 
         def connect(end: float) -> Connection:
             return Connection(address, credentials.tls(), end, server_name=credentials.server_name, patience=patience)
@@ -76,7 +83,7 @@ class Api:
         self._pool = Pool(connect, patience)
         self._paused_until = 0.0
         self._token: str | None = None
-        self._token_due = 0.0
+        self._token_read_due = 0.0
         self._accepted: set[str] = set()
         """The verbs that have worked. A refusal of one of these is not final: the server may be starting."""
 
@@ -86,29 +93,17 @@ class Api:
         Raises:
             RendezvousConnectionError: The server did not answer, or refused for another reason.
         """
-        deadline, data = monotonic() + self.patience.timeout, b"" if body is None else msgspec.json.encode(body)
-        while True:
-            if self._paused_until >= deadline:
-                raise self.error(f"is overloaded, and asks to wait for {self._paused_until - monotonic():.0f} s.")
-            if self._paused_until > monotonic():
-                self.closed.wait(self._paused_until - monotonic())
-            if self.closed.is_set():
-                raise self.error("cannot be asked: this client is closed.")
-            answer = self._exchange(verb, path, data, deadline)
-            if answer.status == 401:
-                self.target.credentials.forget()
-                self._pool.close_idle()  # they may have an old certificate
-                self._token_due = 0.0
-                answer = self._exchange(verb, path, data, deadline)
-            pause = answer.headers.get(b"retry-after", b"")
-            if answer.status == 429 or pause:
-                self._paused_until = monotonic() + (min(max(float(pause), 1), _LONGEST_PAUSE) if pause.isdigit() else 1)
-            if answer.status != 429:
-                break
-        if answer.status >= 300 and (refusal := self._refusal(verb, answer)):
-            raise refusal
+        deadline = monotonic() + self.patience.timeout
+        data = b"" if body is None else msgspec.json.encode(body)
+        answer = self._send(verb, path, data, deadline)
+        while answer.status == HTTPStatus.TOO_MANY_REQUESTS:
+            answer = self._send(verb, path, data, deadline)
+
+        is_success = answer.status < HTTPStatus.MULTIPLE_CHOICES
+        if not is_success:
+            self._raise_unless_expected(verb, answer)
         self._accepted.add(verb)
-        return answer if answer.status < 300 else None
+        return answer if is_success else None
 
     def decode(self, answer: Answer | None, kind: type[T]) -> T:
         """Read the body of an answer that must have one."""
@@ -133,66 +128,132 @@ class Api:
         self.closed.set()
         self._pool.close()
 
-    def _refusal(self, verb: str, answer: Answer) -> RendezvousConnectionError | None:
-        code, text = answer.status, "The answer is not from Kubernetes: check the endpoint"
-        with suppress(RendezvousConnectionError):
+    def _send(self, verb: str, path: str, body: bytes, deadline: float) -> Answer:
+        """Send a request when the server allows it, and again if it refuses the credentials."""
+        self._wait_for_end_of_pause(deadline)
+        answer = self._exchange(verb, path, body, deadline)
+
+        if answer.status == HTTPStatus.UNAUTHORIZED:  # the token or the certificate may have been replaced
+            self.target.credentials.forget()
+            self._pool.close_idle()  # they may have an old certificate
+            self._token_read_due = 0.0
+            answer = self._exchange(verb, path, body, deadline)
+
+        # An overloaded server asks for a pause. That holds for all threads.
+        retry_after = answer.headers.get(b"retry-after", b"")
+        if answer.status == HTTPStatus.TOO_MANY_REQUESTS or retry_after:
+            self._paused_until = monotonic() + _pause_seconds(retry_after)
+        return answer
+
+    def _wait_for_end_of_pause(self, deadline: float) -> None:
+        if self._paused_until >= deadline:
+            raise self.error(f"is overloaded, and asks to wait for {self._paused_until - monotonic():.0f} s.")
+        if self._paused_until > monotonic():
+            self.closed.wait(self._paused_until - monotonic())
+        if self.closed.is_set():
+            raise self.error("cannot be asked: this client is closed.")
+
+    def _raise_unless_expected(self, verb: str, answer: Answer) -> None:
+        """Raise the error for a refusal, unless the object is missing, exists already, or fails a condition."""
+        try:
             status = self.decode(answer, Status)
-            text = status.message[:500].rstrip(".")
-            is_missing = code == 404 and verb in ("get", "patch", "delete")
-            has_failed_test = code == 422 and verb == "patch" and not status.details.causes  # else: an invalid object
-            if code == 409 or is_missing or has_failed_test:
-                return None
-        refusal = f"refuses '{verb}' with status {code}: {text}."
-        if code == 403 and " quota: " in text:  # others may free some of it
-            return self.error(f"{refusal} Raise the quota: a run needs a Lease for each pod, and about five more.")
-        lacks_verb = code == 403 and f"cannot {verb} resource" in text  # an admission policy refuses with 403 too
-        if code == 401:
-            refusal += " The token has expired, belongs to another cluster, or its pod was deleted."
+        except RendezvousConnectionError:
+            reason = "The answer is not from Kubernetes: check the endpoint"
+        else:
+            if _is_expected_refusal(verb, answer.status, status):
+                return
+            reason = status.message[:_LONGEST_REASON].rstrip(".")
+        raise self._refusal_error(verb, answer.status, reason)
+
+    def _refusal_error(self, verb: str, code: int, reason: str) -> RendezvousConnectionError:
+        """Return the error for a refusal, with advice. A full quota, a missing right and a policy all give 403."""
+        text = f"refuses '{verb}' with status {code}: {reason}."
+        is_forbidden = code == HTTPStatus.FORBIDDEN
+        if is_forbidden and " quota: " in reason:  # not permanent: others may free some of it
+            return self.error(f"{text} Raise the quota: a run needs a Lease for each pod, and about five more.")
+
+        lacks_verb = is_forbidden and f"cannot {verb} resource" in reason
+        if code == HTTPStatus.UNAUTHORIZED:
+            text += " The token has expired, belongs to another cluster, or its pod was deleted."
         elif lacks_verb:
             account = self.target.credentials.account
-            refusal += f" {account} needs a Role for leases in coordination.k8s.io: {', '.join(METHODS)}."
+            text += f" {account} needs a Role for leases in coordination.k8s.io: {', '.join(METHODS)}."
+
+        is_server_error = code >= HTTPStatus.INTERNAL_SERVER_ERROR
         error = self.error(
-            refusal,
-            ForbiddenError if code == 403 else RendezvousConnectionError,
-            maybe_applied=code >= 500 and METHODS[verb] != "GET",
-            permanent=code < 500,
+            text,
+            ForbiddenError if is_forbidden else RendezvousConnectionError,
+            maybe_applied=is_server_error and METHODS[verb] != "GET",
+            permanent=not is_server_error,
         )
+        # Without the Role, a join fails at once. But a server that is starting may refuse a verb that has worked.
         error.is_final = lacks_verb and verb not in self._accepted
         return error
 
     def _exchange(self, verb: str, path: str, body: bytes, deadline: float) -> Answer:
+        """Send one request, and read its answer."""
         self.requests += 1
         is_sent = False
         try:
             with ExitStack() as stack:
                 headers = self._headers(verb)
-                lent = closing(self._pool.take(deadline)) if verb == "watch" else self._pool.borrow(deadline)
-                connection, is_sent = stack.enter_context(lent), True
+                if verb == "watch":  # it occupies its connection, which never returns to the pool
+                    connection = stack.enter_context(closing(self._pool.take(deadline)))
+                else:
+                    connection = stack.enter_context(self._pool.borrow(deadline))
+
+                is_sent = True
                 head = connection.request(METHODS[verb], self.target.prefix + path, headers, body, deadline)
-                if verb == "watch" and head.status == 200:
-                    stack.pop_all()
-                    return Answer(status=200, headers={}, stream=connection)
+                if verb == "watch" and head.status == HTTPStatus.OK:
+                    stack.pop_all()  # the caller reads the changes, and closes the connection
+                    return Answer(status=head.status, headers={}, stream=connection)
                 answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError) as error:  # a ValueError comes from wrong credentials
             if not isinstance(error, TimeoutError):  # the pool finds out whether a late connection is dead
                 self._pool.close_idle()
-            raise self._failure(verb, error, is_sent=is_sent) from error
-        if answer.status >= 500:
+            raise self._connection_error(verb, error, is_sent=is_sent) from error
+
+        if answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             self._pool.close_idle()  # the address may lead to several servers: a new connection may find a better one
         return answer
 
-    def _failure(self, verb: str, error: Exception, *, is_sent: bool) -> RendezvousConnectionError:
+    def _connection_error(self, verb: str, error: Exception, *, is_sent: bool) -> RendezvousConnectionError:
+        """Return the error for a request that got no answer."""
         tls = diagnose(error, ca=self.target.credentials.authority, cert="the credentials")
         if tls and tls.permanent:
             return self.error(f"cannot be used: {tls.reason}.", permanent=True)
         if is_sent:
             return self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET")
-        reason = tls.reason if tls and isinstance(error, OSError) else str(error).rstrip(".")
-        return self.error(f"cannot be reached: {reason}.")
+        if tls and isinstance(error, OSError):
+            return self.error(f"cannot be reached: {tls.reason}.")
+        return self.error(f"cannot be reached: {str(error).rstrip('.')}.")
 
     def _headers(self, verb: str) -> dict[str, str]:
-        kind = "application/json-patch+json" if verb == "patch" else "application/json"
-        headers = {"Accept": "application/json", "Content-Type": kind, "User-Agent": "rdzv-k8s"}
-        if monotonic() >= self._token_due:
-            self._token, self._token_due = self.target.credentials.token(), monotonic() + _TOKEN_SECONDS
-        return {**headers, "Authorization": f"Bearer {self._token}"} if self._token else headers
+        if monotonic() >= self._token_read_due:
+            self._token = self.target.credentials.token()
+            self._token_read_due = monotonic() + _TOKEN_SECONDS
+
+        content_type = "application/json-patch+json" if verb == "patch" else "application/json"
+        headers = {"Accept": "application/json", "Content-Type": content_type, "User-Agent": "rdzv-k8s"}
+        if self._token:
+            headers["Authorization"] = f"Bearer {self._token}"
+        return headers
+
+
+def _is_expected_refusal(verb: str, code: int, status: Status) -> bool:
+    """Whether the object is missing, exists already, or fails a condition."""
+    match code:
+        case HTTPStatus.CONFLICT:
+            return True
+        case HTTPStatus.NOT_FOUND:  # the other verbs name no single object
+            return verb in ("get", "patch", "delete")
+        case HTTPStatus.UNPROCESSABLE_ENTITY:  # a test in a patch has failed; with causes, the object is invalid
+            return verb == "patch" and not status.details.causes
+    return False
+
+
+def _pause_seconds(retry_after: bytes) -> float:
+    """Return how long to send nothing. The header may be missing, or no number."""
+    if not retry_after.isdigit():
+        return _SHORTEST_PAUSE
+    return min(max(float(retry_after), _SHORTEST_PAUSE), _LONGEST_PAUSE)

@@ -1,8 +1,15 @@
-"""The contract of a backend, on Lease objects."""
+"""The contract of a backend, on Lease objects.
+
+The *register* is the one value of a run that all nodes share. It is in the run's Lease, which also names the leader,
+and a *token* identifies one write of it. A *record* is the value that a node writes about itself, in a Lease of its
+own. It expires unless the node sends keep-alives, and a node that withdraws leaves a *tombstone*. The *roster* is the
+list of live records. A *page* is a part of the list of a round's members, and a *group* is all pages of one round.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
+from math import inf
 
 from rdzv_core.backend import (
     Audience,
@@ -18,7 +25,7 @@ from rdzv_core.backend import (
 from .api import Api
 from .examination import examine
 from .history import read_history, remember
-from .lease import Kind
+from .lease import Kind, Lease
 from .leases import Leases
 from .nodes import Nodes
 from .options import K8S_OPTIONS
@@ -26,7 +33,7 @@ from .pages import Pages
 from .pod import Identity
 from .run import Run, answer_for, register_of, term_left
 
-_COUNTED = range(8, 101)
+_PUBLISHED_COUNTS = range(8, 101)
 """Numbers of nodes that the leader publishes soon. Fewer are cheap to list; more wait for its next keep-alive."""
 
 
@@ -62,9 +69,14 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register. If the pages come with it, only rank 0 has something to do."""
-        pages = self._pages.take_copy()
-        written = self._run.write(state, token, *pages, first=audience.first if pages else "")
-        if written and written[2]:
+        copy_of_pages = self._pages.take_copy()
+        only_node_to_wake = audience.first if copy_of_pages else ""
+        written = self._run.write(state, token, *copy_of_pages, first=only_node_to_wake)
+        if written is None:
+            return None
+
+        _, _, has_succeeded = written
+        if has_succeeded:
             self._pages.mark_current(audience.group)
         return written
 
@@ -77,9 +89,9 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._announced.add(node_id)
         self.api.patience.ttl = ttl
         known = self._nodes.announce(node_id, seq, record, ttl)
+
         run = self._run.watched()
-        # Each renewal goes to all nodes. A lease of two intervals can wait for the next keep-alive.
-        if run and (run.holder != node_id or (lead and 2 * ttl / 3 < term_left(run) <= ttl)):
+        if run and not _must_write_leadership(run, node_id, ttl, lead=lead):
             return answer_for(node_id, run, known=known)
         return self._answer(node_id, ttl, 0.0, known=known, lead=lead)
 
@@ -87,21 +99,24 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
         """Renew the node's Lease, and read or renew the run's: two requests."""
-        answer = self._answer(node_id, ttl, keep, known=self._nodes.keep_alive(node_id, seq, ttl), lead=lead)
+        known = self._nodes.keep_alive(node_id, seq, ttl)
+        answer = self._answer(node_id, ttl, keep, known=known, lead=lead)
         if answer.leads and keep > 0:
             self._pages.renew(group, keep)
         return answer
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Leave a tombstone."""
+        """Leave a tombstone. ``keep`` is given if the run has ended: its data expires after so many seconds."""
         if not self._nodes.withdraw(node_id, seq, ttl):
-            return
+            return  # the node has written a newer record since
         run = self._run.resign(node_id)
         self._has_ended = keep is not None
         if keep is None:
             return
+
         # Each write of the run's Lease goes to all nodes. When they leave together, only a few must write.
-        if run is None or run.notes.ttl != keep or run.remaining < 0.95 * keep:
+        was_just_set = run is not None and run.notes.ttl == keep and run.remaining >= 0.95 * keep
+        if not was_just_set:
             self._run.keep(keep)
             self._pages.expire(keep)
 
@@ -111,22 +126,31 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
             self._nodes.delete_tombstone()
             self._leases.delete_if_deserted()
         if self._has_led:
-            self._leases.find(self._leases.by_kind(all_runs=True))
+            self._leases.find(self._leases.by_kind(all_runs=True))  # a list removes the expired Leases that it finds
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """List or watch the Leases of the nodes. A leader that watches also publishes their number."""
         count = self._nodes.count
-        if count in _COUNTED and (pause := self._run.count_due_in(count)) < timeout:
-            if pause and (roster := self._nodes.roster(seen, pause)):
-                return roster
-            self._run.publish_count(count)
-            timeout -= pause
-        return self._nodes.roster(seen, timeout)
+        due_in = self._run.count_due_in(count) if count in _PUBLISHED_COUNTS else inf
+        if due_in >= timeout:
+            return self._nodes.roster(seen, timeout)
+
+        # The number is due during this wait. If the roster changes before that, the next call publishes the new one.
+        if due_in > 0:
+            changed = self._nodes.roster(seen, due_in)
+            if changed:
+                return changed
+        self._run.publish_count(count)
+        return self._nodes.roster(seen, timeout - due_in)
 
     def count(self) -> int:
         """Return the number of nodes as the leader has published it, or list them if they are few."""
         run = self._run.watched() or self._run.get()
-        return run.notes.count if run and run.notes.count >= _COUNTED.start and term_left(run) else super().count()
+        if run is None or run.notes.count < _PUBLISHED_COUNTS.start:
+            return super().count()
+        if not term_left(run):  # without a leader, nobody keeps the number up to date
+            return super().count()
+        return run.notes.count
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages, and which pods there are."""
@@ -160,7 +184,9 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def expires_in(self) -> float | None:
         """Return the seconds until the register expires; up to two too many."""
         run = self._run.get()
-        return max(0.0, run.remaining) if run and run.notes.token else None
+        if run is None or not run.notes.token:  # the register is empty
+            return None
+        return max(0.0, run.remaining)
 
     def examine(self, nodes: int) -> Iterable[Finding]:  # noqa: ARG002 - no check depends on it
         """Check the account's rights."""
@@ -170,9 +196,13 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         """Delete the Leases of the run, unless nodes are alive."""
         for _ in self.api.attempts():
             found, _version = self._leases.find(self._leases.by_kind())
-            if alive := [lease.holder for lease in found.values() if lease.notes.state == "live"]:
+            alive = [lease.holder for lease in found.values() if lease.notes.state == "live"]
+            if alive:
                 raise live_run_error(alive, run_id=self._leases.run_id, backend=self.name)
-            if not [lease for lease in found.values() if not self._leases.delete(lease)]:
+
+            # A Lease that has changed since the list is not deleted. Its node may be alive, so look again.
+            were_deleted = [self._leases.delete(lease) for lease in found.values()]
+            if all(were_deleted):
                 return
 
     def close(self) -> None:
@@ -182,13 +212,28 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._nodes.mirror.close()
 
     def _answer(self, node_id: str, ttl: float, keep: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
+        """Try to lead, or give that up, and say who leads. ``known`` says whether the store has the node's record."""
         if not known:
             return answer_for(node_id, self._run.get(), known=False)
+
         run = self._run.lead(node_id, ttl, keep, self._nodes.count) if lead else self._run.resign(node_id)
         answer = answer_for(node_id, run, known=True)
-        self._has_led |= answer.leads
+        if answer.leads:
+            self._has_led = True
         return answer
 
     def _run_ids(self, kind: Kind) -> tuple[str, ...]:
         found, _ = self._leases.find(self._leases.by_kind(kind, all_runs=True))
         return tuple(sorted({lease.notes.run for lease in found.values() if lease.notes.run}))
+
+
+def _must_write_leadership(run: Lease, node_id: str, ttl: float, *, lead: bool) -> bool:
+    """Whether this node is the leader, and must resign or renew its term now."""
+    if run.holder != node_id:
+        return False
+    if not lead:
+        return True
+
+    # Each renewal goes to all nodes. A TTL is at least three keep-alive intervals, and a term of two can wait.
+    can_wait_for_keep_alive = 2 * ttl / 3 < term_left(run) <= ttl
+    return not can_wait_for_keep_alive

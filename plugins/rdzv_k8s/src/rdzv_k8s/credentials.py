@@ -16,8 +16,9 @@ class Credentials:
     """No credentials, as for `kubectl proxy`. The methods of subclasses raise ``ValueError`` if a file is wrong."""
 
     account = "The account"
+    """What an error calls the user."""
     authority = "the cluster's authority"
-    """Both are words for errors."""
+    """What an error calls the certificate authority."""
     server_name: str | None = None
     """The name in the server's certificate, if that is not its host."""
 
@@ -63,6 +64,6 @@ class ServiceAccount(Credentials):
 
 def check_token(token: str, source: str) -> str:
     """Return a token that fits into a header, or raise ``ValueError``."""
-    if not re.fullmatch(r"[!-~]+", token):
+    if not re.fullmatch(r"[!-~]+", token):  # printable ASCII without the space
         raise ValueError(f"{source} has no valid token: it contains spaces or special characters.")
     return token

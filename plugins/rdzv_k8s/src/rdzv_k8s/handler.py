@@ -1,4 +1,8 @@
-"""The handler of a pod: it takes defaults from the pod, and leaves the run before the cluster ends the pod."""
+"""The handler of a pod: it takes defaults from the pod, and leaves the run before the cluster ends the pod.
+
+A *notice* is the warning that workers get before a preemption, so that they can save. A *domain* is a set of nodes that
+are close in the network, such as a zone. A *machine* is what Kubernetes calls a Node.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +27,29 @@ from .target import find_target
 def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     """Create the handler. See :func:`rdzv_k8s.create_handler`."""
     values = read_options(HANDLER_OPTIONS, K8S_OPTIONS, config=params.config, environ=os.environ).only(K8S_OPTIONS)
-    folder, context = values["service_account"], values["kube_context"]
-    target = find_target(params.endpoint, folder, os.environ, context, as_kubectl=not params.joins)
-    api, identity = Api(target, values["read_timeout"]), identify(target, os.environ)
+
+    # The command `rdzv` does not join. It follows KUBECONFIG even in a pod, while a node keeps the pod's account.
+    target = find_target(
+        params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not params.joins
+    )
+    api = Api(target, values["read_timeout"])
+    identity = identify(target, os.environ)
+
     handler = open_handler(
         params,
         lambda _: (K8sRendezvousBackend(api, params.run_id, identity), target.endpoint),
         options=K8S_OPTIONS,
         kind=PodHandler,
         defaults=_defaults(params.max_nodes, identity, os.environ),
-        node_id=f"{identity.pod.name[-55:]}-{secrets.token_hex(4)}" if identity.pod else None,
+        node_id=_new_node_id(identity.pod.name) if identity.pod else None,
     )
     handler.attach(api, identity, values)
     return handler
+
+
+def _new_node_id(pod_name: str) -> str:
+    """Return an id of at most 64 characters. The pods of a Job differ in the end of their names, so that stays."""
+    return f"{pod_name[-55:]}-{secrets.token_hex(4)}"
 
 
 def _defaults(max_nodes: int, identity: Identity, environ: Mapping[str, str]) -> dict[str, object]:
@@ -43,8 +57,12 @@ def _defaults(max_nodes: int, identity: Identity, environ: Mapping[str, str]) ->
     if identity.pod:
         defaults["fail_when_drained"] = True  # a Job replaces no pod that has succeeded
     if max_nodes > 1000:
-        defaults["keep_alive_interval"] = 10.0  # as kubelets do
-    if (hint := rank_hint(environ)) is not None:
+        defaults["keep_alive_interval"] = (
+            10.0  # each keep-alive is a write to the cluster's etcd; kubelets use 10 s too
+        )
+
+    hint = rank_hint(environ)
+    if hint is not None:  # in an Indexed Job, the ranks follow the indexes of the pods
         defaults |= {"rank_hint": hint, "placement": "hint"}
     return defaults
 
@@ -57,7 +75,8 @@ class PodHandler(DynamicRendezvousHandler):
         self._domain_label: str = values["domain_label"]
         self._leave_taints: list[str] = values["leave_taints"].replace(",", " ").split()
         self._is_leaving = False
-        self._patience = api.patience.timeout
+        self._first_read_timeout = api.patience.timeout
+
         self._unstarted: list[Lookout] = []
         if identity.pod:
             pods = f"/api/v1/namespaces/{api.target.namespace}/pods"
@@ -67,11 +86,11 @@ class PodHandler(DynamicRendezvousHandler):
             self._unstarted.append(Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine)))
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
-        """Join a round. The first call looks at the pod and its Node before."""
+        """Join a round. The first call reads pod and Node before that: they give the domain, or a reason to leave."""
         while self._unstarted:
             lookout = self._unstarted.pop(0)
             lookout.start()
-            lookout.has_looked.wait(self._patience)
+            lookout.has_looked.wait(self._first_read_timeout)
         return super().next_rendezvous(timeout)
 
     def _saw_pod(self, pod: Object) -> None:
@@ -90,7 +109,7 @@ class PodHandler(DynamicRendezvousHandler):
 
     def _take_domain(self, found: Object) -> None:
         if domain := found.metadata.labels.get(self._domain_label):
-            self._domain_label = ""  # the first one counts
+            self._domain_label = ""  # look no further: the pod is read first, and its label wins over its Node's
             self.observe(Observers(attributes={"domain": domain}))
 
     def _leave_within(self, seconds: float, reason: str) -> None:

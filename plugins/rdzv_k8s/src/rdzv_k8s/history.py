@@ -11,21 +11,32 @@ from .leases import Leases
 def remember(leases: Leases, entry: bytes, keep: float, *, replaces: bytes = b"") -> None:
     """Add an entry, unless it is empty or too large for a Lease. Drop the oldest ones that no longer fit."""
     name = f"{leases.prefix}-history"
-    added = [entry] if entry and len(pack([entry])) <= LARGEST_DATA else []
-    for _ in leases.api.attempts():
-        held = leases.get(name)
-        kept = [old for old in held.unpack(held.notes.data) if old != replaces] if held else []
-        entries = (kept + added)[-HISTORY_LENGTH:]
+    can_be_added = bool(entry) and len(pack([entry])) <= LARGEST_DATA
+
+    for _ in leases.api.attempts():  # another node may write between our read and our write
+        stored = leases.get(name)
+        old_entries = stored.unpack(stored.notes.data) if stored else []
+        entries = [old for old in old_entries if old != replaces]
+        if can_be_added:
+            entries.append(entry)
         if not entries:
             return
-        while len(data := pack(entries)) > LARGEST_DATA:
-            del entries[0]
-        notes = Notes(ttl=keep, run=leases.run_id, data=data)
-        if leases.rewrite(held, notes) if held else leases.create(name, "history", notes):
+
+        notes = Notes(ttl=keep, run=leases.run_id, data=_pack_newest(entries))
+        written = leases.rewrite(stored, notes) if stored else leases.create(name, "history", notes)
+        if written:
             return
+
+
+def _pack_newest(entries: list[bytes]) -> bytes:
+    """Pack as many of the newest entries as a history may have and a Lease can hold."""
+    newest = entries[-HISTORY_LENGTH:]
+    while len(data := pack(newest)) > LARGEST_DATA:
+        del newest[0]
+    return data
 
 
 def read_history(leases: Leases) -> tuple[bytes, ...]:
     """Return the entries, oldest first."""
-    held = leases.get(f"{leases.prefix}-history")
-    return tuple(held.unpack(held.notes.data)) if held else ()
+    stored = leases.get(f"{leases.prefix}-history")
+    return tuple(stored.unpack(stored.notes.data)) if stored else ()

@@ -62,30 +62,38 @@ class Kubeconfig(Credentials):
     def __init__(self, paths: tuple[str, ...], context: str | None) -> None:
         self._paths = os.pathsep.join(paths)
         self._lock = threading.Lock()
-        self._login, self._expiry = _Login(), -inf
+        self._login = _Login()
+        self._expiry = -inf
+
         with self._loading() as library:
             files = library.KubeConfigMerger(self._paths)
             self._context = _choose_context(files, context)
             chosen = _entry(files, "context", self._context)
             cluster = _entry(files, "cluster", chosen.get("cluster"))
             user = _entry(files, "user", chosen["user"]) if chosen.get("user") else {}
-            if unsupported := [key for key in _UNSUPPORTED if cluster.get(key) or user.get(key)]:
-                raise ValueError(f"'{unsupported[0]}' is not supported. Instead, {_BY_PROXY}")
+            for key in _UNSUPPORTED:
+                if cluster.get(key) or user.get(key):
+                    raise ValueError(f"'{key}' is not supported. Instead, {_BY_PROXY}")
             if not cluster.get("server"):
                 raise ValueError(f"the cluster '{chosen['cluster']}' has no server")
+
         self.server = str(cluster["server"])
         self.server_name = cluster.get("tls-server-name")
         self._namespace = str(chosen.get("namespace") or "default")
-        self._is_plain = self.server.lower().startswith("http://")
+        self._is_plain_http = self.server.lower().startswith("http://")
 
     def token(self) -> str | None:
         """Return the user's token. As kubectl does, send none over plain HTTP."""
-        header = None if self._is_plain else next(iter(self._log_in().api_key.values()), None)
-        return header and check_token(header.removeprefix("Bearer ").strip(), f"The kubeconfig {self._paths}")
+        if self._is_plain_http:
+            return None
+        header = next(iter(self._log_in().api_key.values()), None)
+        if not header:  # the user may have a certificate instead
+            return header
+        return check_token(header.removeprefix("Bearer ").strip(), f"The kubeconfig {self._paths}")
 
     def tls(self) -> ssl.SSLContext | None:
         """Trust the cluster's authority, and show the user's certificate."""
-        if self._is_plain:
+        if self._is_plain_http:
             return None
         login = self._log_in()
         context = client_context(
@@ -95,7 +103,7 @@ class Kubeconfig(Credentials):
             check_hostname=login.verify_ssl,
             options=("certificate-authority", "client-certificate", "client-key"),
         )
-        if not login.verify_ssl:
+        if not login.verify_ssl:  # the file has insecure-skip-tls-verify
             context.verify_mode = ssl.CERT_NONE
         return context
 
@@ -110,16 +118,22 @@ class Kubeconfig(Credentials):
     def _log_in(self) -> _Login:
         with self._lock:
             if time() >= self._expiry:
-                with self._loading() as library:
-                    files, login = library.KubeConfigMerger(self._paths), _Login()
-                    expires = _replace_exec_by_credentials(files, self._context)
-                    loader = library.KubeConfigLoader(
-                        files.config, self._context, config_base_path=None, config_persister=files.save_changes
-                    )
-                    loader.load_and_set(login)
-                    expiry = library.parse_rfc3339(expires) if expires else getattr(loader, "expiry", None)
-                self._login, self._expiry = login, expiry.timestamp() if expiry else inf
+                self._login, self._expiry = self._load_login()
             return self._login
+
+    def _load_login(self) -> tuple[_Login, float]:
+        """Read the files again. Return the credentials, and when they expire."""
+        login = _Login()
+        with self._loading() as library:
+            files = library.KubeConfigMerger(self._paths)
+            exec_expiry = _replace_exec_by_credentials(files, self._context)
+            loader = library.KubeConfigLoader(
+                files.config, self._context, config_base_path=None, config_persister=files.save_changes
+            )
+            loader.load_and_set(login)
+            # The loader has this attribute only after a kind of login that expires.
+            expiry = library.parse_rfc3339(exec_expiry) if exec_expiry else getattr(loader, "expiry", None)
+        return login, (expiry.timestamp() if expiry else inf)
 
     @contextmanager
     def _loading(self) -> Iterator[Any]:
@@ -129,19 +143,28 @@ class Kubeconfig(Credentials):
         except ImportError as error:
             text = f"Reading {self._paths} needs the extra rdzv-k8s[kubeconfig]: pip install kubernetes."
             raise ValueError(f"{text} Or {_BY_PROXY}.") from error
+
         try:
             yield kube_config
-        except Exception as error:  # the loader checks no types
-            reason = re.sub(r"/\{.*", "", " ".join(str(error).split()))  # it quotes whole entries, with their secrets
-            if isinstance(error, UnicodeError):
-                reason = "it is not text in UTF-8. Save it as UTF-8"
-            elif isinstance(error, binascii.Error):
-                reason = "a field whose name ends in '-data' is not base64, or was cut short"
-            elif isinstance(error, kube_config.yaml.YAMLError):
-                reason = f"it is not valid YAML ({reason})"
-            elif isinstance(error, TypeError | AttributeError | KeyError):
-                reason = f"it does not have the form of one ({reason})"
+        except Exception as error:  # the loader checks no types, so a wrong file can raise anything
+            reason = _explain(error, kube_config)
             raise ValueError(f"Cannot use the kubeconfig {self._paths}: {reason.rstrip('.')}.") from None
+
+
+def _explain(error: Exception, library: Any) -> str:
+    """Say what an error of the loader means for the file."""
+    if isinstance(error, UnicodeError):
+        return "it is not text in UTF-8. Save it as UTF-8"
+    if isinstance(error, binascii.Error):
+        return "a field whose name ends in '-data' is not base64, or was cut short"
+
+    one_line = " ".join(str(error).split())
+    reason = re.sub(r"/\{.*", "", one_line)  # after "/{", the loader quotes a whole entry, with its secrets
+    if isinstance(error, library.yaml.YAMLError):
+        return f"it is not valid YAML ({reason})"
+    if isinstance(error, TypeError | AttributeError | KeyError):
+        return f"it does not have the form of one ({reason})"
+    return reason
 
 
 def _choose_context(files: Any, given: str | None) -> str:
@@ -153,6 +176,7 @@ def _choose_context(files: Any, given: str | None) -> str:
 
 
 def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
+    """Return the fields of a context, a cluster or a user."""
     entries = {each["name"]: each.value for each in files.config.value[f"{kind}s"]}
     if name not in entries:
         raise ValueError(f"it has no {kind} {show(str(name))}. Its {kind}s: {', '.join(entries) or 'none'}")
@@ -162,11 +186,19 @@ def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
 def _replace_exec_by_credentials(files: Any, context: str) -> str:
     """Run the user's exec plugin, if it is the way to log in, in place of the loader. Return the expiry."""
     chosen = _entry(files, "context", context)
-    nodes = {each["name"]: each for each in files.config.value["users"]}
-    user = (nodes[chosen["user"]].value.get("user") or {}) if chosen.get("user") else {}
-    if not user.get("exec") or any(map(user.get, ("token", "tokenFile", "auth-provider"))):
+    user_entries = {each["name"]: each for each in files.config.value["users"]}
+    if not chosen.get("user"):
         return ""
-    folder = os.path.dirname(os.path.abspath(nodes[chosen["user"]].path))
-    fields, expires = run_login(user.pop("exec"), _entry(files, "cluster", chosen["cluster"]), folder)
+
+    user_entry = user_entries[chosen["user"]]
+    user = user_entry.value.get("user") or {}
+    if not user.get("exec"):
+        return ""
+    if any(user.get(key) for key in ("token", "tokenFile", "auth-provider")):  # the loader prefers these
+        return ""
+
+    folder = os.path.dirname(os.path.abspath(user_entry.path))  # of the file that defines this user
+    plugin = user.pop("exec")  # so that the loader does not run it too
+    fields, expires = run_login(plugin, _entry(files, "cluster", chosen["cluster"]), folder)
     user.update(fields)  # only in memory: the loader saves a file only for an auth-provider
     return expires

@@ -1,4 +1,9 @@
-"""What this backend stores in a Lease object, and the steps of a JSON patch that change it."""
+"""What this backend stores in a Lease object, and the steps of a JSON patch that change it.
+
+The *register* is the one value of a run that all nodes share, and a *token* identifies one write of it. A *record* is
+the value that a node writes about itself; a node that withdraws leaves a *tombstone* instead. A *page* is a part of the
+list of a round's members. The *census* lists the nodes whose pods owned a Lease when a round formed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ FIRST_KEEP = 900.0
 
 
 class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The annotations of a Lease."""
+    """The annotations of a Lease. The text of each field begins with the kinds of Lease that have it."""
 
     ttl: Seconds
     """How long the object lives after its last change."""
@@ -51,6 +56,7 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     quiet: str = ""
     """Run: the token of a write that wakes only the node ``first``."""
     first: str = ""
+    """Run: the node that has rank 0."""
     state: Literal["", "live", "withdrawn", "silent"] = ""
     """Node: whether it has a record, a tombstone, or neither."""
     seq: int = 0
@@ -91,9 +97,10 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
         return self.notes.state == "live" and any(owner.kind == "Pod" for owner in self.owners)
 
     def unpack(self, data: bytes) -> list[bytes]:
-        """Return the list that :func:`pack` has made one of this object's annotations of."""
+        """Undo :func:`pack` for one of this object's annotations."""
         try:
-            return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, LARGEST_ANSWER), type=list[bytes])
+            encoded = zlib.decompressobj().decompress(data, LARGEST_ANSWER)
+            return msgspec.msgpack.decode(encoded, type=list[bytes])
         except (zlib.error, msgspec.DecodeError) as error:
             raise self.unreadable(self.damage or str(error)) from error
 

@@ -1,4 +1,9 @@
-"""Reads and writes the Leases of a run. A reader never sees one that has expired, and removes it."""
+"""Reads and writes the Leases of a run. A reader never sees one that has expired, and removes it.
+
+A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and a node that
+withdraws leaves a *tombstone*. A *page* is a part of the list of a round's members. The *census* lists the nodes whose
+pods owned a Lease when a round formed. ``Notes`` are the annotations of a Lease.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ _REMOVAL_SECONDS = 1.0
 """How long one list may remove expired objects. It only hides the rest."""
 _LIST_LIMIT = 500
 """The most objects in one answer, as with kubectl."""
+_SHORT_LIST_LIMIT = 16
 
 
 def digest(text: str) -> str:
@@ -44,7 +50,8 @@ class Leases:
         self.prefix = f"rdzv-{digest(run_id)}"
         self.keepers = (keeper,) if keeper else ()
         self._path = f"/apis/coordination.k8s.io/v1/namespaces/{api.target.namespace}/leases"
-        self._writes, self._renewals = Sightings(), Sightings()
+        self._writes = Sightings()
+        self._renewals = Sightings()
 
     def by_name(self, name: str) -> str:
         """Return the path that lists one object."""
@@ -59,15 +66,21 @@ class Leases:
     def get(self, name: str) -> Lease | None:
         """Return an object, if it exists."""
         lease = self._read(name)
-        return lease and self._expire(lease, remove=True)
+        return self._apply_expiry(lease, remove=True) if lease else None
 
     def find(self, path: str) -> tuple[dict[str, Lease], int]:
         """Return the objects of a list by their names, and the version of the list."""
-        parts = [*self._list(path, _LIST_LIMIT)]
-        end = monotonic() + _REMOVAL_SECONDS
-        leases = [self._expire(each, remove=monotonic() < end) for part, _ in parts for each in part]
+        parts = list(self._list(path, _LIST_LIMIT))
         _, version = parts[0]
-        return {lease.name: lease for lease in leases if lease}, version
+
+        stop_removing_at = monotonic() + _REMOVAL_SECONDS
+        found = {}
+        for part, _ in parts:
+            for listed in part:
+                lease = self._apply_expiry(listed, remove=monotonic() < stop_removing_at)
+                if lease:
+                    found[lease.name] = lease
+        return found, version
 
     def create(
         self, name: str, kind: Kind, notes: Notes, holder: str = "", owners: Sequence[Owner] = ()
@@ -100,23 +113,34 @@ class Leases:
     def delete_if_deserted(self) -> None:
         """Delete tombstones, census and pages, unless a node is alive."""
         # All nodes of a run ask at its end. For most, a short list is enough.
-        some, _ = next(self._list(self.by_kind("node"), 16))
-        if any(lease.notes.state == "live" and lease.remaining > 0 for lease in some):
+        first_nodes, _ = next(self._list(self.by_kind("node"), _SHORT_LIST_LIMIT))
+        if any(lease.notes.state == "live" and lease.remaining > 0 for lease in first_nodes):
             return
+
         found, _ = self.find(self.by_kind("node", "census", "pages"))
         if any(lease.notes.state == "live" for lease in found.values()):
             return
+
         for lease in found.values():
-            if not self.delete(lease) and lease.notes.state == "":
-                return  # another node is doing the same
+            was_deleted = self.delete(lease)
+            # Each node deletes its own tombstone. But if census or pages are gone, another node is doing this work.
+            is_of_a_node = lease.notes.state != ""
+            if not was_deleted and not is_of_a_node:
+                return
 
     def parse(self, found: Object, server_time: datetime | None = None) -> Lease:
-        """Read an object that has just arrived."""
-        meta, age, now = found.metadata, least_age(found, server_time, time()) if server_time else 0.0, monotonic()
+        """Read an object that has just arrived. Without ``server_time``, it counts as written just now."""
+        meta = found.metadata
+        age = least_age(found, server_time, time()) if server_time else 0.0
+        now = monotonic()
+
+        damage = ""
         try:
-            notes, damage = msgspec.convert(meta.annotations, Notes, strict=False), ""
-        except msgspec.ValidationError as error:
-            notes, damage = Notes(ttl=FIRST_KEEP), str(error)
+            notes = msgspec.convert(meta.annotations, Notes, strict=False)
+        except msgspec.ValidationError as error:  # a damaged Lease can still be listed and deleted
+            notes = Notes(ttl=FIRST_KEEP)
+            damage = str(error)
+
         return Lease(
             name=meta.name,
             version=meta.resource_version,
@@ -130,14 +154,16 @@ class Leases:
 
     def _list(self, path: str, limit: int) -> Iterator[tuple[list[Lease], int]]:
         """Yield the parts of a list, each with its version. The server takes all from one snapshot."""
-        rest = ""
+        continuation = ""
         while True:
-            answer = self.api.call("list", f"{path}&limit={limit}{rest}")
-            listed, date = self.api.decode(answer, ObjectList), answer.date if answer else None
-            yield [self.parse(each, date) for each in listed.items], listed.metadata.resource_version
-            if not listed.metadata.rest:
+            answer = self.api.call("list", f"{path}&limit={limit}{continuation}")
+            listed = self.api.decode(answer, ObjectList)
+            server_time = answer.date if answer else None
+            yield [self.parse(each, server_time) for each in listed.items], listed.metadata.resource_version
+
+            if not listed.metadata.continue_token:
                 return
-            rest = f"&continue={quote(listed.metadata.rest, safe='')}"
+            continuation = f"&continue={quote(listed.metadata.continue_token, safe='')}"
 
     def _write(self, verb: str, path: str, body: object) -> Lease | None:
         answer = self.api.call(verb, path, body)
@@ -147,12 +173,19 @@ class Leases:
         answer = self.api.call("get", f"{self._path}/{name}")
         return self.parse(self.api.decode(answer, Object), answer.date) if answer else None
 
-    def _expire(self, lease: Lease, *, remove: bool) -> Lease | None:
-        """Return what is left of an object. The removal is conditional: either it or a late keep-alive succeeds."""
+    def _apply_expiry(self, lease: Lease, *, remove: bool) -> Lease | None:
+        """Return what a reader may see of an object. With ``remove``, also make it so on the server."""
         if lease.remaining > 0:
             return lease
+
+        # A missing Lease would prove that its pod is dead. So the Lease of a pod stays, and is marked as silent.
         silent = replace(_SILENT, slot=lease.notes.slot)
-        with suppress(ForbiddenError):  # a reader needs no right to write
-            if remove and not (self.rewrite(lease, silent) if lease.is_of_live_pod else self.delete(lease)):
-                return self._read(lease.name)
-        return replace(lease, notes=silent, written_at=monotonic()) if lease.is_of_live_pod else None
+        if remove:
+            with suppress(ForbiddenError):  # a reader needs no right to write
+                has_succeeded = self.rewrite(lease, silent) if lease.is_of_live_pod else self.delete(lease)
+                if not has_succeeded:  # the write is conditional: a late keep-alive or another reader came first
+                    return self._read(lease.name)
+
+        if lease.is_of_live_pod:
+            return replace(lease, notes=silent, written_at=monotonic())
+        return None

@@ -18,45 +18,57 @@ from .watch import Watch
 
 logger = logging.getLogger("rdzv_core.k8s")
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 4.0, 60.0
+_FIRST_PAUSE = 4.0
+_LONGEST_PAUSE = 60.0
+"""Seconds between two watches."""
 _FORBIDDEN_SECONDS = 600.0
+"""The longest pause before a forbidden watch is tried again."""
 
 
 class Lookout(threading.Thread):
-    """Calls ``tell`` with each version of the object ``name`` in ``collection``. The right to do so is optional.
+    """Calls ``on_change`` with each version of the object ``name`` in ``collection``, if the account may watch it.
 
     Attributes:
         has_looked: Set when the first read has ended, well or not.
     """
 
-    def __init__(self, api: Api, collection: str, name: str, tell: Callable[[Object], None]) -> None:
+    def __init__(self, api: Api, collection: str, name: str, on_change: Callable[[Object], None]) -> None:
         super().__init__(name="rdzv-k8s-lookout", daemon=True)
         self._api = api
         self._path = f"{collection}?fieldSelector=metadata.name%3D{quote(name, safe='')}"
-        self._tell = tell
+        self._on_change = on_change
         self.has_looked = threading.Event()
 
     def run(self) -> None:
         """Watch, and watch again when that ends."""
-        backoff, pause, has_worked = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE), 0.0, False
+        backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
+        pause = 0.0
+        has_worked = False
         while not self._api.closed.wait(pause):
             try:
-                if not self._follow().has_failed:
-                    backoff.reset()
-                pause, has_worked = backoff.next(), True
+                ended_watch = self._follow()
             except RendezvousConnectionError as error:
                 logger.debug("Cannot watch %s: %s", self._path, error)
+                # The right is optional, so all pods of a job may lack it. They ask rarely, and at different times.
+                # A refusal of what has worked before may only come from a server that is starting.
                 lacks_right = isinstance(error, ForbiddenError) and not has_worked
                 pause = _FORBIDDEN_SECONDS * SystemRandom().uniform(0.2, 1) if lacks_right else backoff.next()
+            else:
+                has_worked = True
+                if not ended_watch.has_failed:  # a healthy server also ends a watch, after many minutes
+                    backoff.reset()
+                pause = backoff.next()
             self.has_looked.set()
 
     def _follow(self) -> Watch:
+        """Read the object, and report its changes until the watch ends."""
         listed = self._api.decode(self._api.call("list", self._path), ObjectList)
         for found in listed.items:
-            self._tell(found)
+            self._on_change(found)
         self.has_looked.set()
+
         with closing(Watch(self._api, self._path, listed.metadata.resource_version)) as watch:
             while watch.is_open and not self._api.closed.is_set():
                 for change in watch.read(1.0):
-                    self._tell(change.object)
+                    self._on_change(change.object)
         return watch

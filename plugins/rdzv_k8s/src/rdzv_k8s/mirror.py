@@ -21,10 +21,10 @@ logger = logging.getLogger("rdzv_core.k8s")
 _State: TypeAlias = Literal["idle", "listing", "following"]
 
 _LAG = 2.0
-"""Seconds that a watch may owe a change which a request has shown. After that, its connection counts as lost."""
+"""Seconds in which a watch must deliver a change that a request has shown. After that, its connection counts as lost."""
 _TICK = 0.5
 """Seconds between two checks for lag and expiry, and the least time between two lists of one wait."""
-_MANY = 16
+_MANY_OBJECTS = 16
 """More objects change many times a second. A wait then pauses, so that it takes at most a tenth of a core."""
 _LONGEST_PAUSE = 8.0
 """Seconds between two watches that fail."""
@@ -43,12 +43,17 @@ class Mirror:
         self._changed = threading.Condition(self._lock)
         self._items: dict[str, Lease] = {}
         self._version = 0
-        self._newest = 0
+        """The resource version up to which ``_items`` has all changes."""
+        self._newest_version = 0
         """The highest version that a request has shown. A wait never returns less."""
-        self._owed = (0, 0.0)
+        self._lag_check = (0, 0.0)
         """A version that the watch must reach, and by when."""
         self._watch: Watch | None = None
-        self._opened_at = self._pause = self._watch_at = 0.0
+        self._opened_at = 0.0
+        self._pause = 0.0
+        """Seconds from ``_opened_at`` until the next list and watch are allowed."""
+        self._poll_until = 0.0
+        """When a forbidden watch is tried again; 0.0 if none was ever forbidden."""
         self._backoff = Backoff(2 * _TICK, _LONGEST_PAUSE)
         self._state: _State = "idle"
         """Only while a thread is ``following`` the watch is the copy up to date."""
@@ -58,14 +63,15 @@ class Mirror:
         items, version = self._leases.find(self._path)
         with self._lock:
             if version > self._version:
-                self._items, self._version = dict(items), version
+                self._items = dict(items)
+                self._version = version
         self.saw(max(items.values(), key=lambda lease: lease.version, default=None))
         return items
 
     def saw(self, lease: Lease | None) -> Lease | None:
         """Note one of the objects that a request has shown, and return it."""
         with self._lock:
-            self._newest = max(self._newest, lease.version if lease else 0)
+            self._newest_version = max(self._newest_version, lease.version if lease else 0)
         return lease
 
     def last_seen(self, name: str) -> Lease | None:
@@ -80,18 +86,19 @@ class Mirror:
         with self._lock:
             self._changed.wait_for(lambda: self._state != "listing", _TICK)
             self._changed.wait_for(lambda: self._state != "following" or name in self._items, patience)
-            return self._items.get(name) if self._state == "following" and self._version >= self._newest else None
+            is_up_to_date = self._state == "following" and self._version >= self._newest_version
+            return self._items.get(name) if is_up_to_date else None
 
     def wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
         """Return the objects as soon as ``is_news`` accepts them; None after ``timeout`` seconds, or when closed."""
         try:
             return self._wait(is_news, timeout)
         except RendezvousConnectionError:
-            if self._closed.is_set():
+            if self._closed.is_set():  # closing the client breaks a request that is under way
                 return None
             raise
         finally:
-            self._become("idle")
+            self._set_state("idle")
 
     def close(self) -> None:
         """End the watch, and so wake the thread that waits."""
@@ -99,54 +106,77 @@ class Mirror:
             watch.close()
 
     def _wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
-        end, pause = monotonic() + timeout, 0.0
+        end = monotonic() + timeout
+        read_timeout = 0.0  # the copy may have news already
         while not self._closed.is_set():
-            self._update(pause, end)
-            began = thread_time() if len(self._items) > _MANY else None
+            if self._watch is not None and self._watch.is_open:
+                self._apply_changes(self._watch, read_timeout)
+            else:
+                self._open_after_pause(end)
+
+            cpu_time_before = thread_time() if len(self._items) > _MANY_OBJECTS else None
             with self._lock:
-                items, is_current = dict(self._items), self._version >= self._newest
-            if is_current and is_news(items):
+                items = dict(self._items)
+                is_up_to_date = self._version >= self._newest_version
+            if is_up_to_date and is_news(items):
                 return items
-            if self._watch and (self._lags(self._watch) or any(each.remaining <= 0 for each in items.values())):
-                self._watch.close()  # only a new list tells a silent node from a silent watch
-            if self._watch and not self._watch.is_open:
-                if not self._watch.has_failed:
-                    self._end_backoff()
-                self._watch = None
+
+            self._drop_watch_if_unusable(items)
             if monotonic() >= end:
                 break
-            self._become("following" if self._watch and self._watch.is_open else "idle")
-            if began is not None:
-                self._closed.wait(min(_TICK, 10 * (thread_time() - began)))
-            pause = min(_TICK, end - monotonic())
+            self._set_state("following" if self._watch and self._watch.is_open else "idle")
+
+            if cpu_time_before is not None:  # many objects change all the time: use at most a tenth of a core
+                cpu_seconds = thread_time() - cpu_time_before
+                self._closed.wait(min(_TICK, 10 * cpu_seconds))
+            read_timeout = min(_TICK, end - monotonic())
         return None
 
-    def _become(self, state: _State) -> None:
+    def _drop_watch_if_unusable(self, items: Mapping[str, Lease]) -> None:
+        """Drop a watch that has ended, or may have stopped delivering. The next step of the wait then lists again."""
+        watch = self._watch
+        if watch is None:
+            return
+
+        # If a Lease seems expired, only a new list tells a silent node from a silent watch.
+        if self._is_lagging(watch) or any(lease.remaining <= 0 for lease in items.values()):
+            watch.close()
+
+        if not watch.is_open:
+            if not watch.has_failed:
+                self._end_backoff()
+            self._watch = None
+
+    def _set_state(self, state: _State) -> None:
         with self._lock:
             self._state = state
             self._changed.notify_all()
 
-    def _update(self, seconds: float, end: float) -> None:
-        if self._watch is None or not self._watch.is_open:
-            open_at = min(
-                self._opened_at + self._pause, max(end, monotonic() + _TICK)
-            )  # no wait ends without having asked
-            if not self._closed.wait(max(0.0, open_at - monotonic())):
-                self._open()
-            return
-        for change in self._watch.read(seconds):
+    def _apply_changes(self, watch: Watch, timeout: float) -> None:
+        for change in watch.read(timeout):
             with self._lock:
-                if change.object.metadata.resource_version > self._version:
-                    lease = self._leases.parse(change.object)
-                    self._items[lease.name], self._version = lease, lease.version
-                    if change.type == "DELETED":
-                        del self._items[lease.name]
+                if change.object.metadata.resource_version <= self._version:
+                    continue  # a list has brought it already
+                lease = self._leases.parse(change.object)
+                self._items[lease.name] = lease
+                self._version = lease.version
+                if change.type == "DELETED":
+                    del self._items[lease.name]
 
-    def _lags(self, watch: Watch) -> bool:
-        version, due = self._owed
+    def _open_after_pause(self, end_of_wait: float) -> None:
+        # No wait ends without having asked the server, even if the pause is longer.
+        latest = max(end_of_wait, monotonic() + _TICK)
+        open_at = min(self._opened_at + self._pause, latest)
+        is_closed = self._closed.wait(max(0.0, open_at - monotonic()))
+        if not is_closed:
+            self._open()
+
+    def _is_lagging(self, watch: Watch) -> bool:
+        """Whether the watch has missed its deadline for a version. If it has reached that version, set the next."""
+        version, deadline = self._lag_check
         if watch.version < version:
-            return monotonic() > due
-        self._owed = self._newest, monotonic() + _LAG
+            return monotonic() > deadline
+        self._lag_check = self._newest_version, monotonic() + _LAG
         return False
 
     def _end_backoff(self) -> None:
@@ -154,19 +184,26 @@ class Mirror:
         self._pause = _TICK
 
     def _open(self) -> None:
-        self._opened_at, self._pause, self._owed = monotonic(), self._backoff.next(), (0, 0.0)
+        """List the objects, and watch them from that version on."""
+        self._opened_at = monotonic()
+        self._pause = self._backoff.next()
+        self._lag_check = (0, 0.0)
         with self._lock:
-            self._version = self._newest = 0  # a restored server counts from a lower version
-        self._become("listing")
+            self._version = self._newest_version = 0  # a restored server counts from a lower version
+
+        self._set_state("listing")
         self.read()
-        if monotonic() < self._watch_at:
+        if monotonic() < self._poll_until:  # without the right to watch, the next list follows after one tick
             self._end_backoff()
             return
+
         try:
             self._watch = Watch(self._leases.api, self._path, self._version)
         except ForbiddenError as error:
-            if not self._watch_at:
+            is_first_refusal = not self._poll_until
+            if is_first_refusal:
                 logger.warning("run '%s': polls, which is slow and loads the server. %s", self._leases.run_id, error)
-            self._watch_at = monotonic() + _FORBIDDEN_SECONDS
-        if self._closed.is_set():
+            self._poll_until = monotonic() + _FORBIDDEN_SECONDS
+
+        if self._closed.is_set():  # another thread has closed the client, and may have missed the new watch
             self.close()

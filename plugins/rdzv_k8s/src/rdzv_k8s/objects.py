@@ -37,7 +37,7 @@ class Metadata(Fields, frozen=True):
     managed_fields: tuple[Write, ...] = ()
     deletion_timestamp: str | None = None
     deletion_grace_period_seconds: int = 0
-    rest: str = field(default="", name="continue")
+    continue_token: str = field(default="", name="continue")
     """Asks for the next part of a list; empty in the last part."""
 
 

@@ -1,4 +1,9 @@
-"""The pages of rounds. One Lease holds several, because a write is slow and a read is cheap."""
+"""The pages of rounds. One Lease holds several, because a write is slow and a read is cheap.
+
+A *page* is a part of the list of a round's members and their ranks, and a *group* is all pages of one round. The
+*register* is the one value of a run that all nodes share. It is in the run's Lease, which all nodes watch. The *census*
+lists the pods of a round, and lives as long as the pages.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from .api import ForbiddenError
 from .lease import Lease, Notes, Step, note, pack, renew
 from .leases import Leases, digest
 
-_PER_LEASE = 32
+_PAGES_PER_LEASE = 32
 _LARGEST_COPY = 4096
 """Bytes. So much fits beside the largest register."""
 
@@ -23,58 +28,70 @@ class Pages:
         self._renewed: tuple[str, float] | None = None
         """The arguments of the last renewal."""
         self._renew_at = 0.0
-        self._copy: list[Step] = []
-        self._current: str | None = None
+        self._copy_steps: list[Step] = []
+        self._current_group: str | None = None
         """The group that this client has put into the register, while older groups may exist."""
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store pages; renew those that exist."""
-        if self._current is not None:  # rounds come faster than keep-alives
-            self._delete_older(self._current, self._find())
-        for first in range(0, len(pages), _PER_LEASE):
-            name = f"{self._prefix(group)}{first // _PER_LEASE}"
-            data = pack(pages[first : first + _PER_LEASE])
-            if self._create(name, data, keep) and len(pages) <= _PER_LEASE and len(data) <= _LARGEST_COPY:
-                self._copy = note(group=digest(group), pages=data)
+        # Usually a keep-alive deletes the old pages. But rounds can come faster than keep-alives.
+        if self._current_group is not None:
+            self._delete_older(self._current_group, self._find())
+
+        for first in range(0, len(pages), _PAGES_PER_LEASE):
+            name = f"{self._prefix(group)}{first // _PAGES_PER_LEASE}"
+            data = pack(pages[first : first + _PAGES_PER_LEASE])
+            is_new = self._create_or_renew(name, data, keep)
+
+            # The pages of a small round also go into the run's Lease, so that no member has to ask for its page.
+            is_small_round = len(pages) <= _PAGES_PER_LEASE and len(data) <= _LARGEST_COPY
+            if is_new and is_small_round:
+                self._copy_steps = note(group=digest(group), pages=data)
 
     def mark_current(self, group: str) -> None:
         """Note that the register names this group now. The next renewal or publication deletes older ones."""
-        self._current = group
+        self._current_group = group
 
     def take_copy(self) -> list[Step]:
         """Return, once, the steps that copy the newest pages into the run's Lease; none if they are too large."""
-        steps, self._copy = self._copy, []
+        steps, self._copy_steps = self._copy_steps, []
         return steps
 
     def page(self, group: str, index: int, run: Lease | None) -> bytes | None:
         """Return one page, if it exists. That needs no request if the run's Lease has a copy."""
-        number, place = divmod(index, _PER_LEASE)
-        if run and run.notes.group == digest(group) and run.remaining > 0 and number == 0:
+        lease_number, position = divmod(index, _PAGES_PER_LEASE)
+        if run and _has_copy(run, group) and lease_number == 0:  # only a round that fits into one Lease is copied
             pages = run.unpack(run.notes.pages)
         else:
-            lease = self._leases.get(f"{self._prefix(group)}{number}")
+            lease = self._leases.get(f"{self._prefix(group)}{lease_number}")
             pages = lease.unpack(lease.notes.data) if lease else []
-        return pages[place] if place < len(pages) else None
+        return pages[position] if position < len(pages) else None
 
     def renew(self, group: str, keep: float) -> None:
         """Keep a group for at least ``keep`` seconds. It gets a tenth more, so most keep-alives need no request."""
         now = monotonic()
-        if self._renewed != (group, keep) or now >= self._renew_at:
-            found = self._find()
-            self._keep(found, self._prefix(group), 1.1 * keep)
-            self._delete_older(group, found)
-            self._renewed, self._renew_at = (group, keep), now + 0.1 * keep
+        if self._renewed == (group, keep) and now < self._renew_at:
+            return
+
+        found = self._find()
+        self._keep(found, self._prefix(group), 1.1 * keep)
+        self._delete_older(group, found)
+        self._renewed = (group, keep)
+        self._renew_at = now + 0.1 * keep
 
     def expire(self, keep: float) -> None:
         """Let all groups expire in ``keep`` seconds."""
         self._keep(self._find(), "", keep)
 
-    def _create(self, name: str, data: bytes, keep: float) -> bool:
-        """Return whether the Lease is new. A conflict may also be one about the counter of a quota."""
+    def _create_or_renew(self, name: str, data: bytes, keep: float) -> bool:
+        """Return whether the Lease is new."""
         for _ in self._leases.api.attempts():
             if self._leases.create(name, "pages", Notes(ttl=keep, data=data)):
                 return True
-            if (held := self._leases.get(name)) and self._renew(held, keep):
+
+            # A conflict does not prove that the Lease exists: it may also be one about the counter of a quota.
+            existing = self._leases.get(name)
+            if existing and self._renew(existing, keep):
                 break
         return False
 
@@ -84,7 +101,7 @@ class Pages:
 
     def _keep(self, found: Collection[Lease], prefix: str, seconds: float) -> None:
         for lease in found:
-            if lease.name.startswith(prefix) or lease.name.endswith("-census"):  # it lives as long as the pages
+            if lease.name.startswith(prefix) or _is_census(lease):
                 self._renew(lease, seconds)
 
     def _renew(self, lease: Lease, seconds: float) -> Lease | None:
@@ -92,12 +109,22 @@ class Pages:
 
     def _delete_older(self, group: str, found: Collection[Lease]) -> None:
         """Old pages would fill a quota. Newer ones stay: the register may name them by now."""
-        first = min((lease.arrival for lease in found if lease.name.startswith(self._prefix(group))), default=0)
+        arrivals = [lease.arrival for lease in found if lease.name.startswith(self._prefix(group))]
+        group_arrival = min(arrivals, default=0)  # the resource version at which this group was first written
         with suppress(ForbiddenError):  # a round needs no right to delete
             for lease in found:
-                if lease.arrival < first and not lease.name.endswith("-census"):
+                if lease.arrival < group_arrival and not _is_census(lease):
                     self._leases.delete(lease)
-        self._current = None
+        self._current_group = None
 
     def _prefix(self, group: str) -> str:
         return f"{self._leases.prefix}-pages-{digest(group)}-"
+
+
+def _has_copy(run: Lease, group: str) -> bool:
+    """Whether the run's Lease has a copy of these pages, and has not expired."""
+    return run.notes.group == digest(group) and run.remaining > 0
+
+
+def _is_census(lease: Lease) -> bool:
+    return lease.name.endswith("-census")

@@ -21,7 +21,8 @@ logger = logging.getLogger("rdzv_core.k8s")
 _MOST_PODS = 100_000
 """Of one Indexed Job at a time."""
 _NAME_START = 58
-"""A Job names a pod with up to so many characters, and five random ones."""
+_RANDOM_END = 5
+"""A Job names a pod with up to ``_NAME_START`` characters, and then so many random ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,10 +60,14 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
         ValueError: A variable that names an owner is wrong.
     """
     account = target.credentials
-    if not isinstance(account, ServiceAccount) or account.namespace() != target.namespace:
-        return Identity()  # an owner in another namespace counts as deleted
+    if not isinstance(account, ServiceAccount):
+        return Identity()
+    if account.namespace() != target.namespace:  # an owner in another namespace counts as deleted
+        return Identity()
+
     claims = _claims_of(account.token())
-    pod, job = claims.pod or _from_variables("POD", environ), _from_variables("JOB", environ)
+    pod = claims.pod or _from_variables("POD", environ)
+    job = _from_variables("JOB", environ)
     index = _number("JOB_COMPLETION_INDEX", environ)
     if job and pod and not _can_own(job, pod, index):  # the garbage collector deletes what has a wrong owner
         logger.warning(
@@ -72,6 +77,7 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
             pod.name,
         )
         job = None
+
     return Identity(
         pod=_owner("v1", "Pod", pod),
         keeper=_owner("batch/v1", "Job", job) or _owner("v1", "ServiceAccount", claims.serviceaccount),
@@ -82,15 +88,24 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
 
 def rank_hint(environ: Mapping[str, str]) -> int | None:
     """Return a number that orders the pods of Indexed Jobs: by their Job in its JobSet, then by their index."""
-    job, index = _number("JOB_GLOBAL_INDEX", environ), _number("JOB_COMPLETION_INDEX", environ)
-    return None if index is None else (job or 0) * _MOST_PODS + index
+    job_index = _number("JOB_GLOBAL_INDEX", environ) or 0
+    pod_index = _number("JOB_COMPLETION_INDEX", environ)
+    if pod_index is None:
+        return None
+    return job_index * _MOST_PODS + pod_index
 
 
 def _can_own(job: _Named, pod: _Named, index: int | None) -> bool:
     """Judge by the pod's name, because the Role allows reading neither pods nor Jobs."""
-    end = f"-{index}-"
-    start = f"{job.name}-"[:_NAME_START] if index is None else job.name[: _NAME_START - len(end)] + end
-    return pod.name[:-5] == start and job.uid != pod.uid
+    if job.uid == pod.uid:  # JOB_UID was set from the wrong field
+        return False
+
+    if index is None:
+        start = f"{job.name}-"[:_NAME_START]
+    else:  # an Indexed Job shortens its own name, and keeps the index
+        suffix = f"-{index}-"
+        start = job.name[: _NAME_START - len(suffix)] + suffix
+    return pod.name[:-_RANDOM_END] == start
 
 
 def _number(name: str, environ: Mapping[str, str]) -> int | None:
@@ -99,14 +114,17 @@ def _number(name: str, environ: Mapping[str, str]) -> int | None:
 
 
 def _claims_of(token: str) -> _Claims:
+    """Read a JSON Web Token: its second part is JSON in Base64, without the padding."""
     try:
-        return msgspec.json.decode(base64.urlsafe_b64decode(token.split(".")[1] + "=="), type=_Payload).claims
+        payload = base64.urlsafe_b64decode(token.split(".")[1] + "==")
+        return msgspec.json.decode(payload, type=_Payload).claims
     except (IndexError, ValueError, msgspec.DecodeError):
         return _Claims()  # not every token is one of a service account
 
 
 def _from_variables(kind: str, environ: Mapping[str, str]) -> _Named | None:
-    name, uid = (clean(environ.get(f"{kind}_{part}", "")) for part in ("NAME", "UID"))
+    name = clean(environ.get(f"{kind}_NAME", ""))
+    uid = clean(environ.get(f"{kind}_UID", ""))
     if not name or not uid:
         return None
     try:

@@ -1,4 +1,10 @@
-"""The run's own Lease: it holds the register and names the leader. It is the one object that all nodes watch."""
+"""The run's own Lease: it holds the register and names the leader. It is the one object that all nodes watch.
+
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
+compare-and-set: a *token* identifies one write. The leader is the Lease's holder, and its *term* ends unless it renews
+it. A *page* is a part of the list of a round's members. The *keepers* are the owners that outlive a pod: the Job, or
+else the service account. ``note()`` returns the steps of a patch that set annotations.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +13,7 @@ from collections.abc import Collection, Mapping
 from math import inf
 from random import SystemRandom
 from time import monotonic
+from typing import NamedTuple
 
 from rdzv_core.backend import KeepAliveAnswer, Token
 from rdzv_core.kit.forks import PerProcess
@@ -25,23 +32,50 @@ _ELECTION_SECONDS = 0.1
 """How long a node may wait for another to lead, before it tries itself."""
 
 
+class _Departure(NamedTuple):
+    """How the last leader went. If this changes, another leader has gone."""
+
+    resigned_at: str = ""
+    deleted_holder: str = ""
+    """The node that is still the holder, although its pod is gone."""
+
+
 def register_of(run: Lease | None) -> tuple[bytes, str] | None:
     """Return the register and its token, or None if it is empty."""
-    if run and run.damage:
+    if run is None:
+        return None
+    if run.damage:
         raise run.unreadable(run.damage)
-    return (run.notes.data, run.notes.token) if run and run.notes.token else None
+    return (run.notes.data, run.notes.token) if run.notes.token else None
+
+
+def _token_of(run: Lease | None) -> str | None:
+    register = register_of(run)
+    if register is None:
+        return None
+    _, token = register
+    return token
+
+
+def _departure_of(run: Lease | None) -> _Departure:
+    if run is None:
+        return _Departure()
+    return _Departure(resigned_at=run.notes.resigned, deleted_holder="" if leader_of(run) else run.holder)
 
 
 def leader_of(run: Lease | None) -> str:
     """Return the holder, unless its pod is gone: the garbage collector then takes the pod out of the owners."""
-    if run is None or (run.notes.pod and all(owner.uid != run.notes.pod for owner in run.owners)):
+    if run is None:
         return ""
-    return run.holder
+    is_pod_gone = bool(run.notes.pod) and all(owner.uid != run.notes.pod for owner in run.owners)
+    return "" if is_pod_gone else run.holder
 
 
 def term_left(run: Lease | None) -> float:
     """Return the seconds until the leader's lease ends; 0.0 if there is no leader."""
-    return max(0.0, run.renewed_at + run.notes.term - monotonic()) if run and leader_of(run) else 0.0
+    if run is None or not leader_of(run):
+        return 0.0
+    return max(0.0, run.renewed_at + run.notes.term - monotonic())
 
 
 class Run:
@@ -51,12 +85,12 @@ class Run:
         self._leases = leases
         self._name = leases.prefix
         self._pod = pod if leases.keepers else None  # as the only owner, it would take the register along
-        self._leads: str | None = None
+        self._own_leader: str | None = None
         """The node of this client that led at its last call."""
-        self._vacancy: tuple[str, str] | None = None
+        self._departure: _Departure | None = None
         """How the last leader went, as the last wait saw it."""
-        self._patience = SystemRandom().uniform(0, _ELECTION_SECONDS)
-        self._counted = (0, 0.0)
+        self._election_delay = SystemRandom().uniform(0, _ELECTION_SECONDS)
+        self._published_count = (0, 0.0)
         """The number of nodes that this client last published, and when."""
         self._mirror = PerProcess(lambda: Mirror(leases, leases.by_name(self._name)))
 
@@ -78,84 +112,108 @@ class Run:
 
         If the run is new, wait for a random moment. Otherwise nodes that start together would all try to create it.
         """
-        run = self.mirror.watched(self._name, self._patience)
+        run = self.mirror.watched(self._name, self._election_delay)
         return run if term_left(run) else None
 
     def write(
         self, state: bytes, token: Token | None, *more: Step, first: str = ""
     ) -> tuple[bytes, Token, bool] | None:
-        """Write the register if it still has this token. With ``first``, the other nodes go on waiting."""
-        new = secrets.token_hex(8)
-        steps = [*note(token=new, data=state), *more, *(note(quiet=new, first=first) if first else ())]
+        """Write the register if it still has this token. With ``first``, the write wakes only that node.
+
+        Returns:
+            The register, its token, and whether this call wrote it; None if it is empty.
+        """
+        new_token = secrets.token_hex(8)
+        steps = [*note(token=new_token, data=state), *more]
+        if first:
+            steps += note(quiet=new_token, first=first)
+
         if isinstance(token, str) and self._patch(expect("/metadata/annotations/token", token), *steps):
-            return state, new, True
+            return state, new_token, True
+
         for _ in self._leases.api.attempts():
             run = self.get()
-            held = register_of(run)
-            if held or token is not None:
-                break
-            if (run := run or self._create()) and self._patch(unchanged(run), *steps, *note(ttl=FIRST_KEEP)):
-                return state, new, True
-        return (*held, False) if held else None
+            register = register_of(run)
+            if register or token is not None:
+                break  # the register is not as the caller expects
+
+            # This is the first write. The Lease may exist without a register, because it also names the leader.
+            if run is None:
+                run = self._create()
+            if run and self._patch(unchanged(run), *steps, *note(ttl=FIRST_KEEP)):
+                return state, new_token, True
+        return (*register, False) if register else None
 
     def wait(self, token: Token | None, timeout: float, node_ids: Collection[str]) -> tuple[bytes, Token] | None:
         """Wait until the register has another token, or a leader has gone. ``node_ids`` are this client's nodes."""
         end = monotonic() + timeout
 
-        def can_wait(run: Lease) -> bool:
-            is_for_another = run.notes.quiet == run.notes.token and run.notes.first not in node_ids
-            return is_for_another and bool(node_ids and leader_of(run)) and monotonic() < end
-
         def is_news(found: Mapping[str, Lease]) -> bool:
             run = found.get(self._name)
-            held = register_of(run)
-            vacancy = (run.notes.resigned, "" if leader_of(run) else run.holder) if run else ("", "")
-            before = self._vacancy = self._vacancy or vacancy
-            if (held[1] if held else None) != token and not (run and held and can_wait(run)):
-                return True
-            self._vacancy = vacancy
-            return not leader_of(run) and before != vacancy
+            has_changed = _token_of(run) != token
+            departure = _departure_of(run)
+            if self._departure is None:  # what happened before the first wait is no news
+                self._departure = departure
 
-        held = register_of((self.mirror.wait(is_news, timeout) or {}).get(self._name))
-        return held if held and held[1] != token else None
+            # ``_departure`` stays as it is, so that the next wait still reports a leader that has gone.
+            if has_changed and not _can_sleep_through(run, node_ids, end):
+                return True
+
+            has_leader_gone = not leader_of(run) and departure != self._departure
+            self._departure = departure
+            return has_leader_gone
+
+        found = self.mirror.wait(is_news, timeout)
+        run = found.get(self._name) if found else None
+        return register_of(run) if _token_of(run) != token else None
 
     def lead(self, node_id: str, ttl: float, keep: float, count: int) -> Lease | None:
         """Take the leader's lease if it is free, or renew it. Return the object, whichever node leads."""
-        steps = [renew(), *_NO_PAGES, *note(term=ttl, count=count), *(note(ttl=keep) if keep > 0 else ())]
-        if self._leads == node_id and (run := self._patch(expect(_HOLDER, node_id), *steps)):
-            return run
-        self._leads = None
-        for _ in self._leases.api.attempts():
-            if (run := self.get()) is None and (run := self._create_as_leader(node_id, ttl, keep)):
-                self._leads = node_id
-                break
-            if run and run.holder != node_id and term_left(run):
-                break
-            if run and (run := self._hand_over(run, node_id, self._pod, *steps)):
-                self._leads = node_id
+        renewal = [renew(), *_NO_PAGES, *note(term=ttl, count=count)]
+        if keep > 0:
+            renewal += note(ttl=keep)
+
+        if self._own_leader == node_id:  # it probably still leads, which saves a read
+            run = self._patch(expect(_HOLDER, node_id), *renewal)
+            if run:
+                return run
+
+        self._own_leader = None
+        for _ in self._leases.api.attempts():  # a write fails if another node has written since our read
+            run = self.get()
+            if run is None:
+                run = self._create_as_leader(node_id, ttl, keep)
+            elif run.holder != node_id and term_left(run):
+                break  # another node leads
+            else:
+                run = self._hand_over(run, node_id, self._pod, *renewal)
+
+            if run:
+                self._own_leader = node_id
                 break
         return run
 
     def count_due_in(self, count: int) -> float:
         """Return the seconds until this number of nodes is to be published; infinity if it need not be."""
-        published, at = self._counted
-        return max(0.0, at + _COUNT_SECONDS - monotonic()) if self._leads and count != published else inf
+        published, published_at = self._published_count
+        if not self._own_leader or count == published:
+            return inf
+        return max(0.0, published_at + _COUNT_SECONDS - monotonic())
 
     def publish_count(self, count: int) -> None:
         """Say how many nodes there are. Otherwise each waiting node would list them all."""
-        self._counted = count, monotonic()
-        if leader := self._leads:
+        self._published_count = count, monotonic()
+        if leader := self._own_leader:
             self._patch(expect(_HOLDER, leader), *note(count=count))
 
     def resign(self, node_id: str) -> Lease | None:
         """Give up the leader's lease, if this node has it. Return the object."""
         for _ in self._leases.api.attempts():
             run = self.get()
-            if (
-                run is None
-                or run.holder != node_id
-                or (run := self._hand_over(run, "", None, *note(resigned=timestamp())))
-            ):
+            if run is None or run.holder != node_id:
+                break
+            run = self._hand_over(run, "", None, *note(resigned=timestamp()))
+            if run:  # else another node has written since our read
                 break
         return run
 
@@ -164,12 +222,16 @@ class Run:
         self._patch(*note(ttl=seconds, kept=timestamp()), *_NO_PAGES)
 
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
+        """Make ``holder`` the leader, or nobody if it is empty. Return None if the object has changed meanwhile."""
+        # A client that knows no keeper leaves those that others have set.
         keepers = self._leases.keepers or tuple(owner for owner in run.owners if owner.kind != "Pod")
+        # The leader's pod is an owner. When it is deleted, the garbage collector changes the Lease, which wakes all.
+        owners = (*keepers, pod) if pod else keepers
         return self._patch(
             unchanged(run),
             put(_HOLDER, holder),
-            put("/metadata/ownerReferences", (*keepers, pod) if pod else keepers),
-            *note(pod=pod.uid if pod else "", ttl=max(0.0, run.remaining)),  # a new leader alone keeps no register
+            put("/metadata/ownerReferences", owners),
+            *note(pod=pod.uid if pod else "", ttl=max(0.0, run.remaining)),  # a new leader does not extend its life
             *steps,
         )
 
@@ -177,16 +239,30 @@ class Run:
         return self._leases.create(self._name, "run", Notes(ttl=FIRST_KEEP, run=self._leases.run_id))
 
     def _create_as_leader(self, node_id: str, ttl: float, keep: float) -> Lease | None:
-        leases, pod = self._leases, self._pod
-        notes = Notes(ttl=keep or FIRST_KEEP, run=leases.run_id, term=ttl, pod=pod.uid if pod else "")
-        return self.mirror.saw(leases.create(self._name, "run", notes, node_id, (*leases.keepers, pod) if pod else ()))
+        pod = self._pod
+        notes = Notes(ttl=keep or FIRST_KEEP, run=self._leases.run_id, term=ttl, pod=pod.uid if pod else "")
+        owners = (*self._leases.keepers, pod) if pod else ()
+        return self.mirror.saw(self._leases.create(self._name, "run", notes, node_id, owners))
 
     def _patch(self, *steps: Step) -> Lease | None:
         return self.mirror.saw(self._leases.patch(self._name, *steps))
 
 
+def _can_sleep_through(run: Lease | None, node_ids: Collection[str], end_of_wait: float) -> bool:
+    """Whether the last write of the register is meant to wake only a node of another client."""
+    if run is None or not run.notes.token:
+        return False
+    if run.notes.quiet != run.notes.token:  # an ordinary write wakes all
+        return False
+    if not node_ids or run.notes.first in node_ids:  # a client without nodes only observes, and sees each write
+        return False
+
+    # Without a leader, a node must wake to take over. And a wait that ends returns what there is.
+    return bool(leader_of(run)) and monotonic() < end_of_wait
+
+
 def answer_for(node_id: str, run: Lease | None, *, known: bool) -> KeepAliveAnswer:
-    """Return what the run's Lease means for a node."""
-    held = register_of(run)
+    """Return what the run's Lease means for a node. ``known`` says whether the store has the node's record."""
+    token = _token_of(run)
     leads = known and leader_of(run) == node_id
-    return KeepAliveAnswer(known=known, leads=leads, lease_remaining=term_left(run), token=held[1] if held else None)
+    return KeepAliveAnswer(known=known, leads=leads, lease_remaining=term_left(run), token=token)

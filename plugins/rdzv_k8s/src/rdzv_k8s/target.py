@@ -45,43 +45,70 @@ def find_target(
     if text == environ.get("PET_RDZV_ENDPOINT") and _FIRST_WORKER.fullmatch(text):
         logger.info("PET_RDZV_ENDPOINT is not used: %s is a pod of a PyTorchJob, not an API server.", text)
         text = ""
-    given = None if text in ("", "k8s://") or text.startswith("k8s:///") else _parse(text)
-    server, credentials = _find_server(given and replace(given, path=""), Path(folder), context, environ, as_kubectl)
-    namespace = (given.path if given else text.removeprefix("k8s://")).strip("/") or credentials.namespace()
+
+    given_server, given_namespace = _split(text)
+    server, credentials = _find_server(given_server, Path(folder), context, environ, as_kubectl)
+
+    namespace = given_namespace or credentials.namespace()
     if namespace is None:
         raise ValueError(f"The namespace is unknown. Add it to the endpoint: {str(server).rstrip('/')}/NAMESPACE.")
     if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
         raise ValueError(
             f"{show(namespace)} is not a valid namespace: use up to 63 lowercase letters, digits and hyphens."
         )
+
+    # Read the credentials once, so that a wrong file is an error now, and not at the first request.
     credentials.token()
     credentials.tls()
+
     endpoint = replace(server, path=f"/{namespace}")
     return Target(endpoint=endpoint, namespace=namespace, credentials=credentials, prefix=server.path.rstrip("/"))
+
+
+def _split(text: str) -> tuple[Endpoint | None, str]:
+    """Return the server and the namespace that an endpoint names. Each may be missing."""
+    if text in ("", "k8s://") or text.startswith("k8s:///"):
+        return None, text.removeprefix("k8s://").strip("/")
+    endpoint = _parse(text)
+    return replace(endpoint, path=""), endpoint.path.strip("/")
 
 
 def _find_server(
     given: Endpoint | None, folder: Path, context: str | None, environ: Mapping[str, str], as_kubectl: bool
 ) -> tuple[Endpoint, Credentials]:
-    if given and given.scheme == "http":
+    """Choose between `kubectl proxy`, the pod's service account in ``folder``, and the kubeconfig."""
+    if given and given.scheme == "http":  # `kubectl proxy` adds the credentials
         return given, Credentials()
+
+    # In a pod the service account comes first, unless the user has asked for a kubeconfig.
     server = given or _server_of_pod(environ)
-    if server and folder.is_dir() and not context and not (as_kubectl and _has_explicit_kubeconfig(given, environ)):
-        return server, ServiceAccount(folder)
-    if config := find_kubeconfig(context, environ):
-        server = _parse(config.server)
-        if given and given.addresses != server.addresses:
-            raise ValueError(
-                f"The kubeconfig's context is for {server.addresses[0]}, not for {given.addresses[0]}. Use the "
-                "endpoint k8s:///NAMESPACE, and choose the cluster with RDZV_KUBE_CONTEXT."
-            )
-        return server, config
+    if server and folder.is_dir():
+        wants_kubeconfig = bool(context) or (as_kubectl and _has_explicit_kubeconfig(given, environ))
+        if not wants_kubeconfig:
+            return server, ServiceAccount(folder)
+
+    config = find_kubeconfig(context, environ)
+    if config is None:
+        raise ValueError(_explain_missing_credentials(server, folder, context, environ))
+
+    server = _parse(config.server)
+    if given and given.addresses != server.addresses:  # its credentials must not go to another server
+        raise ValueError(
+            f"The kubeconfig's context is for {server.addresses[0]}, not for {given.addresses[0]}. Use the "
+            "endpoint k8s:///NAMESPACE, and choose the cluster with RDZV_KUBE_CONTEXT."
+        )
+    return server, config
+
+
+def _explain_missing_credentials(
+    server: Endpoint | None, folder: Path, context: str | None, environ: Mapping[str, str]
+) -> str:
     missing = f"there is no kubeconfig in {show(environ.get('KUBECONFIG') or '~/.kube/config')}"
     if context:
-        raise ValueError(f"Option 'kube_context' is set, but {missing}.")
+        return f"Option 'kube_context' is set, but {missing}."
     if server is None:
-        raise ValueError(f"The API server is unknown: {missing}, and KUBERNETES_SERVICE_HOST is only set in a pod.")
-    raise ValueError(
+        return f"The API server is unknown: {missing}, and KUBERNETES_SERVICE_HOST is only set in a pod."
+    return (
         f"There is no service account in {show(str(folder))}, and {missing}. In a pod, set "
         "automountServiceAccountToken to true, or name the folder with the option 'service_account'."
     )
@@ -89,14 +116,22 @@ def _find_server(
 
 def _has_explicit_kubeconfig(given: Endpoint | None, environ: Mapping[str, str]) -> bool:
     """``KUBECONFIG`` names a file, and the endpoint names no other server than that file does."""
-    config = find_kubeconfig(None, environ) if clean(environ.get("KUBECONFIG", "")) else None
-    return config is not None and (given is None or given.addresses == _parse(config.server).addresses)
+    if not clean(environ.get("KUBECONFIG", "")):
+        return False
+    config = find_kubeconfig(None, environ)
+    if config is None:
+        return False
+    return given is None or given.addresses == _parse(config.server).addresses
 
 
 def _server_of_pod(environ: Mapping[str, str]) -> Endpoint | None:
-    host, port = (clean(environ.get(f"KUBERNETES_SERVICE_{part}", "")) for part in ("HOST", "PORT"))
-    host = f"[{host}]" if ":" in host else host
-    return _parse(f"k8s://{host}:{port or 443}") if host else None
+    host = clean(environ.get("KUBERNETES_SERVICE_HOST", ""))
+    port = clean(environ.get("KUBERNETES_SERVICE_PORT", ""))
+    if not host:
+        return None
+    if ":" in host:  # IPv6
+        host = f"[{host}]"
+    return _parse(f"k8s://{host}:{port or 443}")
 
 
 def _parse(text: str) -> Endpoint:

@@ -41,20 +41,25 @@ class Watch:
         """Return the changes that have arrived. If there are none, wait up to so many seconds."""
         with self._reading:
             try:
-                changes = [_DECODER.decode(line) for line in self._stream.read_lines(monotonic() + seconds)]
+                lines = self._stream.read_lines(monotonic() + seconds)
+                changes = [_DECODER.decode(line) for line in lines]
             except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):  # also "410: the version is too old"
                 self.has_failed = monotonic() - self._opened_at < _SHORTEST_LIFE
                 self.close()
                 return []
+
         if changes:
-            self._heard_at, self.version = monotonic(), changes[-1].object.metadata.resource_version
-        elif monotonic() - self._heard_at > _LONGEST_SILENCE:
+            self._heard_at = monotonic()
+            self.version = changes[-1].object.metadata.resource_version
+        elif monotonic() - self._heard_at > _LONGEST_SILENCE:  # not even a bookmark: the connection is lost
             self.close()
+
+        # A bookmark has only a version, and changes no object.
         return [change for change in changes if change.type != "BOOKMARK"]
 
     def close(self) -> None:
         """End the watch, from any thread."""
         self.is_open = False
-        self._stream.interrupt()
+        self._stream.interrupt()  # wakes the thread that reads, so that it releases the lock
         with self._reading:
             self._stream.close()
