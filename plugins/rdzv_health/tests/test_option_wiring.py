@@ -20,7 +20,7 @@ from tests.plugin_wiring import check_flag, check_option, check_table, first_cal
 from tests.wiring import Row, options_read_by
 
 GPUS, PAIRS = "health_gpus=8", "health_pairs=always"
-FAILED_CHECK = Mock(may_pass=True, finding=lambda: Finding(level="failure", check="any", text="not yet"))
+FAILED_CHECK = Mock(may_be_temporary=True, finding=lambda: Finding(level="failure", check="any", text="not yet"))
 
 
 class Clock:

@@ -1,5 +1,10 @@
 """The runs on a store in a browser, as pictures, and for Prometheus: ``rdzv dashboard`` and ``rdzv timeline``.
 
+- ``store`` reads the runs, and caches them for all pages.
+- ``server`` is the web server. The browser gets ``page.html``, ``page.css`` and ``page.js`` from it.
+- ``phases`` turns a history into rounds and waits, and ``timeline`` draws those.
+- ``metrics`` writes the text for Prometheus.
+
 Functions import what takes long, because ``rdzv --help`` imports this module.
 """
 
@@ -41,8 +46,10 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
     with open_run(endpoint, run, backend) as handler:
         found = read_run(handler.backend)
     if not found.events:
-        is_unreadable = found.seen.state == "unreadable"
-        raise ValueError(found.seen.sentence if is_unreadable else f"The backend has no history of run '{run}'.")
+        if found.overview.state == "unreadable":  # the sentence says why
+            raise ValueError(found.overview.sentence)
+        raise ValueError(f"The backend has no history of run '{run}'.")
+
     picture = draw(run, found.events, found.now, found.account)
     if output:
         Path(output).write_text(picture, encoding="utf-8")
@@ -53,11 +60,12 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
 def serve(endpoint: str | None, backend: str | None, port: int) -> None:
     """Show the runs on a store in a browser until Ctrl-C."""
     from rdzv_dashboard.server import Dashboard
-    from rdzv_dashboard.store import Store
+    from rdzv_dashboard.store import ANY_RUN, Store
 
     store = Store(endpoint, backend)
-    store.run("rdzv")  # an endpoint that is wrong is an error now, and not on the page
-    store.survey()
+    store.run(ANY_RUN)  # an endpoint that is wrong is an error now, and not on the page
+    store.survey()  # begins to read the runs
+
     with Dashboard(store, port) as dashboard:
         sys.stdout.write(f"The dashboard is at {dashboard.url}, for this machine only. Ctrl-C ends it.\n")
         sys.stdout.flush()

@@ -1,4 +1,7 @@
-"""What Prometheus reads: https://prometheus.io/docs/instrumenting/exposition_formats/."""
+"""What Prometheus reads: https://prometheus.io/docs/instrumenting/exposition_formats/.
+
+An *account* is the summary of a job: its faults, restarts and lost time, by cause and by host.
+"""
 
 from __future__ import annotations
 
@@ -6,78 +9,114 @@ from collections import Counter
 from collections.abc import Iterator
 
 from rdzv_core.events import RoundCompleted
-from rdzv_core.runs import Account, Cost
+from rdzv_core.runs import Account, Cost, Overview
 from rdzv_core.text import read_time
 from rdzv_dashboard.store import Run, Survey
 
 _Sample = tuple[str, dict[str, str], float]
+"""The name of a metric, its labels, and its value."""
 
-KINDS = {
-    "rdzv_nodes": "gauge Nodes that are alive.",
-    "rdzv_rounds_total": "counter Rounds that have completed.",
-    "rdzv_lost_nodes": "gauge Nodes that the job has lost.",
-    "rdzv_round_wait_seconds": "gauge How long rank 0 waited for the last round.",
-    "rdzv_run_state": "gauge Always 1; the labels say what the run does, or how it has ended.",
-    "rdzv_run_end_timestamp_seconds": "gauge When the run ended, or lost its last node.",
-    "rdzv_bad_nodes": "gauge Nodes of a host that are lost, failed, stalled, slow, draining, drained or unfit now.",
-    "rdzv_host_failures": "gauge How often a host was lost, failed or stalled.",
-    "rdzv_job_seconds": "gauge How long the job has run since its first round.",
-    "rdzv_faults": "gauge The faults of the job, by cause.",
-    "rdzv_restarts": "gauge The restarts of the job, by cause.",
-    "rdzv_lost_seconds": "gauge The time that the job has lost, by cause. Without steps, it is a lower bound.",
-    "rdzv_repeated_steps": "gauge Steps that the job has done twice.",
-    "rdzv_runs_complete": "gauge 0 while the dashboard still reads the backend, so runs may be missing or outdated.",
+METRICS = {
+    "rdzv_nodes": ("gauge", "Nodes that are alive."),
+    "rdzv_rounds_total": ("counter", "Rounds that have completed."),
+    "rdzv_lost_nodes": ("gauge", "Nodes that the job has lost."),
+    "rdzv_round_wait_seconds": ("gauge", "How long rank 0 waited for the last round."),
+    "rdzv_run_state": ("gauge", "Always 1; the labels say what the run does, or how it has ended."),
+    "rdzv_run_end_timestamp_seconds": ("gauge", "When the run ended, or lost its last node."),
+    "rdzv_bad_nodes": (
+        "gauge",
+        "Nodes of a host that are lost, failed, stalled, slow, draining, drained or unfit now.",
+    ),
+    "rdzv_host_failures": ("gauge", "How often a host was lost, failed or stalled."),
+    "rdzv_job_seconds": ("gauge", "How long the job has run since its first round."),
+    "rdzv_faults": ("gauge", "The faults of the job, by cause."),
+    "rdzv_restarts": ("gauge", "The restarts of the job, by cause."),
+    "rdzv_lost_seconds": ("gauge", "The time that the job has lost, by cause. Without steps, it is a lower bound."),
+    "rdzv_repeated_steps": ("gauge", "Steps that the job has done twice."),
+    "rdzv_runs_complete": (
+        "gauge",
+        "0 while the dashboard still reads the backend, so runs may be missing or outdated.",
+    ),
 }
+"""The type and the help text of each metric."""
 
 HOST_FAULTS = {"loss": "lost", "failure": "failed", "hang": "stalled"}
+"""For each cause that a host can be blamed for, the label ``kind`` of ``rdzv_host_failures``."""
 
 
 def metrics(survey: Survey) -> str:
     """Write the metrics of all runs in the text format of Prometheus."""
-    lines = {}
-    for name, about in KINDS.items():
-        kind, _, help = about.partition(" ")
-        lines[name] = [f"# HELP {name} {help}", f"# TYPE {name} {kind}"]
-    lines["rdzv_runs_complete"].append(f"rdzv_runs_complete {survey.is_complete:d}")
-    for run, found in survey.runs.items():
-        for name, labels, value in _samples(found):
-            text = ",".join(f'{key}="{_escaped(label)}"' for key, label in {"run": run, **labels}.items())
-            lines[name].append(f"{name}{{{text}}} {value}")
-    return "".join(f"{line}\n" for family in lines.values() for line in family)
+    # The format requires that all lines of one metric stand together.
+    lines_by_metric = {
+        name: [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"] for name, (kind, help_text) in METRICS.items()
+    }
+    lines_by_metric["rdzv_runs_complete"].append(f"rdzv_runs_complete {survey.is_complete:d}")
+    for run_id, run in survey.runs.items():
+        for name, labels, value in _samples(run):
+            lines_by_metric[name].append(_format_sample(name, {"run": run_id, **labels}, value))
+    return "".join(f"{line}\n" for lines in lines_by_metric.values() for line in lines)
+
+
+def _format_sample(name: str, labels: dict[str, str], value: float) -> str:
+    pairs = ",".join(f'{key}="{_escaped(label)}"' for key, label in labels.items())
+    return f"{name}{{{pairs}}} {value}"
 
 
 def _samples(run: Run) -> Iterator[_Sample]:
-    seen, events, account = run
-    yield "rdzv_run_state", {"state": seen.state, "outcome": seen.outcome}, 1
-    if seen.state == "unreadable":  # it may be healthy, and only have another run key
+    overview, events, account = run
+    yield "rdzv_run_state", {"state": overview.state, "outcome": overview.outcome}, 1
+    if overview.state == "unreadable":  # it may be healthy, and only have another run key
         return
 
     completed = [event for event in events if isinstance(event, RoundCompleted)]
-    yield "rdzv_nodes", {}, seen.alive
+    yield "rdzv_nodes", {}, overview.alive
     yield "rdzv_rounds_total", {}, completed[-1].round if completed else 0
-    yield "rdzv_lost_nodes", {}, account.causes.get("loss", Cost()).faults if account else 0
+    yield "rdzv_lost_nodes", {}, _count_faults(account, "loss") if account else 0
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
-    if end := read_time(seen.since):
-        yield "rdzv_run_end_timestamp_seconds", {}, end
-    bad = (*(node for node in seen.nodes if node.trouble or node.state == "lost"), *seen.kept_out)
-    for (host, state), count in Counter((node.host, node.trouble or node.state) for node in bad).items():
-        yield "rdzv_bad_nodes", {"host": host, "state": state}, count
+
+    ended_at = read_time(overview.since)  # empty while the run goes on
+    if ended_at:
+        yield "rdzv_run_end_timestamp_seconds", {}, ended_at
+
+    yield from _bad_node_samples(overview)
     if account is not None:
-        yield from _account(account)
+        yield from _account_samples(account)
+        yield from _host_failure_samples(account)
 
 
-def _account(account: Account) -> Iterator[_Sample]:
-    for name, value in (("rdzv_job_seconds", account.seconds), ("rdzv_repeated_steps", account.repeated_steps)):
-        if value is not None:
-            yield name, {}, value
+def _bad_node_samples(overview: Overview) -> Iterator[_Sample]:
+    bad_nodes = [node for node in overview.nodes if node.trouble or node.state == "lost"]
+    bad_nodes += overview.kept_out
+    counts = Counter((node.host, node.trouble or node.state) for node in bad_nodes)
+    for (host, state), count in counts.items():
+        yield "rdzv_bad_nodes", {"host": host, "state": state}, count
+
+
+def _account_samples(account: Account) -> Iterator[_Sample]:
+    """A value that cannot be known is left out, and so is a cost of zero."""
+    if account.seconds is not None:
+        yield "rdzv_job_seconds", {}, account.seconds
+    if account.repeated_steps is not None:
+        yield "rdzv_repeated_steps", {}, account.repeated_steps
+
     for cause, cost in account.causes.items():
-        for name, value in (("faults", cost.faults), ("restarts", cost.restarts), ("lost_seconds", cost.seconds)):
+        values = {"rdzv_faults": cost.faults, "rdzv_restarts": cost.restarts, "rdzv_lost_seconds": cost.seconds}
+        for name, value in values.items():
             if value:
-                yield f"rdzv_{name}", {"cause": cause}, value
+                yield name, {"cause": cause}, value
+
+
+def _host_failure_samples(account: Account) -> Iterator[_Sample]:
     for cause, kind in HOST_FAULTS.items():
         counts = {host: faults.get(cause, 0) for host, faults in account.hosts.items()}
-        counts[""] = account.causes.get(cause, Cost()).faults - sum(counts.values())
-        yield from (("rdzv_host_failures", {"host": host, "kind": kind}, n) for host, n in counts.items() if n)
+        counts[""] = _count_faults(account, cause) - sum(counts.values())  # those that no host is blamed for
+        for host, count in counts.items():
+            if count:
+                yield "rdzv_host_failures", {"host": host, "kind": kind}, count
+
+
+def _count_faults(account: Account, cause: str) -> int:
+    return account.causes.get(cause, Cost()).faults
 
 
 def _escaped(label: str) -> str:

@@ -16,27 +16,32 @@ function fill(table, rows) {
 }
 
 function link(run) {
-  const made = document.createElement("a");
-  made.href = "?" + new URLSearchParams({ run });
-  made.append(run);
-  return made;
+  const created = document.createElement("a");
+  created.href = "?" + new URLSearchParams({ run });
+  created.append(run);
+  return created;
 }
 
 function badge(state) {
-  const made = document.createElement("span");
-  made.className = `state ${state.replace(" ", "-")}`;
-  made.append(state);
-  return made;
+  const created = document.createElement("span");
+  created.className = `state ${state.replace(" ", "-")}`;
+  created.append(state);
+  return created;
 }
 
 function runRow([run, state, nodes, sentence, ...figures]) {
   const shown = badge(state);
   shown.title = sentence;
-  if (state === "unreadable") shown.append(Object.assign(document.createElement("small"), { textContent: sentence }));
+  if (state === "unreadable") {
+    const reason = document.createElement("small");
+    reason.textContent = sentence;
+    shown.append(reason);
+  }
   return [link(run), shown, nodes, ...figures];
 }
 
 function draw() {
+  // The time makes the address a new one, so that the browser loads the picture again.
   element("timeline").src = `timeline.svg${query}&at=${Date.now()}`;
 }
 
@@ -48,28 +53,28 @@ function showAccount(account) {
   element("remarks").textContent = account?.remarks.join("\n") ?? "";
 }
 
-let drawn;
+let drawnVersion;
 
-function show(seen) {
-  element("error").textContent = seen.error ?? "";
-  if (seen.runs) {
+function show(content) {
+  element("error").textContent = content.error ?? "";
+  if (content.runs) {
     element("list").hidden = false;
-    element("none").hidden = seen.runs.length > 0 || seen.note !== "";
-    element("note").textContent = seen.note;
-    fill("runs", seen.runs.map(runRow));
-  } else if (!seen.error) {
+    element("none").hidden = content.runs.length > 0 || content.note !== "";
+    element("note").textContent = content.note;
+    fill("runs", content.runs.map(runRow));
+  } else if (!content.error) {
     element("one").hidden = false;
-    document.title = element("name").textContent = seen.run;
-    element("state").replaceChildren(badge(seen.state));
-    element("sentence").textContent = seen.sentence;
-    element("timeline").hidden = !seen.history.length;
-    const news = JSON.stringify([seen.state, seen.history.at(-1)]); // the account's time changes each second
-    if (news !== drawn) draw();
-    drawn = news;
-    showAccount(seen.account);
-    element("here").hidden = !seen.nodes.length;
-    fill("nodes", seen.nodes.map(([rank, host, state, ...rest]) => [rank, host, badge(state), ...rest]));
-    fill("history", seen.history.reverse());
+    document.title = element("name").textContent = content.run;
+    element("state").replaceChildren(badge(content.state));
+    element("sentence").textContent = content.sentence;
+    element("timeline").hidden = !content.history.length;
+    const version = JSON.stringify([content.state, content.history.at(-1)]); // the account's time changes each second
+    if (version !== drawnVersion) draw();
+    drawnVersion = version;
+    showAccount(content.account);
+    element("here").hidden = !content.nodes.length;
+    fill("nodes", content.nodes.map(([rank, host, state, ...rest]) => [rank, host, badge(state), ...rest]));
+    fill("history", content.history.reverse());
   }
 }
 

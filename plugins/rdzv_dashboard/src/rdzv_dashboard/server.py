@@ -1,4 +1,8 @@
-"""The server of the dashboard: it only reads, and only answers this machine."""
+"""The server of the dashboard: it only reads, and only answers this machine.
+
+An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
+time. ``page.js`` shows the JSON that ``/events`` sends.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ import time
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from importlib.resources import files
+from itertools import islice
 from socketserver import ThreadingTCPServer
 from typing import Any
 from urllib.parse import parse_qs
@@ -71,11 +76,11 @@ class _Request(BaseHTTPRequestHandler):
             else:
                 try:
                     self._answer(*self._page(path, run))
-                except ValueError as error:
+                except ValueError as error:  # the store cannot be read
                     self._answer(503, "text/plain", f"{error}\n")
 
     def _page(self, path: str, run: str) -> tuple[int, str, str]:
-        """Its status, type and text."""
+        """Return the status, the content type and the text of a page."""
         store = self.server.store
         if path in FILES:
             kind, name = FILES[path]
@@ -90,33 +95,42 @@ class _Request(BaseHTTPRequestHandler):
     def _stream(self, run: str) -> None:
         """Send what a page shows, now and whenever it changes."""
         self._begin(200, "text/event-stream")
-        last = ""
+        last_content = ""
         while True:
             try:
-                now = json.dumps(self._run(run) if run else self._runs())
-            except ValueError as error:
-                now = json.dumps({"error": str(error)})
-            # Without news a comment is sent: that fails if the browser has left.
-            self.wfile.write(f"data: {now}\n\n".encode() if now != last else b":\n\n")
-            last = now
+                content = json.dumps(self._describe_run(run) if run else self._describe_all_runs())
+            except ValueError as error:  # the store cannot be read at present
+                content = json.dumps({"error": str(error)})
+
+            if content != last_content:
+                self.wfile.write(f"data: {content}\n\n".encode())
+            else:  # send a comment: that fails if the browser has left, and so ends this loop
+                self.wfile.write(b":\n\n")
+            last_content = content
             time.sleep(FRESH)
 
-    def _runs(self) -> dict[str, Any]:
+    def _describe_all_runs(self) -> dict[str, Any]:
         runs, is_complete = self.server.store.survey()
         notes = [] if is_complete else ["Still reading the backend: runs may be missing or outdated."]
         if len(runs) > MOST_ROWS:
             notes.append(f"These are the newest {MOST_ROWS:,} of {len(runs):,} runs. `rdzv list --all` lists all.")
-        return {"runs": [_row(*item) for item in [*runs.items()][:MOST_ROWS]], "note": " ".join(notes)}
+        rows = [_row(run, found) for run, found in islice(runs.items(), MOST_ROWS)]
+        return {"runs": rows, "note": " ".join(notes)}
 
-    def _run(self, run: str) -> dict[str, Any]:
-        seen, events, account = self.server.store.run(run)
+    def _describe_run(self, run: str) -> dict[str, Any]:
+        overview, events, account = self.server.store.run(run)
+        nodes = [[node.rank, node.host, node.label, node.node_id, node.pid, node.reason] for node in overview.rows]
+        history = [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)]
+        summary = None
+        if account:
+            summary = {"sentence": account.sentence, "causes": account.table, "remarks": account.remarks}
         return {
             "run": run,
-            "state": seen.label,
-            "sentence": seen.sentence,
-            "nodes": [[node.rank, node.host, node.label, node.node_id, node.pid, node.reason] for node in seen.rows],
-            "history": [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)],
-            "account": account and {"sentence": account.sentence, "causes": account.table, "remarks": account.remarks},
+            "state": overview.label,
+            "sentence": overview.sentence,
+            "nodes": nodes,
+            "history": history,
+            "account": summary,
         }
 
     def _answer(self, status: int, kind: str, text: str) -> None:
@@ -137,9 +151,19 @@ class _Request(BaseHTTPRequestHandler):
 
 
 def _row(run: str, found: Run) -> list[object]:
-    seen, _, account = found
+    """Return the cells of a run in the list of all runs."""
+    overview, _, account = found
     figures = account.row if account else ("", "", "")
-    nodes: int | str = seen.alive or (account and account.nodes) or 0
-    if seen.state == "unreadable":
-        nodes = ""
-    return [run, seen.label, nodes, seen.sentence, *figures, seen.since[: len("2026-01-02 03:04")]]
+    ended_at = overview.since[: len("2026-01-02 03:04")]  # to the minute
+    return [run, overview.label, _node_count(found), overview.sentence, *figures, ended_at]
+
+
+def _node_count(found: Run) -> int | str:
+    """Return how many nodes a run has, or had before it ended; empty if that cannot be known."""
+    if found.overview.state == "unreadable":
+        return ""
+    if found.overview.alive:
+        return found.overview.alive
+    if found.account and found.account.nodes:
+        return found.account.nodes
+    return 0

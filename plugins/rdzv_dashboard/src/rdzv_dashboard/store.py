@@ -1,4 +1,8 @@
-"""Reads runs for all pages together."""
+"""Reads runs for all pages together.
+
+An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
+time. A *survey* is the list of all runs.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,11 @@ FRESH = 1.0
 PATIENCE = 0.5
 """Seconds for which the list of all runs waits for the store. Then it answers from what is known."""
 
-UNWATCHED = 300.0
+LONGEST_GAP = 300.0
 """Seconds between two listings in which a whole job may have come and gone under the id of an ended run."""
+
+ANY_RUN = "rdzv"
+"""A backend is always opened for one run. This id serves for questions about the whole store."""
 
 T = TypeVar("T")
 
@@ -31,7 +38,7 @@ T = TypeVar("T")
 class Run(NamedTuple):
     """All that is shown of one run."""
 
-    seen: Overview
+    overview: Overview
     events: tuple[Event, ...] = ()
     """Oldest first."""
     account: Account | None = None
@@ -39,12 +46,14 @@ class Run(NamedTuple):
     @property
     def now(self) -> float | None:
         """Where its timeline ends; None if it has no nodes any more."""
-        return time() if self.seen.alive else None
+        return time() if self.overview.alive else None
 
     @property
     def recency(self) -> tuple[bool, str]:
         """The order of ``rdzv list``, reversed."""
-        return self.seen.alive > 0, self.seen.since or (self.account and self.account.began) or ""
+        has_nodes = self.overview.alive > 0
+        began = self.account.began if self.account else ""
+        return has_nodes, self.overview.since or began or ""
 
 
 class Survey(NamedTuple):
@@ -57,19 +66,24 @@ class Survey(NamedTuple):
 
 
 class _Task:
-    """Work in the background that is done on demand, and never twice at a time."""
+    """Work in the background that is done on demand, and never twice at a time.
 
-    def __init__(self, work: Callable[[], None], *, rest: float = 0.0) -> None:
-        self._work, self._rest = work, rest
-        self._lock, self._due = threading.Lock(), -math.inf
+    After the work, it pauses for ``pause_factor`` times as long as that took. This spares a slow store.
+    """
+
+    def __init__(self, work: Callable[[], None], *, pause_factor: float = 0.0) -> None:
+        self._work = work
+        self._pause_factor = pause_factor
+        self._lock = threading.Lock()
+        self._next_start = -math.inf
         self._future: Future[None] | None = None
         self.error: ValueError | None = None
-        """That of the last time."""
+        """The error of the last attempt; None if that succeeded."""
 
     def start(self) -> Future[None]:
-        """Begin, unless it runs or has just ended. It rests for ``rest`` times as long as it took."""
+        """Begin, unless it runs or has just ended."""
         with self._lock:
-            if self._future is None or (self._future.done() and monotonic() >= self._due):
+            if self._future is None or (self._future.done() and monotonic() >= self._next_start):
                 self._future = in_thread(self._run)
             return self._future
 
@@ -78,9 +92,12 @@ class _Task:
         try:
             self._work()
         except ValueError as error:
-            self.error, self._due = error, monotonic() + FRESH
+            self._next_start = monotonic() + FRESH
+            self.error = error
         else:
-            self.error, self._due = None, began + max(FRESH, (1 + self._rest) * (monotonic() - began))
+            duration = monotonic() - began
+            self._next_start = began + max(FRESH, (1 + self._pause_factor) * duration)
+            self.error = None
 
 
 class Store:
@@ -94,28 +111,36 @@ class Store:
         self._backend = backend
         self._lock = threading.Lock()
         self._answers: dict[str, tuple[float, Run | ValueError]] = {}
+        """For :meth:`run`: until when each answer is fresh, and the answer."""
+
         self._listed: dict[str, bool] = {}
         """Whether each run has ended, so that only its history is left."""
         self._listed_at = -math.inf
         self._known: dict[str, Run] = {}
-        self._settled: set[str] = set()
+        """For :meth:`survey`: the listed runs that have been read."""
+        self._final: set[str] = set()
         """The runs that were read after they had ended. They are not read again."""
-        self._listing = _Task(self._list, rest=2)
+        self._listing = _Task(self._list, pause_factor=2)
         self._readers = _Task(self._read_live), _Task(self._read_ended)
 
     def run(self, run: str) -> Run:
         """What a run is doing, and what has happened to it."""
         with self._lock:
-            self._answers = {name: kept for name, kept in self._answers.items() if monotonic() < kept[0]}
+            self._answers = {
+                name: (fresh_until, answer)
+                for name, (fresh_until, answer) in self._answers.items()
+                if monotonic() < fresh_until
+            }
             if run not in self._answers:
                 try:
                     found: Run | ValueError = self._ask(run, read_run)
-                except ValueError as error:
+                except ValueError as error:  # it is kept too, so that a store that fails is not asked more often
                     found = error
                 self._answers[run] = monotonic() + FRESH, found
-            found = self._answers[run][1]
+            _, found = self._answers[run]
+
         if isinstance(found, ValueError):
-            raise found.with_traceback(None)
+            raise found.with_traceback(None)  # else its traceback would grow with each raise
         return found
 
     def survey(self) -> Survey:
@@ -123,45 +148,67 @@ class Store:
         wait([self._listing.start()], PATIENCE / 2)
         if error := self._listing.error:
             raise error.with_traceback(None)
-        is_reading = wait([reader.start() for reader in self._readers], PATIENCE / 2).not_done
-        is_recent, listed, known = monotonic() < self._listed_at + UNWATCHED, self._listed, self._known.copy()
+        unfinished_readers = wait([reader.start() for reader in self._readers], PATIENCE / 2).not_done
+
+        # Other threads go on changing these.
+        is_recent = self._is_listing_recent()
+        listed = self._listed
+        known = self._known.copy()
+
         has_all = known.keys() >= listed.keys() and not any(reader.error for reader in self._readers)
-        # The history of an unknown run holds only the notes of its namesakes.
-        shown = [run for run in listed if run in known and not (listed[run] and known[run].seen.state == "unknown")]
-        shown.sort(key=lambda run: known[run].recency, reverse=True)
-        return Survey({run: known[run] for run in shown}, is_recent and has_all and not is_reading)
+        is_complete = is_recent and has_all and not unfinished_readers
+        return Survey(_runs_to_show(listed, known), is_complete)
+
+    def _is_listing_recent(self) -> bool:
+        return monotonic() < self._listed_at + LONGEST_GAP
 
     def _list(self) -> None:
-        live, remembered = self._ask("rdzv", lambda backend: (backend.runs(), backend.remembered_runs()))
+        """Find out which runs there are, and start to read them."""
+        live, remembered = self._ask(ANY_RUN, lambda backend: (backend.runs(), backend.remembered_runs()))
+        # Each is None if the backend cannot list. A run that is in both has not ended.
         listed = dict.fromkeys(remembered or (), True) | dict.fromkeys(live or (), False)
-        was_watched = monotonic() < self._listed_at + UNWATCHED
-        self._settled &= {run for run, has_ended in listed.items() if has_ended and was_watched}
-        for run in self._known.copy().keys() - listed.keys():
+
+        if self._is_listing_recent():
+            self._final &= {run for run, has_ended in listed.items() if has_ended}
+        else:  # a whole job may have come and gone under the id of an ended run
+            self._final.clear()
+
+        for run in self._known.copy().keys() - listed.keys():  # a copy, because the readers add runs
             del self._known[run]
+
         self._listed, self._listed_at = listed, monotonic()
         for reader in self._readers:
             reader.start()
 
     def _read_live(self) -> None:
-        for run in [run for run, has_ended in self._listed.items() if not has_ended]:
+        live = [run for run, has_ended in self._listed.items() if not has_ended]
+        for run in live:
             self._read_listed(run)
 
     def _read_ended(self) -> None:
-        for run in [run for run, has_ended in self._listed.items() if has_ended and run not in self._settled]:
+        unread = [run for run, has_ended in self._listed.items() if has_ended and run not in self._final]
+        for run in unread:
             if self._read_listed(run):
-                self._settled.add(run)
+                self._final.add(run)
 
     def _read_listed(self, run: str) -> bool:
-        """Return whether the store has sent its history. One damaged run hides no other."""
-
+        """Read a run for the survey. Return whether the answer is final, if the run has ended."""
         try:
             found = self._ask(run, read_run)
         except ValueError as error:
-            self._ask("rdzv", lambda backend: backend.count())  # raises if the store is away
+            # If the whole store is away, this raises. Otherwise one damaged run must not hide the others.
+            self._ask(ANY_RUN, lambda backend: backend.count())
             self._known[run] = Run(Overview(state="unreadable", sentence=str(error), nodes=()))
             return False
-        self._known[run] = found._replace(events=tuple(e for e in found.events if isinstance(e, RoundCompleted))[-1:])
-        return found.seen.state == "unreadable" or (bool(found.events) and found.seen.state != "unknown")
+
+        # A survey may have thousands of runs, and needs only the last round of each.
+        completed = tuple(event for event in found.events if isinstance(event, RoundCompleted))
+        self._known[run] = found._replace(events=completed[-1:])
+
+        if found.overview.state == "unreadable":
+            return True
+        # Without events, the store may only have failed to send the history this time.
+        return bool(found.events) and found.overview.state != "unknown"
 
     def _ask(self, run: str, read: Callable[[CoordinationBackend], T]) -> T:
         try:
@@ -171,10 +218,24 @@ class Store:
             raise ValueError(str(error)) from None
 
 
+def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, Run]:
+    """Return the listed runs that have been read, in the order of a survey."""
+    shown = []
+    for run, has_ended in listed.items():
+        if run not in known:
+            continue
+        if has_ended and known[run].overview.state == "unknown":
+            continue  # its history holds only notes from other runs with the same name
+        shown.append(run)
+    shown.sort(key=lambda run: known[run].recency, reverse=True)
+    return {run: known[run] for run in shown}
+
+
 def read_run(backend: CoordinationBackend) -> Run:
     """Read the present and the past of a run."""
-    run = Run(look(backend))
+    present = Run(look(backend))
     with suppress(RendezvousError):  # the present is worth showing without the past
         entries = backend.history()
-        return Run(run.seen, tuple(read_events(entries, has_nodes=run.seen.alive > 0)), read_account(entries, run.now))
-    return run
+        events = tuple(read_events(entries, has_nodes=present.overview.alive > 0))
+        return Run(present.overview, events, read_account(entries, present.now))
+    return present

@@ -1,4 +1,11 @@
-"""Keeps unhealthy nodes out of a run. ``rdzv --help`` imports this module, so it imports little."""
+"""Keeps unhealthy nodes out of a run.
+
+- ``hooks`` is what the launcher calls, and ``options`` says what to check. This module has the command ``rdzv health``.
+- ``checks`` runs the checks of one node, each as a process. ``host`` and ``gpus`` are the programs that it starts.
+- ``pairs`` measures the network between the members of a round. ``ring`` chooses the pairs, and finds the bad members.
+
+``rdzv --help`` imports this module, so it imports little.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +30,18 @@ def _run(given: argparse.Namespace) -> int:
 
     values = read_health_options()
     sys.stderr.writelines(f"rdzv: {warning}\n" for warning in values.warnings)
+
     findings = check_node(values)
     if not findings:
         raise ValueError(
             "No check of this node is turned on. Set RDZV_HEALTH_GPUS, RDZV_HEALTH_MEMORY, RDZV_HEALTH_SHM, "
             "RDZV_HEALTH_DISK, RDZV_HEALTH_FOLDERS or RDZV_HEALTH_COMMAND."
         )
+
     if given.json:
         sys.stdout.write(json.dumps([asdict(finding) for finding in findings], indent=2) + "\n")
     else:
         sys.stdout.writelines(f"{finding.level:<8} {finding.check}: {finding.text}\n" for finding in findings)
-    return int(any(finding.level == "failure" for finding in findings))
+
+    has_failed = any(finding.level == "failure" for finding in findings)
+    return 1 if has_failed else 0

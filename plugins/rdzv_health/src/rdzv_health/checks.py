@@ -1,7 +1,8 @@
 """Runs the checks of one node, all at once.
 
 Each is a process: a call on a hung file system or a broken driver never returns, and no thread can be killed. A check
-exits with 0 if all is well, and with 75 (``EX_TEMPFAIL``) if the fault may pass. Its last line says what it found.
+exits with 0 if all is well, and with 75 (``EX_TEMPFAIL``) if the fault may be temporary. Its last line says what
+it found.
 """
 
 from __future__ import annotations
@@ -13,10 +14,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from rdzv_core.backend import Finding
@@ -28,7 +27,8 @@ from rdzv_health.options import size_of
 
 logger = logging.getLogger("rdzv_core.health")
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.5, 2.0
+FIRST_PAUSE = 0.5
+LONGEST_PAUSE = 2.0
 """Seconds before a check is run again."""
 LONGEST_LINE = 2000
 """Bytes of a check's last line."""
@@ -39,18 +39,20 @@ def check_node(values: OptionValues, *, retry_for: float = 0.0, was_fit: bool = 
 
     Args:
         values: The options.
-        retry_for: Seconds for which failed checks are run again, as long as all faults may pass.
-        was_fit: The checks have succeeded before, so any failure of the user's command may pass.
+        retry_for: Seconds for which failed checks are run again, as long as all faults may be temporary.
+        was_fit: The checks have succeeded before, so any failure of the user's command may be temporary.
 
     Raises:
         OptionError: A size is wrong.
     """
-    return _run(dict(_commands(values)), values["health_timeout"], retry_for, ["command"] if was_fit else [])
+    always_retried = ["command"] if was_fit else []
+    return _run(dict(_commands(values)), values["health_timeout"], retry_for, always_retried)
 
 
 def fabric_id(values: OptionValues) -> str:
     """The NVLink domain of this node; empty if it has none. Waits for a fabric that is starting."""
-    (finding,) = _run({"fabric": _probe("gpus", "fabric")}, values["health_timeout"], values["health_retry_timeout"])
+    commands = {"fabric": _own_program("gpus", "fabric")}
+    (finding,) = _run(commands, values["health_timeout"], values["health_retry_timeout"])
     return finding.text if finding.level == "ok" else ""
 
 
@@ -60,45 +62,62 @@ def describe_faults(findings: Collection[Finding]) -> str:
 
 
 def _commands(values: OptionValues) -> Iterator[tuple[str, list[str]]]:
+    """Yield the name and the command line of each check that the options turn on."""
     if values["health_command"]:
         yield "command", ["/bin/sh", "-c", values["health_command"]]
     if values["health_memory"]:
-        yield "memory", _probe("host", "memory", size_of(values, "health_memory"))
+        yield "memory", _own_program("host", "memory", size_of(values, "health_memory"))
     if values["health_shm"]:
-        yield "shm", _probe("host", "space", size_of(values, "health_shm"), "/dev/shm")  # noqa: S108 - not written to
+        needed = size_of(values, "health_shm")
+        yield "shm", _own_program("host", "space", needed, "/dev/shm")  # noqa: S108 - not written to
     if values["health_disk"]:
-        yield "disk", _probe("host", "space", size_of(values, "health_disk"), values["health_disk_path"])
-    for folder in filter(None, map(clean, (values["health_folders"] or "").split(":"))):
-        yield f"folder {folder}", _probe("host", "folder", folder)
+        needed = size_of(values, "health_disk")
+        yield "disk", _own_program("host", "space", needed, values["health_disk_path"])
+
+    folders = values["health_folders"] or ""
+    for part in folders.split(":"):
+        if folder := clean(part):
+            yield f"folder {folder}", _own_program("host", "folder", folder)
+
     if values["health_gpus"]:
-        links = values["health_nvlinks"]
-        yield "GPUs", _probe("gpus", values["health_gpus"], *([] if links is None else [links]))
+        counts = [values["health_gpus"]]
+        if values["health_nvlinks"] is not None:
+            counts.append(values["health_nvlinks"])
+        yield "GPUs", _own_program("gpus", *counts)
 
 
-def _probe(program: str, *arguments: object) -> list[str]:
+def _own_program(program: str, *arguments: object) -> list[str]:
     return [sys.executable, str(Path(__file__).with_name(f"{program}.py")), *map(str, arguments)]
 
 
 def _run(
     commands: Mapping[str, list[str]], timeout: float, retry_for: float, always_retried: Collection[str] = ()
 ) -> list[Finding]:
+    """Run checks, and those that fail again for up to ``retry_for`` seconds. Return the last finding of each."""
     findings: dict[str, Finding] = {}
-    deadline, backoff = time.monotonic() + retry_for, Backoff(FIRST_PAUSE, LONGEST_PAUSE)
+    deadline = time.monotonic() + retry_for
+    backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
     while True:
-        is_first = not findings
+        is_first_try = not findings
         checks = {name: _Check(name, command, timeout) for name, command in commands.items()}
         try:
             findings |= {name: check.finding() for name, check in checks.items()}
         finally:
             for check in checks.values():
                 check.kill()
-        commands = {name: command for name, command in commands.items() if findings[name].level == "failure"}
-        left = deadline - time.monotonic()
-        if not commands or left <= 0 or not all(checks[name].may_pass or name in always_retried for name in commands):
-            return [*findings.values()]
-        if is_first:
-            logger.warning("A check has failed (%s). Retrying for %.0f s.", describe_faults(findings.values()), left)
-        time.sleep(min(backoff.next(), left))
+
+        # One permanent fault makes the node unhealthy, whatever becomes of the others.
+        failed = [name for name in commands if findings[name].level == "failure"]
+        can_recover = all(checks[name].may_be_temporary or name in always_retried for name in failed)
+        time_left = deadline - time.monotonic()
+        if not failed or not can_recover or time_left <= 0:
+            return list(findings.values())
+
+        if is_first_try:
+            faults = describe_faults(findings.values())
+            logger.warning("A check has failed (%s). Retrying for %.0f s.", faults, time_left)
+        time.sleep(min(backoff.next(), time_left))
+        commands = {name: commands[name] for name in failed}
 
 
 class _Check:
@@ -107,9 +126,9 @@ class _Check:
     def __init__(self, name: str, command: list[str], timeout: float) -> None:
         self._name = name
         self._timeout = timeout
-        self.may_pass = False
+        self.may_be_temporary = False
         self._deadline = time.monotonic() + timeout
-        self._last_line: deque[bytes] = deque([b""], maxlen=1)
+        self._last_line = b""
         self._process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
         )
@@ -119,17 +138,26 @@ class _Check:
     def _read(self) -> None:
         with self._process as process:
             assert process.stdout is not None
-            self._last_line.extend(filter(bytes.strip, iter(partial(process.stdout.readline, LONGEST_LINE), b"")))
+            while line := process.stdout.readline(LONGEST_LINE):
+                if line.strip():
+                    self._last_line = line
 
     def finding(self) -> Finding:
+        """Wait for the check until its timeout, and set ``may_be_temporary``."""
         self._reader.join(max(0.0, self._deadline - time.monotonic()))
         status = self._process.poll()
-        self.may_pass = status in (None, os.EX_TEMPFAIL)
-        said = mask_secrets(visible(self._last_line[0].decode(errors="replace").strip()))
-        text = f"no answer within {self._timeout:g} s" if status is None else said or f"exit status {status}"
+        has_timed_out = status is None
+        self.may_be_temporary = has_timed_out or status == os.EX_TEMPFAIL
+
+        if has_timed_out:
+            text = f"no answer within {self._timeout:g} s"
+        else:
+            last_line = self._last_line.decode(errors="replace").strip()
+            text = mask_secrets(visible(last_line)) or f"exit status {status}"
         return Finding(level="ok" if status == 0 else "failure", check=self._name, text=text)
 
     def kill(self) -> None:
+        """End the check and the processes that it has started, unless it is over."""
         if self._reader.is_alive():
             with suppress(OSError):
                 os.killpg(self._process.pid, signal.SIGKILL)

@@ -1,4 +1,8 @@
-"""A program that checks the GPUs through NVML, or names their fabric; :mod:`rdzv_health.checks` runs it."""
+"""A program that checks the GPUs through NVML, or names their fabric; :mod:`rdzv_health.checks` runs it.
+
+The *fabric* is the network of NVLink switches. The exit status is 0 if all is well, 75 (``EX_TEMPFAIL``) if all faults
+may be temporary, so that the check is retried, and otherwise 1.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +10,19 @@ import ctypes
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pynvml as nvml
 
-_LACKING = (
+_UNSUPPORTED = (
     nvml.NVML_ERROR_NOT_SUPPORTED,
     nvml.NVML_ERROR_INVALID_ARGUMENT,  # a link that this card does not have
     nvml.NVML_ERROR_FUNCTION_NOT_FOUND,
     nvml.NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
     nvml.NVML_ERROR_NO_PERMISSION,
 )
+"""The errors that mean no fault: this card, driver or user cannot answer the question."""
 _PID_NAMESPACE_OF_HOST = 0xEFFFFFFC
 """Linux's PROC_PID_INIT_INO."""
 _STARTING = (nvml.NVML_GPU_FABRIC_STATE_NOT_STARTED, nvml.NVML_GPU_FABRIC_STATE_IN_PROGRESS)
@@ -26,119 +30,169 @@ _STARTING = (nvml.NVML_GPU_FABRIC_STATE_NOT_STARTED, nvml.NVML_GPU_FABRIC_STATE_
 
 def check(expected: int, least_links: int | None = None) -> tuple[int, str]:
     """Check the GPUs of this job. Return the exit status, and what was found."""
-    faults: list[str] = []
-    passing: list[str] = []
-    links: dict[int, list[bool]] = {}
+    permanent: list[str] = []
+    temporary: list[str] = []
+    links: dict[int, list[bool]] = {}  # for each GPU that answers: whether each of its NVLinks is active
     has_switch = False
-    for index in _visible():
+    for index in _visible_gpus():
         try:
             gpu = nvml.nvmlDeviceGetHandleByIndex(index)
-            faults += [f"GPU {index} {fault}" for fault in _faults(gpu)]
-            passing += [f"GPU {index} {fault}" for fault in _passing_faults(gpu)]
-            states = {n: _ask(nvml.nvmlDeviceGetNvLinkState, gpu, n) for n in range(nvml.NVML_NVLINK_MAX_LINKS)}
-            links[index] = [bool(state) for state in states.values() if state is not None]
-            ends = (_ask(nvml.nvmlDeviceGetNvLinkRemoteDeviceType, gpu, n) for n, state in states.items() if state)
-            has_switch |= nvml.NVML_NVLINK_DEVICE_TYPE_SWITCH in ends
+            permanent += [f"GPU {index} {fault}" for fault in _permanent_faults(gpu)]
+            temporary += [f"GPU {index} {fault}" for fault in _temporary_faults(gpu)]
+            states = _link_states(gpu)
+            links[index] = list(states.values())
+            if _leads_to_switch(gpu, states):
+                has_switch = True
         except nvml.NVMLError as error:
-            faults.append(f"GPU {index} does not answer ({error})")
+            permanent.append(f"GPU {index} does not answer ({error})")
+
     if len(links) < expected:
-        faults.append(f"{len(links)} of {expected} GPUs are there")
-    passing += _missing_links(links, expected, least_links, has_switch=has_switch)  # they come up with the fabric
-    if faults or passing:
-        return 1 if faults else os.EX_TEMPFAIL, ", ".join(faults + passing)
+        permanent.append(f"{len(links)} of {expected} GPUs are there")
+    temporary += _missing_links(links, expected, least_links, has_switch=has_switch)  # they come up with the fabric
+
+    if permanent:
+        return 1, ", ".join(permanent + temporary)
+    if temporary:
+        return os.EX_TEMPFAIL, ", ".join(temporary)
     return 0, "all are there, and none has a fault"
+
+
+def _link_states(gpu: Any) -> dict[int, bool]:
+    """Return for the number of each NVLink that the card has whether it is active."""
+    states = {}
+    for link in range(nvml.NVML_NVLINK_MAX_LINKS):
+        state = _query(nvml.nvmlDeviceGetNvLinkState, gpu, link)
+        if state is not None:
+            states[link] = bool(state)
+    return states
+
+
+def _leads_to_switch(gpu: Any, states: dict[int, bool]) -> bool:
+    active = [link for link, is_active in states.items() if is_active]
+    remote_types = (_query(nvml.nvmlDeviceGetNvLinkRemoteDeviceType, gpu, link) for link in active)
+    return nvml.NVML_NVLINK_DEVICE_TYPE_SWITCH in remote_types
 
 
 def _missing_links(
     links: dict[int, list[bool]], expected: int, least: int | None, *, has_switch: bool
 ) -> Iterator[str]:
-    for index, own in links.items():
+    """Describe each GPU that has too few active NVLinks. ``least`` is the number that the user requires, if any."""
+    gpus_with_links = [states for states in links.values() if states]
+    for index, states in links.items():
+        active = states.count(True)
         if least is not None:
-            is_extra = not own and sum(map(bool, links.values())) >= expected  # such as a card for the display
+            # A card without NVLink, such as one for the display, is no fault if the job has enough others.
+            is_extra = not states and len(gpus_with_links) >= expected
             needed = 0 if is_extra else least
-        elif any(own) or has_switch:
-            needed = max(sum(other) for other in links.values() if len(other) == len(own))
+        elif active > 0 or has_switch:
+            # It should have as many as the best GPU of its kind. Cards with as many ports count as one kind.
+            needed = max(other.count(True) for other in links.values() if len(other) == len(states))
         else:
-            needed = 0  # it has no bridge
-        if sum(own) < needed:
-            yield f"GPU {index} has {sum(own)} of {needed} NVLinks"
+            needed = 0  # without a switch, a card that has no active link may just have no bridge
+
+        if active < needed:
+            yield f"GPU {index} has {active} of {needed} NVLinks"
 
 
-def _faults(gpu: Any) -> Iterator[str]:
-    if errors := _ask(
+def _permanent_faults(gpu: Any) -> Iterator[str]:
+    errors = _query(
         nvml.nvmlDeviceGetTotalEccErrors, gpu, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
-    ):
+    )
+    if errors:
         yield f"has uncorrectable memory errors ({errors})"
-    *_, is_pending, has_failed = _ask(nvml.nvmlDeviceGetRemappedRows, gpu) or (False, False)
+
+    remapped_rows = _query(nvml.nvmlDeviceGetRemappedRows, gpu)
+    if not remapped_rows:  # this card cannot replace bad rows of its memory
+        return
+    *_, is_pending, has_failed = remapped_rows
     if has_failed:
         yield "has failed to remap a row of its memory"
     elif is_pending:
         yield "needs a reset to remap a row of its memory"
 
 
-def _passing_faults(gpu: Any) -> Iterator[str]:
+def _temporary_faults(gpu: Any) -> Iterator[str]:
     info = _fabric_info(gpu)
     if info.state in _STARTING:
         yield "waits for its fabric: is nvidia-fabricmanager running?"
     elif info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED and info.status != nvml.NVML_SUCCESS:
         yield f"could not join its fabric (NVML error {info.status})"
-    for process in _ask(nvml.nvmlDeviceGetComputeRunningProcesses, gpu) or ():
+
+    for process in _query(nvml.nvmlDeviceGetComputeRunningProcesses, gpu) or ():
         if _is_foreign(process.pid):
             yield f"is used by process {process.pid}, which is not part of this job"
 
 
-def _ask(function: Callable[..., Any], *arguments: Any) -> Any:
+def _query(function: Callable[..., Any], *arguments: Any) -> Any:
     """None if the card or the driver lacks this feature."""
     try:
         return function(*arguments)
     except nvml.NVMLError as error:
-        if error.value not in _LACKING:
+        if error.value not in _UNSUPPORTED:
             raise
         return None
 
 
-def _visible() -> Iterator[int]:
-    """NVML also lists the GPUs that CUDA_VISIBLE_DEVICES leaves to other jobs."""
-    for index in range(nvml.nvmlDeviceGetCount()):
-        names = [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", str(index)).split(",")]
-        if uuids := tuple(name for name in names if name.startswith("GPU-")):
-            with suppress(nvml.NVMLError):  # a lost card has no UUID; if it is ours, too few are there
-                if nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)).startswith(uuids):
-                    yield index
-        elif str(index) in names:
+def _visible_gpus() -> Iterator[int]:
+    """Yield the indexes of this job's GPUs. NVML also lists those that CUDA_VISIBLE_DEVICES leaves to other jobs."""
+    indexes = range(nvml.nvmlDeviceGetCount())
+    variable = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if variable is None:
+        yield from indexes
+        return
+
+    # The variable has indexes, or the beginnings of UUIDs.
+    names = [name.strip() for name in variable.split(",")]
+    uuids = tuple(name for name in names if name.startswith("GPU-"))
+    for index in indexes:
+        is_visible = _has_uuid(index, uuids) if uuids else str(index) in names
+        if is_visible:
             yield index
 
 
+def _has_uuid(index: int, beginnings: tuple[str, ...]) -> bool:
+    try:
+        uuid: str = nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index))
+    except nvml.NVMLError:  # a lost card has no UUID; if it is ours, too few are there
+        return False
+    return uuid.startswith(beginnings)
+
+
 def _is_foreign(pid: int) -> bool:
-    """Whether the process is known to be another user's. In a container, NVML's ids may be those of the host."""
-    with suppress(OSError):
-        return (
-            os.stat("/proc/self/ns/pid").st_ino == _PID_NAMESPACE_OF_HOST
-            and os.stat(f"/proc/{pid}").st_uid != os.getuid()
-            and not Path(f"/proc/{pid}/comm").read_bytes().startswith(b"nvidia-cuda-mps")
-        )
-    return False
+    """Whether the process is known to be another user's."""
+    try:
+        is_in_container = os.stat("/proc/self/ns/pid").st_ino != _PID_NAMESPACE_OF_HOST
+        if is_in_container:  # NVML's process ids may be those of the host
+            return False
+        if os.stat(f"/proc/{pid}").st_uid == os.getuid():
+            return False
+        # NVIDIA's Multi-Process Service uses the GPU on behalf of others.
+        return not Path(f"/proc/{pid}/comm").read_bytes().startswith(b"nvidia-cuda-mps")
+    except OSError:  # the process has ended, or is hidden
+        return False
 
 
 def _fabric_info(gpu: Any) -> Any:
     """All zeros if the card has no fabric. Old drivers have only the call that CUDA 14 removes."""
     info = nvml.c_nvmlGpuFabricInfoV_t()
-    is_lacking = _ask(nvml.nvmlDeviceGetGpuFabricInfoV, gpu, ctypes.byref(info)) is None
+    is_lacking = _query(nvml.nvmlDeviceGetGpuFabricInfoV, gpu, ctypes.byref(info)) is None
     if is_lacking and hasattr(nvml, "nvmlDeviceGetGpuFabricInfo"):
         info = nvml.c_nvmlGpuFabricInfo_t()
-        _ask(nvml.nvmlDeviceGetGpuFabricInfo, gpu, ctypes.byref(info))
+        _query(nvml.nvmlDeviceGetGpuFabricInfo, gpu, ctypes.byref(info))
     return info
 
 
 def fabric() -> tuple[int, str]:
     """Return the exit status, and the cluster and clique of the job's GPUs: they name its NVLink domain."""
-    for index in _visible():
+    for index in _visible_gpus():
         info = _fabric_info(nvml.nvmlDeviceGetHandleByIndex(index))
         if info.state in _STARTING:
             return os.EX_TEMPFAIL, "it is not ready"
-        start = type(info).clusterUuid.offset  # its type varies by release
+
+        start = type(info).clusterUuid.offset  # read its bytes, because the field's type varies by release
         cluster = bytes(info)[start : start + nvml.NVML_GPU_FABRIC_UUID_LEN]
-        if info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED and info.status == nvml.NVML_SUCCESS and any(cluster):
+        has_joined = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED and info.status == nvml.NVML_SUCCESS
+        if has_joined and any(cluster):  # an id of all zeros names no cluster
             return 0, f"{cluster.hex()}.{info.cliqueId}"
     return 1, "there is no fabric"
 
@@ -146,7 +200,10 @@ def fabric() -> tuple[int, str]:
 if __name__ == "__main__":
     try:
         nvml.nvmlInit()
-        status, text = fabric() if sys.argv[1] == "fabric" else check(*map(int, sys.argv[1:]))
+        if sys.argv[1] == "fabric":
+            status, text = fabric()
+        else:  # the number of GPUs, and perhaps that of NVLinks
+            status, text = check(*map(int, sys.argv[1:]))
     except nvml.NVMLError as error:
         status, text = 1, f"NVIDIA's driver does not answer ({error})"
     sys.stdout.write(text)

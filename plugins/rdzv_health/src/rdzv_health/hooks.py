@@ -1,4 +1,7 @@
-"""The hooks. They check nothing until an option ``health_*`` is set."""
+"""The hooks. They check nothing until an option ``health_*`` is set.
+
+A hook that returns a reason keeps this node out of the run. A *spare* is a node that waits because the round is full.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ FABRIC_DEVICES = "/dev/nvidia-caps-imex-channels"
 """Exists where NVLink connects several nodes."""
 
 _was_fit = threading.Event()
+"""Set once this node has passed its checks."""
 
 
 @hookimpl
@@ -29,7 +33,8 @@ def rdzv_options() -> Sequence[Option]:
 @hookimpl
 def rdzv_node_attributes(options: OptionValues) -> dict[str, str]:
     """Name the NVLink domain of this node."""
-    if not (options["health_gpus"] or os.path.exists(FABRIC_DEVICES)):
+    may_have_fabric = options["health_gpus"] or os.path.exists(FABRIC_DEVICES)
+    if not may_have_fabric:
         return {}
     domain = fabric_id(options)
     return {"domain": domain} if domain else {}
@@ -40,11 +45,13 @@ def rdzv_before_join(options: OptionValues) -> str | None:
     """Check this node alone."""
     if all(options.sources[option.name] == "default" for option in OPTIONS):
         return None
+
     findings = check_node(options, retry_for=options["health_retry_timeout"], was_fit=_was_fit.is_set())
     if faults := describe_faults(findings):
         return f"it is unhealthy ({faults})"
+
     _was_fit.set()
-    if findings:
+    if findings:  # there are none if the options only ask for the check between nodes
         logger.info("This node is healthy: checked %s.", ", ".join(finding.check for finding in findings))
     return None
 
@@ -54,6 +61,7 @@ def rdzv_after_join(joined: JoinedRound, options: OptionValues) -> str | None:
     """Check a node that was a spare again, since it may have waited for days. Then check the members' network."""
     if joined.was_spare and (reason := rdzv_before_join(options)):
         return reason
+
     if joined.world < 2 or options["health_pairs"] == "never":
         return None
     from rdzv_health.pairs import check_pairs  # imports torch

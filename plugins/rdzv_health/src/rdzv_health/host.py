@@ -8,6 +8,8 @@ import sys
 
 from rdzv_core.kit.limits import available_memory
 
+_GIB = 2**30
+
 
 def check(arguments: list[str]) -> tuple[bool, str]:
     """Return whether all is well, and what was found."""
@@ -19,7 +21,7 @@ def check(arguments: list[str]) -> tuple[bool, str]:
             return _compare(shutil.disk_usage(path).free, int(needed), f"free in {path}")
         case ["folder", path]:
             path = os.path.expanduser(path)
-            os.statvfs(path)  # asks the server; a listing may come from the cache
+            os.statvfs(path)  # asks the server of a network mount; a listing may come from the cache
             with os.scandir(path) as entries:
                 next(entries, None)
             return True, "it answers"
@@ -27,7 +29,7 @@ def check(arguments: list[str]) -> tuple[bool, str]:
 
 
 def _compare(found: int, needed: int, what: str) -> tuple[bool, str]:
-    return found >= needed, f"{found / 2**30:,.2f} GiB {what}, {needed / 2**30:,.2f} GiB needed"
+    return found >= needed, f"{found / _GIB:,.2f} GiB {what}, {needed / _GIB:,.2f} GiB needed"
 
 
 if __name__ == "__main__":
@@ -36,4 +38,4 @@ if __name__ == "__main__":
     except OSError as error:
         is_well, text = False, f"cannot read {error.filename} ({error.strerror})"
     sys.stdout.write(text)
-    sys.exit(0 if is_well else os.EX_TEMPFAIL)
+    sys.exit(0 if is_well else os.EX_TEMPFAIL)  # each of these faults may be temporary, so the check is retried

@@ -9,6 +9,7 @@ from rdzv_core.options import Option, OptionError, OptionValues, read_options
 from rdzv_core.text import show
 
 _SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]+)?)\s*([kmgt])(i?)b?", re.IGNORECASE)
+_EXPONENTS = {"k": 1, "m": 2, "g": 3, "t": 4}
 
 OPTIONS: tuple[Option, ...] = (
     Option(name="health_command", kind="text", sentence="A shell command that exits with 0 if this node is healthy."),
@@ -87,5 +88,7 @@ def size_of(values: OptionValues, name: str) -> int:
     found = _SIZE.fullmatch(values[name])
     if found is None:
         raise OptionError([f"Option '{name}': {show(values[name])} is not a size with a unit, such as 500MB or 8GiB."])
-    number, unit, binary = found.groups()
-    return int(float(number) * (1024 if binary else 1000) ** (1 + "kmgt".index(unit.lower())))
+
+    number, prefix, binary_mark = found.groups()
+    base = 1024 if binary_mark else 1000
+    return int(float(number) * base ** _EXPONENTS[prefix.lower()])

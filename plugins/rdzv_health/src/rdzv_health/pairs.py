@@ -1,4 +1,8 @@
-"""Lets the members of a round measure a small all-reduce in pairs. Rank 0 compares the results."""
+"""Lets the members of a round measure a small all-reduce in pairs. Rank 0 compares the results.
+
+The members form a ring: *link* ``i`` connects rank ``i`` with the next one. In one *turn*, links that share no member
+are measured at the same time. The members coordinate through the round's store.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from rdzv_core.hooks import JoinedRound
 from rdzv_core.kit.store_call import call_store
 from rdzv_core.kit.tcp_store import await_keys, poll
 from rdzv_core.options import OptionValues
-from rdzv_health.ring import Link, bad_ranks, turns, usual
+from rdzv_health.ring import Link, bad_ranks, turns, typical_link
 
 logger = logging.getLogger("rdzv_core.health")
 
@@ -31,15 +35,18 @@ STEPS = 5
 def check_pairs(joined: JoinedRound, values: OptionValues) -> str | None:
     """Return why this member must leave. If the check itself does not complete, no member must."""
     deadline = time.monotonic() + STEPS * values["health_timeout"]
+
+    def may_go_on() -> bool:
+        return joined.is_current() and time.monotonic() < deadline
+
     try:
-        verdict = call_store(
-            _Member(joined, values).take_part, lambda: joined.is_current() and time.monotonic() < deadline
-        )
+        verdict = call_store(_Member(joined, values).take_part, may_go_on)
     except dist.DistError:  # rank 0 has ended
         verdict = None
+
     if verdict is None:
         logger.warning("Not all nodes have measured their network. One was lost, or lacks RDZV_HEALTH_PAIRS.")
-    return verdict or None
+    return verdict or None  # it is empty for a good member
 
 
 class _Member:
@@ -50,68 +57,94 @@ class _Member:
 
     def take_part(self, stop: threading.Event) -> str | None:
         """Return why this member is bad; empty if it is not, None if it was stopped."""
-        joined, store = self._joined, self._store
-        store.add("wanted", int(joined.follows_failure or self._values["health_pairs"] == "always"))
-        if not self._meet("vote", stop):
+        # All members measure if one of them wants it.
+        wants_check = self._joined.follows_failure or self._values["health_pairs"] == "always"
+        self._store.add("wanted", 1 if wants_check else 0)
+        if not self._wait_for_all("vote", stop):
             return None
-        if not store.add("wanted", 0):
+        if self._read_counter("wanted") == 0:
             return ""
-        before = (joined.rank - 1) % joined.world
-        for number, links in enumerate(turns(joined.world)):
-            if joined.rank in links:
-                store.set(f"result/{joined.rank}", json.dumps([joined.addr, asdict(self._measure(joined.rank, 0))]))
-            elif before in links:
-                self._measure(before, 1)
-            if not self._meet(f"turn/{number}", stop):
-                return None
-        if joined.rank == 0:
-            store.set("verdict", json.dumps(self._judge()))
-        if not await_keys(store, ["verdict"], stop.wait):
-            return None
-        norm, bad = json.loads(store.get("verdict"))
-        store.add("read", 1)
-        if str(joined.rank) in bad:  # when it leaves, the others stop waiting for the verdict
-            poll(lambda: store.add("read", 0) >= joined.world, stop.wait)
-        logger.info("Typical all-reduce between two nodes: %s.", norm)
-        for reason in bad.values():
-            logger.warning("A node is left out: %s.", reason)
-        return str(bad.get(str(joined.rank), ""))
 
-    def _meet(self, key: str, stop: threading.Event) -> bool:
+        for number, links in enumerate(turns(self._joined.world)):
+            self._take_turn(links)
+            if not self._wait_for_all(f"turn/{number}", stop):
+                return None
+
+        if self._joined.rank == 0:
+            self._store.set("verdict", json.dumps(self._judge()))
+        return self._read_verdict(stop)
+
+    def _take_turn(self, links: range) -> None:
+        """Measure with the next member or the previous one, if one of these links is in the turn."""
+        own_link = self._joined.rank
+        previous_link = (own_link - 1) % self._joined.world
+        if own_link in links:
+            result = self._measure(own_link, side=0)
+            self._store.set(f"result/{own_link}", json.dumps([self._joined.addr, asdict(result)]))
+        elif previous_link in links:  # the previous member stores the result
+            self._measure(previous_link, side=1)
+
+    def _read_verdict(self, stop: threading.Event) -> str | None:
+        if not await_keys(self._store, ["verdict"], stop.wait):
+            return None
+        typical, reasons = json.loads(self._store.get("verdict"))
+        self._store.add("read", 1)
+
+        # When a bad member leaves, the others stop waiting for the verdict. So it stays until all have read that.
+        rank = str(self._joined.rank)  # keys are strings in JSON
+        if rank in reasons:
+            poll(lambda: self._read_counter("read") >= self._joined.world, stop.wait)
+
+        logger.info("Typical all-reduce between two nodes: %s.", typical)
+        for reason in reasons.values():
+            logger.warning("A node is left out: %s.", reason)
+        return str(reasons.get(rank, ""))
+
+    def _wait_for_all(self, key: str, stop: threading.Event) -> bool:
+        """A barrier. Return False if this member was stopped before all had arrived."""
         self._store.add(key, 1)
-        return poll(lambda: self._store.add(key, 0) >= self._joined.world, stop.wait)
+        return poll(lambda: self._read_counter(key) >= self._joined.world, stop.wait)
+
+    def _read_counter(self, key: str) -> int:
+        return self._store.add(key, 0)
 
     def _measure(self, link: int, side: int) -> Link:
+        """Measure a link with the member at its other end. ``side`` is this member's rank in their group of two."""
         timeout = self._values["health_timeout"]
         deadline = time.monotonic() + timeout
         try:
-            group = dist.ProcessGroupGloo(
-                dist.PrefixStore(f"link/{link}", self._store), side, 2, timedelta(seconds=timeout)
-            )
-            latency, transfer = (min(_all_reduce(group, size, deadline) for _ in range(REPEATS)) for size in (1, BYTES))
-        except RuntimeError as error:
-            return Link(error="failed: " + " ".join(str(error).split())[-150:])
-        return Link(latency=latency, bandwidth=BYTES / transfer)
+            store = dist.PrefixStore(f"link/{link}", self._store)
+            group = dist.ProcessGroupGloo(store, side, 2, timedelta(seconds=timeout))
+            latency = min(_all_reduce(group, 1, deadline) for _ in range(REPEATS))
+            transfer_seconds = min(_all_reduce(group, BYTES, deadline) for _ in range(REPEATS))
+        except RuntimeError as error:  # gloo cannot connect, or times out
+            one_line = " ".join(str(error).split())
+            return Link(error=f"failed: {one_line[-150:]}")
+        return Link(latency=latency, bandwidth=BYTES / transfer_seconds)
 
     def _judge(self) -> tuple[str, dict[int, str]]:
+        """Return the typical result, and for the rank of each bad member why it is bad."""
         world = self._joined.world
         results = [json.loads(data) for data in self._store.multi_get([f"result/{rank}" for rank in range(world)])]
         hosts = [host for host, _ in results]
-        links = [
-            replace(Link(**link), is_local=host == hosts[(rank + 1) % world])
-            for rank, (host, link) in enumerate(results)
-        ]
-        bad = {
-            rank: f"the network of {hosts[rank]} is bad, with {hosts[rank - 1]} ({links[rank - 1]}) and with "
-            f"{hosts[(rank + 1) % world]} ({links[rank]})"
-            for rank in bad_ranks(links, self._values["health_pair_factor"])
-        }
-        return str(usual(links)), bad
+        next_hosts = hosts[1:] + hosts[:1]
+
+        links = []
+        for (host, fields), next_host in zip(results, next_hosts, strict=True):
+            links.append(replace(Link(**fields), is_local=host == next_host))
+
+        reasons = {}
+        for rank in bad_ranks(links, self._values["health_pair_factor"]):
+            with_previous = f"{hosts[rank - 1]} ({links[rank - 1]})"
+            with_next = f"{next_hosts[rank]} ({links[rank]})"
+            reasons[rank] = f"the network of {hosts[rank]} is bad, with {with_previous} and with {with_next}"
+        return str(typical_link(links)), reasons
 
 
 def _all_reduce(group: dist.ProcessGroupGloo, size: int, deadline: float) -> float:
-    """Return its seconds."""
+    """Return how many seconds one all-reduce of ``size`` bytes takes."""
     tensor = torch.frombuffer(bytearray(size), dtype=torch.uint8)  # starts no thread pool in a launcher that may fork
     began = time.monotonic()
-    group.allreduce([tensor]).wait(timedelta(seconds=max(0.001, deadline - began)))
+    timeout = max(0.001, deadline - began)  # for torch, 0 means no timeout
+    group.allreduce([tensor]).wait(timedelta(seconds=timeout))
     return time.monotonic() - began

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from statistics import median
 
 NOISE = 0.002
-"""Seconds by which a latency may always exceed the usual one."""
+"""Seconds by which a latency may always exceed the typical one."""
+_FEWEST_FOR_MEDIAN = 5
+"""One bad member spoils two links. Of fewer links than this, those would shift the median."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,24 +35,41 @@ def turns(world: int) -> list[range]:
     return [range(0, world, 2), range(1, world, 2)]
 
 
-def usual(links: Sequence[Link]) -> Link:
-    """The median of the links that work. Of a few links the best: one bad member spoils two."""
+def typical_link(links: Sequence[Link]) -> Link:
+    """Return what a good link measures: the median of the links that work, or the best of a few."""
     working = [link for link in links if not link.error]
-    if not working:
+    if not working:  # its error stands for all
         return links[0]
-    working = [link for link in working if not link.is_local] or working
-    latencies, bandwidths = [link.latency for link in working], [link.bandwidth for link in working]
-    if len(links) < 5:
+
+    # A link within one host is faster than any network, so it is no standard for the others.
+    between_hosts = [link for link in working if not link.is_local]
+    sample = between_hosts or working
+    latencies = [link.latency for link in sample]
+    bandwidths = [link.bandwidth for link in sample]
+
+    if len(links) < _FEWEST_FOR_MEDIAN:
         return Link(latency=min(latencies), bandwidth=max(bandwidths))
     return Link(latency=median(latencies), bandwidth=median(bandwidths))
 
 
 def bad_ranks(links: Sequence[Link], factor: float) -> list[int]:
     """The members that did badly with both partners, of which at least one did well with another."""
-    norm, world = usual(links), len(links)
-    good = [
-        not link.error and link.latency <= factor * norm.latency + NOISE and factor * link.bandwidth >= norm.bandwidth
-        for link in links
-    ]
-    cleared = [good[rank - 1] or good[rank] for rank in range(world)]
-    return [rank for rank in range(world) if not cleared[rank] and (cleared[rank - 1] or cleared[(rank + 1) % world])]
+    world = len(links)
+    typical = typical_link(links)
+    is_link_good = [_is_good(link, typical, factor) for link in links]
+    has_good_link = [is_link_good[rank - 1] or is_link_good[rank] for rank in range(world)]
+
+    bad = []
+    for rank in range(world):
+        # If both partners have only bad links too, nothing proves that the fault is this member's.
+        has_good_partner = has_good_link[rank - 1] or has_good_link[(rank + 1) % world]
+        if has_good_partner and not has_good_link[rank]:
+            bad.append(rank)
+    return bad
+
+
+def _is_good(link: Link, typical: Link, factor: float) -> bool:
+    """Whether a link works, and is at most ``factor`` times slower than the typical one."""
+    if link.error:
+        return False
+    return link.latency <= factor * typical.latency + NOISE and factor * link.bandwidth >= typical.bandwidth

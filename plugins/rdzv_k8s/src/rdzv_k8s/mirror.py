@@ -21,7 +21,7 @@ logger = logging.getLogger("rdzv_core.k8s")
 _State: TypeAlias = Literal["idle", "listing", "following"]
 
 _LAG = 2.0
-"""Seconds in which a watch must deliver a change that a request has shown. After that, its connection counts as lost."""
+"""Seconds in which a watch must deliver a change that a request has shown. Then its connection counts as lost."""
 _TICK = 0.5
 """Seconds between two checks for lag and expiry, and the least time between two lists of one wait."""
 _MANY_OBJECTS = 16

@@ -54,19 +54,22 @@ class JoinTracer:
     @hookimpl
     def rdzv_event(self, event: Event) -> None:
         """Begin, continue or end the join of a node. Outside a join, an event is a span without duration."""
-        at = round(1000 * (read_time(event.at) or time.time())) * 1_000_000  # nanoseconds
+        at = _nanoseconds_of(event)
         if isinstance(event, NodeJoining):
             self._joins[event.node_id] = _Join(self._tracer, self._parent, event, at)
+
         join = self._joins.get(event.node_id)
         if isinstance(event, RoundCompleted | JoinGivenUp):
-            # A node that has never reached the store has not told that it joins.
-            join = join or _Join(self._tracer, self._parent, event, at - int(event.waited * 1e9))
+            if join is None:  # a node that has never reached the store has had no NodeJoining
+                began_at = at - int(event.waited * 1e9)
+                join = _Join(self._tracer, self._parent, event, began_at)
             join.end(event, at)
             self._joins.pop(event.node_id, None)
         elif join is not None:
             join.add(event, at)
-        elif event.level >= logging.INFO:
-            _end(_start(self._tracer, event.name, self._parent, event, at), event, at)
+        elif event.level >= logging.INFO:  # an event for debugging is not worth a span of its own
+            span = _start(self._tracer, event.name, self._parent, event, at)
+            _end(span, event, at)
 
 
 class _Join:
@@ -75,7 +78,7 @@ class _Join:
     def __init__(self, tracer: Tracer, parent: Context, event: Event, at: int) -> None:
         self._tracer = tracer
         self._span = _start(tracer, "join", parent, event, at)
-        self._phase: Span = INVALID_SPAN
+        self._phase: Span = INVALID_SPAN  # it ignores all calls, so the first phase needs no special case
 
     def add(self, event: Event, at: int) -> None:
         """Begin the next phase, or note what happened in this one."""
@@ -89,6 +92,12 @@ class _Join:
     def end(self, event: Event, at: int) -> None:
         _end(self._phase, event, at)
         _end(self._span, event, at)
+
+
+def _nanoseconds_of(event: Event) -> int:
+    """Return the time of an event as OpenTelemetry takes it. Events have whole milliseconds."""
+    seconds = read_time(event.at) or time.time()
+    return round(1000 * seconds) * 1_000_000
 
 
 def _start(tracer: Tracer, name: str, parent: Context, event: Event, at: int) -> Span:
@@ -107,6 +116,6 @@ def _end(span: Span, event: Event, at: int) -> None:
 
 
 def _attributes(event: Event) -> dict[str, Any]:
-    others = {"event", "level", "at"}  # a span has a name and times of its own
+    left_out = {"event", "level", "at"}  # a span has a name and times of its own
     values = event.to_dict().items()
-    return {f"rdzv.{name}": value for name, value in values if name not in others and value is not None}
+    return {f"rdzv.{name}": value for name, value in values if name not in left_out and value is not None}
