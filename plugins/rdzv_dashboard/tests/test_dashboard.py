@@ -224,7 +224,7 @@ def test_one_look_at_the_store_serves_all_pages(redis: RedisServer, monkeypatch:
     monkeypatch.setattr(rdzv_dashboard.store, "FRESH", 1000.0)
     monkeypatch.setattr(rdzv_dashboard.store, "open_run", counted)
     store = Store(f"redis://{redis.endpoint}", None)
-    pages = [Waiting(lambda: store.run("job").seen) for _ in range(20)]
+    pages = [Waiting(lambda: store.run("job").overview) for _ in range(20)]
     assert {page.result().state for page in pages} == {"unknown"}
     assert [endpoint for endpoint, *_ in looks].count(f"redis://{redis.endpoint}") == 1  # others may still look
 

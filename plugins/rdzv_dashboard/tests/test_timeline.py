@@ -11,7 +11,8 @@ from xml.etree.ElementTree import fromstring
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rdzv_dashboard.timeline import draw, phases
+from rdzv_dashboard.phases import phases
+from rdzv_dashboard.timeline import draw
 
 from rdzv_core.command import main
 from rdzv_core.events import (

@@ -55,27 +55,39 @@ function showAccount(account) {
 
 let drawnVersion;
 
+function drawIfChanged(content) {
+  const version = JSON.stringify([content.state, content.history.at(-1)]); // the account's time changes each second
+  if (version !== drawnVersion) draw();
+  drawnVersion = version;
+}
+
+function showAllRuns(content) {
+  element("list").hidden = false;
+  element("none").hidden = content.runs.length > 0 || content.note !== ""; // with a note, runs may only be missing
+  element("note").textContent = content.note;
+  fill("runs", content.runs.map(runRow));
+}
+
+function showRun(content) {
+  element("one").hidden = false;
+  document.title = element("name").textContent = content.run;
+  element("state").replaceChildren(badge(content.state));
+  element("sentence").textContent = content.sentence;
+
+  element("timeline").hidden = !content.history.length;
+  drawIfChanged(content);
+  showAccount(content.account);
+
+  element("here").hidden = !content.nodes.length;
+  fill("nodes", content.nodes.map(([rank, host, state, ...rest]) => [rank, host, badge(state), ...rest]));
+  fill("history", content.history.reverse());
+}
+
+// After an error, the page keeps what it showed before.
 function show(content) {
   element("error").textContent = content.error ?? "";
-  if (content.runs) {
-    element("list").hidden = false;
-    element("none").hidden = content.runs.length > 0 || content.note !== "";
-    element("note").textContent = content.note;
-    fill("runs", content.runs.map(runRow));
-  } else if (!content.error) {
-    element("one").hidden = false;
-    document.title = element("name").textContent = content.run;
-    element("state").replaceChildren(badge(content.state));
-    element("sentence").textContent = content.sentence;
-    element("timeline").hidden = !content.history.length;
-    const version = JSON.stringify([content.state, content.history.at(-1)]); // the account's time changes each second
-    if (version !== drawnVersion) draw();
-    drawnVersion = version;
-    showAccount(content.account);
-    element("here").hidden = !content.nodes.length;
-    fill("nodes", content.nodes.map(([rank, host, state, ...rest]) => [rank, host, badge(state), ...rest]));
-    fill("history", content.history.reverse());
-  }
+  if (content.runs) showAllRuns(content);
+  else if (!content.error) showRun(content);
 }
 
 let events;
@@ -89,5 +101,5 @@ function listen() {
 }
 
 document.addEventListener("visibilitychange", listen);
-if (run) setInterval(draw, 60_000); // the picture ends now
+if (run) setInterval(draw, 60_000); // the picture of a live run ends at the present
 listen();

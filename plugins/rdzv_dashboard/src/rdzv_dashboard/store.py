@@ -225,7 +225,7 @@ def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, R
         if run not in known:
             continue
         if has_ended and known[run].overview.state == "unknown":
-            continue  # its history holds only notes from other runs with the same name
+            continue  # its history holds only the notes of jobs that run as ID@..., because this id was taken
         shown.append(run)
     shown.sort(key=lambda run: known[run].recency, reverse=True)
     return {run: known[run] for run in shown}
