@@ -106,7 +106,7 @@ class _Member:
         return poll(lambda: self._read_counter(key) >= self._joined.world, stop.wait)
 
     def _read_counter(self, key: str) -> int:
-        return self._store.add(key, 0)
+        return int(self._store.add(key, 0))
 
     def _measure(self, link: int, side: int) -> Link:
         """Measure a link with the member at its other end. ``side`` is this member's rank in their group of two."""
