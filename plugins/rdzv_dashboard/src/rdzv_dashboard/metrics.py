@@ -74,7 +74,7 @@ def _samples(run: Run) -> Iterator[_Sample]:
     yield "rdzv_lost_nodes", {}, _count_faults(account, "loss") if account else 0
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
 
-    ended_at = read_time(overview.since)  # empty while the run goes on
+    ended_at = read_time(overview.since)  # empty if the run goes on, or its end is unknown
     if ended_at:
         yield "rdzv_run_end_timestamp_seconds", {}, ended_at
 

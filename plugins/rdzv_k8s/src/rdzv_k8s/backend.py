@@ -69,8 +69,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register. If the pages come with it, only rank 0 has something to do."""
-        # The other members can do nothing until rank 0 has written the register once more, unless they must ask
-        # for their page.
+        # The other members wait until rank 0 has written the register once more. Wake them only to read their page.
         copy_of_pages = self._pages.take_copy()
         only_node_to_wake = audience.first if copy_of_pages else ""
         written = self._run.write(state, token, *copy_of_pages, first=only_node_to_wake)
